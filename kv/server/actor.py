@@ -69,14 +69,15 @@ class KVServer(ApplicationActor):
         machine: Callable[[bytes], KVMachine],
         limits: HostLimits | None = None,
     ) -> None:
-        def made(settings: bytes) -> KVMachine:
+        def make_and_remember(settings: bytes) -> KVMachine:
             self._store = machine(settings)
             return self._store
 
-        super().__init__(group, member_id, made, limits)
+        super().__init__(group, member_id, make_and_remember, limits)
         self._store = KVMachine(Limits())
-        """The machine created most recently: in use, or about to be."""
+        """The state machine that the base class created most recently; until the first one, an empty placeholder."""
         self._session = ClientSession(ClientId(os.urandom(16)), opens=0)
+        """The session in which the direct calls `put`, `append` and `delete` are submitted."""
         self._watchers = Watchers(self._watched, self._confirm, WATCHERS_MAX)
 
     def __repr__(self) -> str:
@@ -84,6 +85,8 @@ class KVServer(ApplicationActor):
 
     @staticmethod
     def first_commands(succession: Succession | None) -> list[bytes]:
+        """Returns the `Skip` commands with which a store continues from an earlier state, as after a restore. They end
+        all leases, and raise the write number so that no version is used twice."""
         if succession is None:
             return [commands.encode_skip(_now_us(), from_a_state=True)]
         pause_ms = commands.PAUSE_MS if succession.has_survivors else 0
@@ -91,8 +94,11 @@ class KVServer(ApplicationActor):
 
     @staticmethod
     def fixed_settings(settings: bytes) -> bytes:
-        """Leaves out the release that created the store, and the quota: that is state, and the value passed to a start
-        takes effect only when the store is created."""
+        """Returns the part of the settings that must be the same at every start of the store.
+
+        That leaves out the release that created the store. It also leaves out the quota, which is replicated state: the
+        quota that is passed to a start takes effect only when the store is created.
+        """
         try:
             decoded = application_settings.decode_settings(settings)
             limits = without_quota(decode_settings(decoded.machine))
@@ -106,7 +112,8 @@ class KVServer(ApplicationActor):
             decode_genesis_settings(settings)
 
     def preface(self) -> bytes | None:
-        """Returns the command that starts a new store's versions above a deleted store's; None once it has begun."""
+        """Returns the command that a new store applies before its first write, so that its versions are above those of
+        a deleted store. Returns None once the store has a write number."""
         return None if self._store.write_count else commands.encode_skip(_now_us(), from_a_state=False)
 
     def client_methods(self) -> Mapping[IpcKind, Method]:
@@ -131,16 +138,17 @@ class KVServer(ApplicationActor):
         return await self._await_reply(self._watch, b"".join(data))
 
     def _watch(self, data: bytes, reply: Reply) -> None:
+        """Serves a watch call from Ray or from a socket. A timer ends the wait if no change comes within `HOLD_MS`."""
         if self._flushes.rejection is not None:
             reply(encode_answer(self._flushes.rejection))
             return
 
         def answer(news: bytes) -> None:
-            hold.cancel()
+            hold_timer.cancel()
             reply(news)
 
         now_ms = monotonic_ms()
-        hold = asyncio.get_running_loop().call_later(HOLD_MS / 1000, self._watchers.expire, now_ms + HOLD_MS)
+        hold_timer = asyncio.get_running_loop().call_later(HOLD_MS / 1000, self._watchers.expire, now_ms + HOLD_MS)
         self._watchers.watch(data, now_ms, answer)
 
     def _watched(self) -> Watched:
@@ -150,13 +158,14 @@ class KVServer(ApplicationActor):
         """Catches up with the newest acknowledged write, then calls `done` with whether that succeeded."""
 
         async def ask() -> None:
-            is_new = False
+            has_caught_up = False
             try:
                 with contextlib.suppress(OperationError):
+                    # Any key will do: a linearizable read returns only after this server has applied the read index.
                     await self._one_query(commands.encode_get("-", limits=self._store.limits), "linearizable")
-                    is_new = True
+                    has_caught_up = True
             finally:  # even after a bug: the watch call holds a slot until `done` runs
-                done(is_new)
+                done(has_caught_up)
 
         self._spawn(ask())
 
@@ -221,6 +230,7 @@ class KVServer(ApplicationActor):
         return answer
 
     def _no_result(self, answer: Answer | QueryAnswer) -> OperationError:
+        """Returns the error for a direct call whose answer has no result."""
         me = f"server {self._member_id} of store {self._group!r}"
         match answer:
             case NotLeader(leader=leader):

@@ -4,10 +4,15 @@
 their *topics* (keys or prefixes). A watcher's *position* is the number of the last write that it has seen, like a
 revision in etcd. A restore begins a new *generation* of the store, in which old positions may be invalid.
 
-Only a server that has applied up to a watcher's position may judge that position. A lagging server first catches up to
-a read index. A position that is still above its counter comes from another generation of the store, and one older than
-its history is gone: in both cases the watcher starts over. A server answers "no changes" only after a read index, every
-`HOLD_MS`, so that a partitioned server is not mistaken for an idle store.
+Suppose that a server has applied the writes up to number 100, and keeps the changes after number 40:
+
+- A watcher at 90 gets the matching changes from 91 to 100. If there are none, its call waits.
+- A watcher at 30 gets `Gone`, and has to start over.
+- A watcher at 120 may have come from a server that is further ahead. So this server first *confirms* that it is up to
+  date, by catching up to a read index. If 120 is still too high, it is from another generation: `Gone` again.
+
+A call that has waited for `HOLD_MS` is answered with "no changes", but also only after a confirmation, so that a
+partitioned server is not mistaken for an idle store.
 """
 
 from __future__ import annotations
@@ -38,7 +43,7 @@ from raft_actors.kv.server.key_records import Record, read_numbers, to_rope
 BYTES_MAX: Final = 16 * 1024 * 1024
 """Limit on the memory of a change log, in bytes."""
 DROPPED_SHARE: Final = 64
-"""A full change log drops this share of its limit at once, so that most writes drop nothing."""
+"""A full change log drops 1/64 of its limit at once, so that most writes drop nothing."""
 CHANGE_BYTES: Final = 300
 """Memory of a change beyond the bytes of its key and value."""
 ANSWER_BYTES_MAX: Final = 1024 * 1024
@@ -66,8 +71,8 @@ class Changed(NamedTuple):
 
 
 _Kept: TypeAlias = tuple[int, bytes, int, int, Record | None, int]
-"""The fields of a `Changed`, then the memory of all changes that were added up to it. Every write makes one on every
-member, and a plain tuple is made in a tenth of the time."""
+"""A change as the log keeps it: the fields of a `Changed`, then the running total of the memory of all changes up to
+this one. Every write makes one on every member, and a plain tuple is made in a tenth of a `NamedTuple`'s time."""
 _NUMBER, _KEY, _ADDED_BYTES = itemgetter(0), itemgetter(1), itemgetter(-1)
 
 
@@ -81,10 +86,11 @@ class ChangeLog:
         lacks."""
         self._changes: list[_Kept] = []
         self._added_bytes = self._dropped_bytes = 0
+        """Running totals of the memory of all changes ever added, and ever dropped. The log holds the difference."""
 
     def skip(self, before: int, after: int) -> None:
         """Records that write numbers jump from `before` to above `after`, as they do after a restore."""
-        if self._skipped:
+        if self._skipped:  # only one range is remembered, so give up the history before the end of the earlier range
             self.complete_from = max(self.complete_from, self._skipped.stop)
         self._skipped = range(before + 1, after)
 
@@ -100,7 +106,7 @@ class ChangeLog:
             self._drop_oldest()
 
     def _drop_oldest(self) -> None:
-        """Drops the changes beyond the limit, and a `DROPPED_SHARE` of the limit more."""
+        """Drops the oldest changes, until the log is below its limit by the margin that `DROPPED_SHARE` sets."""
         drop_bytes = self._added_bytes - BYTES_MAX + BYTES_MAX // DROPPED_SHARE
         last = bisect_left(self._changes, drop_bytes, key=_ADDED_BYTES)
         self.complete_from = max(self.complete_from, _NUMBER(self._changes[last]))
@@ -144,6 +150,8 @@ class _Remembered(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class _Waiting:
+    """A watch call that has not been answered yet."""
+
     topics: Topics
     positions: tuple[int, ...]
     reply: Callable[[bytes], object]
@@ -165,9 +173,9 @@ class Watchers:
         self._remembered: OrderedDict[bytes, _Remembered] = OrderedDict()
         """The topics of each process, oldest first."""
         self._confirming_count = 0
-        """Calls that wait for a majority."""
-        self._matched = 0
-        """No change up to this number concerns a waiting call."""
+        """How many calls wait for `confirm`. They are not in `_waiting`, but count towards `calls_max`."""
+        self._checked_until = 0
+        """The write number up to which the changes were compared with the waiting calls' topics, and matched none."""
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -180,8 +188,8 @@ class Watchers:
             reply(encode_answer(WatchRejection.BUSY))
             return
         self.applied()
-        if (before := self._waiting.pop(call.process, None)) is not None:
-            before.reply(encode_answer(WatchRejection.BUSY))
+        if (abandoned := self._waiting.pop(call.process, None)) is not None:  # a process has one call at a time
+            abandoned.reply(encode_answer(WatchRejection.BUSY))
         state = self._state()
         if len(self._waiting) + self._confirming_count >= self._calls_max:
             reply(encode_answer(WatchRejection.BUSY))
@@ -193,15 +201,20 @@ class Watchers:
         if call.is_fresh or not call.positions or max(call.positions) > state.write_count:
             self._answer_confirmed(waiting)
         elif isinstance(answer := _answer(waiting, state), News) and not answer.changes:
-            self._matched = state.write_count
+            self._checked_until = state.write_count
             self._waiting[call.process] = waiting
         else:
             reply(encode_answer(answer))
 
     def _update_topics(self, call: WatchCall, now_ms: int) -> Topics | None:
-        """Returns the call's topics, and remembers them. Returns None if it builds on topics that are not here."""
+        """Returns the call's topics, and remembers them for the process's next call.
+
+        A call lists only the topics that were added or removed since the process's call number `base`. Returns None if
+        this server does not have the topics of that call.
+        """
         remembered = self._remembered
         before = remembered.pop(call.process, None)
+        # Forget the oldest processes while there are too many, or while their topics have expired.
         while remembered and (
             len(remembered) >= 2 * self._calls_max or next(iter(remembered.values())).until_ms < now_ms
         ):
@@ -220,51 +233,58 @@ class Watchers:
         return topics
 
     def applied(self) -> None:
-        """Answers the calls that the entries applied last concern."""
-        if not self._waiting or (state := self._state()).write_count == self._matched:
+        """Answers the waiting calls whose topics match a new change. The server calls this after applying entries."""
+        if not self._waiting or (state := self._state()).write_count == self._checked_until:
             return
-        matched, self._matched = self._matched, state.write_count
-        keys = state.changes.keys_after(matched)
+        checked_until, self._checked_until = self._checked_until, state.write_count
+        keys = state.changes.keys_after(checked_until)
         for process, waiting in list(self._waiting.items()):
-            if not state.knows(matched) or any(map(waiting.topics.concern, keys)):
+            if not state.knows(checked_until) or any(map(waiting.topics.concern, keys)):
                 del self._waiting[process]
-                waiting.reply(encode_answer(_answer(waiting, state, matched)))
+                waiting.reply(encode_answer(_answer(waiting, state, checked_until)))
 
     def expire(self, now_ms: int) -> None:
         """Answers the calls that have waited for `HOLD_MS`, once a read index confirms that this server is current."""
         for process, waiting in list(self._waiting.items()):
             if waiting.until_ms <= now_ms:
                 del self._waiting[process]
-                self._answer_confirmed(waiting, self._matched)
+                self._answer_confirmed(waiting, self._checked_until)
 
     def end_all(self, answer: WatchAnswer) -> None:
         """Gives all waiting calls this answer."""
         while self._waiting:
             self._waiting.popitem()[1].reply(encode_answer(answer))
 
-    def _answer_confirmed(self, waiting: _Waiting, matched: int | None = None) -> None:
+    def _answer_confirmed(self, waiting: _Waiting, checked_until: int | None = None) -> None:
         self._confirming_count += 1
-        self._confirm(partial(self._confirmed, waiting, matched))
+        self._confirm(partial(self._confirmed, waiting, checked_until))
 
-    def _confirmed(self, waiting: _Waiting, matched: int | None, is_new: bool) -> None:
+    def _confirmed(self, waiting: _Waiting, checked_until: int | None, has_caught_up: bool) -> None:
         self._confirming_count -= 1
-        waiting.reply(encode_answer(_answer(waiting, self._state(), matched) if is_new else WatchRejection.BUSY))
+        waiting.reply(
+            encode_answer(_answer(waiting, self._state(), checked_until) if has_caught_up else WatchRejection.BUSY)
+        )
 
 
-def _answer(waiting: _Waiting, state: Watched, matched: int | None = None) -> WatchAnswer:
-    """Returns the changes for a call. `matched`: its positions were accepted before, and no change up to this number
-    concerns it. So a flood of other keys' changes causes no gap for a call that waits."""
-    if matched is None or not state.knows(matched):
+def _answer(waiting: _Waiting, state: Watched, checked_until: int | None = None) -> WatchAnswer:
+    """Returns the changes for a call, or `Gone`.
+
+    `checked_until` is given for a call that has waited: no change up to that write number matches the call's topics.
+    The answer can start there, even if the log has dropped the call's own positions. So a flood of changes to other
+    keys does not make a waiting watcher start over.
+    """
+    if checked_until is None or not state.knows(checked_until):
         if gone := [position for position in waiting.positions if not state.knows(position)]:
             return Gone(min(gone))
-        matched = min(waiting.positions, default=state.write_count)
+        checked_until = min(waiting.positions, default=state.write_count)
     changes: list[Changed] = []
     until, size_bytes, has_more = state.write_count, 0, False
-    for change in state.changes.after(matched, waiting.topics.concern):
-        # Notifications may share a number, and the next answer starts after `until`.
+    for change in state.changes.after(checked_until, waiting.topics.concern):
+        # Cut only between two numbers: several notifications may share one, and the next answer starts after `until`.
         if size_bytes >= ANSWER_BYTES_MAX and change.number > changes[-1].number:
             until, has_more = changes[-1].number, True
             break
         changes.append(change)
-        size_bytes += len(change.key) + (0 if change.record is None else read_numbers(change.record)[3])
+        value_bytes = 0 if change.record is None else read_numbers(change.record)[3]
+        size_bytes += len(change.key) + value_bytes
     return News(until, [change.as_sent() for change in changes], has_more)

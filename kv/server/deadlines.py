@@ -19,7 +19,7 @@ class Deadlines(Generic[K]):
     def __init__(self, rows: Iterable[tuple[K, int]] = ()) -> None:
         self._due_ms: dict[K, int] = dict(rows)
         self._heap: list[tuple[int, K]] = []
-        """A change leaves the old deadline in it, but the top entry is always current."""
+        """(deadline, key) pairs. A changed or discarded deadline leaves a stale pair here, but never at the top."""
         self._rebuild()
 
     @property
@@ -48,6 +48,7 @@ class Deadlines(Generic[K]):
         return due
 
     def _drop_stale(self) -> None:
+        """Pops stale pairs off the top, and rebuilds the heap once more than about half of it is stale."""
         while self._heap and self._due_ms.get(self._heap[0][1]) != self._heap[0][0]:
             heapq.heappop(self._heap)
         if len(self._heap) > 2 * len(self._due_ms) + 100:

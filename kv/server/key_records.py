@@ -18,7 +18,7 @@ Record: TypeAlias = bytes | Rope
 HEAD: Final = Struct("<QQQ")
 """Version, lease (0: none), log time of the expiry in ms (0: none)."""
 BODY_AT: Final = HEAD.size + 1
-"""Where a value's body begins, after its kind."""
+"""Where a value's *body* begins in a packed record. An encoded value is one byte for its kind, and then its body."""
 LONG_BYTES: Final = 1024
 
 

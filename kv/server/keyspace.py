@@ -7,6 +7,10 @@ transactions that read at an earlier write number (a *point*, past.py), and to s
 The size is a formula over the keys and values, never a measurement, so that all members reject the same writes. A
 command that may grow the state adds up `growth_bytes` over its changes, and calls `require_capacity` before it changes
 anything. `write` itself rejects nothing: a claim or an expiry must pass a full store.
+
+An encoded value is one byte for its kind and then its *body*. Only the body counts towards the size, hence the
+`len(value) - 1` below. Keys from `INTERNAL` upwards belong to the store itself, such as queue items and settings.
+Watches and transactions do not see them.
 """
 
 from __future__ import annotations
@@ -37,7 +41,7 @@ from raft_actors.kv.server.leases import LeaseTable
 from raft_actors.kv.server.past import KeyView, Past, PastView
 
 NUMBER_MAX: Final = 2**53 - 1
-"""Skips stop at this number: larger numbers are not exact as floats, which JavaScript and pandas use."""
+"""The highest write number that `skip` jumps to. Larger ones are not exact as floats, as in JavaScript and pandas."""
 
 KEY_OVERHEAD_BYTES: Final = 200
 """The memory that a key takes beyond its bytes and its value's: Python's objects, and the slots in the dict and the
@@ -51,7 +55,7 @@ WORK_BYTES: Final = 4096
 """Hashing or freeing this many bytes takes about as long as removing a small key."""
 _TIME_BYTES: Final = 8
 _PUT: Final = Kind.PUT.value
-"""A plain int, so that the garbage collector ignores the change that holds it."""
+"""`Kind.PUT` as a plain int, so that the garbage collector ignores the change that holds it."""
 
 
 def counted_bytes(key_bytes: int, body_bytes: int, *, expires: bool = False) -> int:
@@ -76,6 +80,7 @@ class Keyspace:
         self._expiries: Final = SortedKeys(expiries)
         """One entry for each key that expires, the earliest first. A write or a removal takes the key's entry out."""
         self.order: Final = SortedKeys(list(self.records))
+        """All keys, ascending."""
         self._changes = ChangeLog(write_count)
         """Recent changes, for this replica's watchers."""
         self._past: Past | None = None
@@ -86,8 +91,9 @@ class Keyspace:
     def _load(self, block: Block) -> list[bytes]:
         """Adds the keys of a snapshot's block. Returns their entries for the index of expiries."""
         self.records.update(zip(block.keys, block.records, strict=True))
+        # The sum of `counted_bytes` over the block, without a call for each key. A packed record is `BODY_AT` + body.
         self.size_bytes += len(block.keys) * (KEY_OVERHEAD_BYTES - BODY_AT) + sum(map(len, block.keys + block.records))
-        if max(map(len, block.records)) >= HEAD.size + LONG_BYTES:
+        if max(map(len, block.records)) >= HEAD.size + LONG_BYTES:  # a snapshot packs even long values: make them ropes
             self.records.update(zip(block.keys, map(to_record, map(to_rope, block.records)), strict=True))
         for key, lease_id in block.leased:
             self._leases.move(key, 0, lease_id)
@@ -100,7 +106,10 @@ class Keyspace:
         return self.write_count
 
     def skip(self, beyond: int, leap: int) -> int:
-        """Skips write numbers, as `decode_skip` describes. Returns the new write count."""
+        """Raises the write count to `beyond`, or by `leap` if it has already reached `beyond`. Returns the new count.
+
+        A restored store does this, so that it reuses no version of an earlier generation.
+        """
         number = beyond if beyond > self.write_count else self.write_count + leap
         before, self.write_count = self.write_count, max(self.write_count, min(number, NUMBER_MAX))
         self._changes.skip(before, self.write_count)
@@ -160,7 +169,7 @@ class Keyspace:
         if key < INTERNAL:
             self._changes.add(version, key, version_before, _PUT, record, len(value))
             if self._past is not None:
-                self._keep(self._past, key, before)
+                self._keep_replaced(self._past, key, before)
         return version
 
     def append(self, key: bytes, body: bytes, lease_id: int) -> int:
@@ -173,11 +182,12 @@ class Keyspace:
             self._leases.move(key, stored.lease_id, lease_id)
         grown = stored.append(body, self.write_count, lease_id)
         self.records[key] = record = to_record(grown)
-        # The new value shares all parts but the last with the old value, unless that one is in one part.
-        fresh_bytes = grown.size_bytes if len(stored.parts) == 1 else len(grown.parts[-1])
-        self._changes.add(self.write_count, key, stored.version, _PUT, record, fresh_bytes)
+        # The change log counts only memory that no earlier change holds. That is the new value's last part, because the
+        # other parts are shared with the old value. If the old value had a single part, the whole new value is counted.
+        unshared_bytes = grown.size_bytes if len(stored.parts) == 1 else len(grown.parts[-1])
+        self._changes.add(self.write_count, key, stored.version, _PUT, record, unshared_bytes)
         if self._past is not None:
-            self._keep(self._past, key, stored)
+            self._keep_replaced(self._past, key, stored)
         return self.write_count
 
     def remove(self, key: bytes, kind: Kind = Kind.DELETED) -> int:
@@ -198,7 +208,7 @@ class Keyspace:
         if key < INTERNAL:
             self._changes.add(self.write_count, key, version, kind, None, 0)
             if self._past is not None:
-                self._keep(self._past, key, record)
+                self._keep_replaced(self._past, key, record)
         return self.write_count
 
     def remove_prefix(self, prefix: bytes, after: bytes | None, newest: int) -> tuple[int, bytes | None]:
@@ -239,8 +249,8 @@ class Keyspace:
         self._expiries.remove(_expiry(key, expires_ms))
         self.size_bytes -= EXPIRY_OVERHEAD_BYTES + len(key)
 
-    def _keep(self, past: Past, key: bytes, before: Record | None) -> None:
-        """Keeps what the last write has replaced."""
+    def _keep_replaced(self, past: Past, key: bytes, before: Record | None) -> None:
+        """Keeps what the last write has replaced. Stops keeping history once it covers no point that a reader has."""
         past.add(self.write_count, key, None if before is None else to_rope(before), is_removal=key not in self.records)
         if past.complete_from > past.newest_point:
             self._past = None
@@ -260,7 +270,11 @@ class Keyspace:
         return Watched(self.write_count, self._changes)
 
     def notify(self, wait_queue: bytes) -> None:
-        """Notifies those who wait under this name. The command must have taken a write number before."""
+        """Notifies the callers that wait under this name, by logging a change of a pseudo-key that they watch.
+
+        The change has the newest write number. So the command must have taken a number before, or a watcher that is
+        already at that number would miss the change.
+        """
         self._changes.add(self.write_count, WAIT_QUEUE + wait_queue, 0, Kind.DELETED, None, 0)
 
     def freeze(self) -> Frozen[Record]:
@@ -281,8 +295,7 @@ class Keyspace:
         return record[HEAD.size :] if isinstance(record, bytes) else b"".join(record.parts)
 
     def versioned(self, key: bytes) -> tuple[int, bytes]:
-        """Returns the key's version and its encoded value, which it joins like `joined`; 0 and no bytes if it is
-        missing."""
+        """Returns the key's version and its encoded value in one piece, or `(0, b"")` if the key is missing."""
         if isinstance(record := self.records.get(key), bytes):
             return HEAD.unpack_from(record)[0], record[HEAD.size :]
         stored = self.joined(key)
@@ -308,7 +321,7 @@ class Keyspace:
 
     def count(self, prefix: bytes) -> int:
         """Returns the number of clients' keys with this prefix, without visiting them. No byte of UTF-8 is as high as
-        `INTERNAL`, so that byte ends every prefix."""
+        `INTERNAL`, so all those keys sort below `prefix + INTERNAL`."""
         return self.order.count_below(prefix + INTERNAL) - self.order.count_below(prefix)
 
     def joined(self, key: bytes) -> Rope | None:

@@ -66,7 +66,7 @@ class _Lease:
     keys: set[bytes] = field(default_factory=set)
     """The clients' keys."""
     queue_keys: set[bytes] = field(default_factory=set)
-    """The keys of its claimed items, or of its waiter."""
+    """The internal keys of the queue items that it has claimed, or of its place among a queue's waiters."""
 
     @property
     def lasts_ms(self) -> int:
@@ -77,6 +77,7 @@ class _Lease:
         return len(self.keys) + len(self.queue_keys)
 
     def keys_like(self, key: bytes) -> set[bytes]:
+        """Returns the set in which this key belongs."""
         return self.queue_keys if key.startswith(ITEM) else self.keys
 
 
@@ -124,15 +125,15 @@ class LeaseTable:
 
     @property
     def next_due_ms(self) -> int | None:
-        """Log time at which the pause ends, or the next lease if it is not renewed; None: there is neither."""
+        """Log time at which the pause ends or the next lease expires; None: neither. 0 while void leases remain."""
         if self._void:
             return 0
         return min(filter(None, (self.paused_until_ms, self._deadlines.next_due_ms)), default=None)
 
     def require_capacity(self, ending: Iterable[int] = ()) -> None:
-        """Raises `OperationRejected` if the table is full and none of the leases `ending` frees a place.
+        """Raises `OperationRejected` unless a new lease fits, once the same command has ended the leases `ending`.
 
-        A lease with clients' keys frees none, because it may stay as a void lease.
+        Ending a lease that has clients' keys may free no place, because that lease may stay as a void lease.
         """
         is_full = len(self._leases) + len(self._void) >= LEASES_MAX
         if is_full and not any(each in self._leases and not self._leases[each].keys for each in ending):
@@ -142,7 +143,7 @@ class LeaseTable:
         """Begin a lease. Raises `OperationRejected`."""
         self.require_capacity()
         self._leases[lease_id] = lease = _Lease(ttl_ms, 0, holder)
-        self._count_from(lease_id, lease, now_ms)
+        self._restart_ttl(lease_id, lease, now_ms)
 
     def renew(self, lease_ids: Iterable[int], now_ms: int) -> list[int]:
         """Restarts the TTL of these leases. Returns the ids of those that have already ended."""
@@ -152,10 +153,10 @@ class LeaseTable:
             if lease is None:
                 ended.append(lease_id)
             else:
-                self._count_from(lease_id, lease, now_ms)
+                self._restart_ttl(lease_id, lease, now_ms)
         return ended
 
-    def _count_from(self, lease_id: int, lease: _Lease, now_ms: int) -> None:
+    def _restart_ttl(self, lease_id: int, lease: _Lease, now_ms: int) -> None:
         lease.deadline_ms = now_ms + lease.lasts_ms
         self._deadlines.set(lease_id, lease.deadline_ms)
 

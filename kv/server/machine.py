@@ -4,12 +4,19 @@ Each member's server calls `apply` for committed commands, and `query` for reads
 passes it to the keyspace or to the table of leases, wait queues (locks, semaphores, barriers), queues or rate limiters.
 It must be deterministic, so its only clock is the timestamp of the log entry (*log time*), and it never unpickles.
 
-`apply` validates everything before it changes anything; a rejection is a result like any other. One counter numbers the
-writes: +1 for each key written and for each key that a delete removes, also within one put_many. So a version is never
-used twice, not even for a key that was deleted and created again. Rejections and deletes of missing keys write nothing
-and do not count. A lease takes a number when it is granted, which is its id, and its keys take one each when they go
-with it. Nor is a number used twice by a store that is created again or restored from an earlier state: its log
-continues with a `Skip`, a command that raises the counter above every number that may have been issued.
+`apply` validates everything before it changes anything; a rejection is a result like any other. Before the commands of
+a log entry, `begin_entry` removes what has expired.
+
+One counter numbers the writes: +1 for each key written and for each key that a delete removes, also within one
+put_many. So a version is never used twice, not even for a key that was deleted and created again. Rejections and
+deletes of missing keys write nothing and do not count. A lease takes a number when it is granted, which is its id. The
+end of a lease takes a number too, and so does each key that is removed with the lease.
+
+Nor is a number used twice by a store that is created again or restored from an earlier state: its log continues with a
+`Skip`, a command that raises the counter above every number that may have been issued.
+
+Some opcodes have a second version, such as `ADD_V2`, which is what clients send. The first version keeps its old
+behaviour, because a log may still contain it.
 """
 
 from __future__ import annotations
@@ -101,15 +108,15 @@ class KVMachine:
         """Raises `IncompatibleVersion` if the limits name another machine version."""
         check_machine_version(limits.machine_version)
         self.now_ms = 0
-        """The stamp of the entry that is applied."""
+        """Log time: the timestamp of the log entry that is being applied."""
         self._work_budget = DUE_WORK_MAX
-        """What is left of that entry's budget."""
+        """How much more expiry work that entry may do, counted in leases and small keys."""
         self._ended_key_count = 0
-        """The keys that its commands have removed by ending their leases."""
+        """How many keys that entry's commands have removed by ending leases. `_end` limits it."""
         leases = LeaseTable()
-        self._hold(limits, Keyspace(leases), leases, [], [])
+        self._set_state(limits, Keyspace(leases), leases, [], [])
 
-    def _hold(
+    def _set_state(
         self,
         limits: Limits,
         keys: Keyspace,
@@ -117,6 +124,7 @@ class KVMachine:
         lease_rows: list[LeaseRow],
         buckets: list[tuple[bytes, TokenBucket]],
     ) -> None:
+        """Replaces the whole state, with an empty one or a snapshot's, and builds the other tables on top of it."""
         self._limits, self._keys, self._leases = limits, keys, leases
         self._keys.size_bytes_max = limits.state_bytes_max
         self._queues = QueueTable(self._keys, leases)
@@ -125,9 +133,9 @@ class KVMachine:
             NameKind.QUEUE: self._queues,
             NameKind.RATE_LIMITER: self._rates,
         }
-        self._hold_wait_queues(lease_rows)
+        self._set_wait_queues(lease_rows)
 
-    def _hold_wait_queues(self, rows: list[LeaseRow]) -> None:
+    def _set_wait_queues(self, rows: list[LeaseRow]) -> None:
         self._waits = WaitQueues(self._keys, self._leases, rows)
         self._named |= {NameKind.SEMAPHORE: self._waits.semaphores, NameKind.BARRIER: self._waits.barriers}
 
@@ -236,6 +244,7 @@ class KVMachine:
         return results.encode_number(keys.write(key, value, lease_id, expires_ms))
 
     def _expiring(self, command: bytes) -> bytes:
+        """Applies the put or put_many that the command wraps, with a time to live."""
         ttl_ms, wrapped = commands.decode_expiring(command)
         put = self._put if wrapped[0] == Opcode.PUT else self._put_many
         return put(wrapped, self.now_ms + ttl_ms)
@@ -288,16 +297,17 @@ class KVMachine:
         return results.encode_number(first)
 
     def _commit(self, command: bytes) -> bytes:
+        """Applies "if all conditions hold, make these changes, otherwise those", like a Txn in etcd."""
         failed, changes = self._choose_changes(command)
         self._check_leases(changes)
         keys = self._keys
-        # As for a put. A key that expires counts twice.
+        # Far from the quota, an upper bound saves the exact sum. The quota counts the bytes of an expiring key twice.
         if keys.size_bytes + 2 * len(command) + len(changes) * _EMPTY_EXPIRING_BYTES > keys.size_bytes_max:
             keys.require_capacity(self._growth_bytes(changes))
         return self._change(failed, changes)
 
     def _transact(self, command: bytes) -> bytes:
-        """Applies a commit and further writes, all or none."""
+        """Applies a commit together with additions to counters and writes to queues: all of them, or none."""
         self._limits.check_batch(len(command))
         transact = transactions.decode_transact(command)
         failed, changes = self._choose_changes(transact.commit)
@@ -343,10 +353,12 @@ class KVMachine:
 
     def _change(self, failed: int | None, changes: list[Change]) -> bytes:
         """Makes the changes, and returns the commit's result."""
-        first, idle = self._keys.write_count + 1, []
+        first = self._keys.write_count + 1
+        idle = []  # the positions of the deletes that found no key, and so took no write number
         for position, (key, value, lease_id, ttl_ms) in enumerate(changes):
             if value is not None:
-                self._keys.write(key, value, lease_id, ttl_ms and self.now_ms + ttl_ms)
+                expires_ms = self.now_ms + ttl_ms if ttl_ms else 0
+                self._keys.write(key, value, lease_id, expires_ms)
             elif not self._keys.remove(key):
                 idle.append(position)
         return results.encode_committed(failed, first, idle)
@@ -365,9 +377,12 @@ class KVMachine:
         if isinstance(operand, Scanned):
             return self._is_unchanged(key, operand)
         stored = self._keys.joined(key)
-        return (stored is not None and stored.parts[0] == operand) == (kind is ConditionKind.VALUE_IS)
+        is_equal = stored is not None and stored.parts[0] == operand
+        return is_equal if kind is ConditionKind.VALUE_IS else not is_equal
 
     def _is_unchanged(self, prefix: bytes, scanned: Scanned) -> bool:
+        """Whether a scanned range is as the scan found it. A put since then would have raised the range's newest
+        version, and a delete alone would have lowered its number of keys."""
         count = newest = 0
         for key in self._keys.walk(prefix, scanned.after):
             if scanned.until is not None and key > scanned.until:
@@ -405,13 +420,14 @@ class KVMachine:
     def _skip(self, command: bytes) -> bytes:
         beyond, leap, pause_ms = commands.decode_skip(command)
         number = self._keys.skip(beyond, leap)
-        if leap:
+        if leap:  # the store continues from an earlier state, whose leases, locks and claims must all end
             self._leases.end_all(self.now_ms, pause_ms)
-            self._hold_wait_queues([])
+            self._set_wait_queues([])
             self._expire()
         return results.encode_number(number)
 
     def _check(self, key: bytes, value: bytes) -> None:
+        """Raises `OperationRejected` if a client may not write this key, or the encoded value is too large."""
         if key not in self._keys.records or key >= INTERNAL:  # a stored key of a client was checked when it was new
             self._limits.check_key(key)
         if len(value) > self._limits.value_bytes_max:  # saves a call for each put
@@ -427,7 +443,7 @@ class KVMachine:
     def _get(self, query: bytes) -> bytes:
         key = commands.decode_get(query)
         version, value = self._keys.versioned(key)
-        if not version or key >= INTERNAL:
+        if not version or key >= INTERNAL:  # a stored key of a client was checked when it was new
             self._limits.check_key(key)
         return results.encode_found(version, value)
 
@@ -510,8 +526,11 @@ class KVMachine:
     def _end(self, lease_id: int, release: Release) -> int:
         """Ends a lease for any command. Returns the write number of its end, or 0 if it had already ended.
 
-        One log entry may end many large leases. Once the entry's work budget is used up, a lease still ends now, but
-        its keys and items are removed by a later entry.
+        `release` says how the lease's claimed items return to their queue. It is `REVOKED` for the command `END_LEASE`.
+
+        One log entry may end many large leases. Beyond `LEASE_KEYS_MAX` keys in the entry, a lease still ends now, but
+        becomes *void*: its keys are left for a later entry to remove. Only `END_LEASE` leaves the claimed items for
+        later too.
         """
         is_revoked = release is REVOKED
         key_count = self._leases.key_count(lease_id, with_queue_keys=is_revoked)
@@ -556,12 +575,13 @@ class KVMachine:
         return results.encode_position(table.position(lease_id, self.now_ms))
 
     def _confirm(self, command: bytes) -> bytes:
-        """Like `_position`, but at a barrier also marks the caller as present."""
+        """Returns the lease's position in its wait queue. At a barrier, first marks the party as present."""
         self._waits.barriers.confirm(lease_commands.decode_for_lease(command))
         return self._position(command)
 
     def _withdraw(self, command: bytes) -> bytes:
-        """Like `_confirm`, but ends the lease unless it is granted. The result decides how the caller's wait ends."""
+        """Ends the lease of a caller that gives up, unless it was granted meanwhile. The returned position tells the
+        caller which. At a barrier, the party first confirms its presence, which may still open the barrier."""
         lease_id = lease_commands.decode_for_lease(command)
         self._waits.barriers.confirm(lease_id)
         position = self._waits.position(lease_id, self.now_ms)
@@ -602,6 +622,7 @@ class KVMachine:
         return _QUERIES.get((fenced := self._within_fence(query))[:1], _reject)(self, fenced)
 
     def _within_fence(self, command: bytes) -> bytes:
+        """Returns the request that a fenced request wraps. Raises `NotHeld` unless its lease is a permit or claim."""
         lease_id, fenced = lease_commands.decode_fenced(command)
         if not self._waits.semaphores.holds(lease_id) and not self._queues.is_claim(lease_id):
             raise NOT_HELD.of()
@@ -644,7 +665,7 @@ class KVMachine:
         self._leases.require_capacity(ending=(ack, wait.waiter))
         if plan is not None:
             self._apply_plan(plan)
-        waiter = self._leave(name, declared, wait)
+        waiter = self._declare_and_end_waiter(name, declared, wait)
         granted = None
         if (count := min(most, self._queues.claimable(name, waiter))) >= least:
             granted = self._queues.claim(name, self._new_lease(ttl_ms, holder), count)
@@ -659,7 +680,7 @@ class KVMachine:
         name, declared, wait = queue_commands.decode_await_capacity(command)
         self._queues.check_declared(name, declared)
         self._leases.require_capacity(ending=(wait.waiter,))
-        waiter = self._leave(name, declared, wait)
+        waiter = self._declare_and_end_waiter(name, declared, wait)
         lease_id = self._new_lease(WAITER_TTL_MS, b"")
         self._queues.join(name, PRODUCERS, lease_id, wait.process, waiter)
         self._queues.give_reservations(name, self.now_ms)
@@ -668,7 +689,7 @@ class KVMachine:
         self._end(lease_id, UNTRIED)
         return queue_commands.encode_granted(None)
 
-    def _leave(self, name: bytes, declared: Declared, wait: Wait) -> QueueEntry | None:
+    def _declare_and_end_waiter(self, name: bytes, declared: Declared, wait: Wait) -> QueueEntry | None:
         """Stores the caller's settings, and ends the lease with which it has waited. Returns that waiter, if any."""
         self._queues.declare(name, declared)
         if not wait.waiter:
@@ -678,6 +699,7 @@ class KVMachine:
         return waiter
 
     def _new_lease(self, ttl_ms: int, holder: bytes) -> int:
+        """Grants a lease, and returns its id: the next write number, which is taken only if the grant succeeds."""
         self._leases.grant(self._keys.write_count + 1, ttl_ms, holder, self.now_ms)
         return self._keys.next_number()
 
@@ -761,7 +783,7 @@ class KVMachine:
                 f"these bytes are not a snapshot of the store ({broken}): restore another one"
             ) from broken
         # Snapshots in progress keep reading the old keyspace, which no longer changes.
-        self._hold(state.limits, keys, leases, state.leases, state.rates)
+        self._set_state(state.limits, keys, leases, state.leases, state.rates)
         self.now_ms = state.now_ms
 
 

@@ -21,7 +21,9 @@ from raft_actors.kv.server.keyspace import Keyspace
 def merged(stored: Settings, declared: Declared, *, required: str | None = None) -> Settings:
     """Returns the settings in force for a command: the stored ones, and those that only its handle names.
 
-    Raises `InvalidArgument` if they differ at a handle's first use, or if neither has the setting `required`.
+    Raises `InvalidArgument` if neither has the setting `required`, or if the two differ at a handle's first use. For
+    example, the store has `permits=4` and a handle says `permits=8`. The handle's first command is rejected. But a
+    handle that was accepted before `configure` stored the 4 keeps working, and the 4 is in force.
     """
     if declared.is_first_use:
         for setting, given in sorted(declared.settings.items()):
@@ -37,7 +39,7 @@ class NamedTable(Protocol):
     """The interface that the tables of semaphores, barriers, queues and rate limiters share."""
 
     def names_in_use(self) -> Iterable[bytes]:
-        """The names that may have no key, in any order."""
+        """The names that are in use now, in any order. Such a name need not have lasting settings, and so a key."""
 
     def settings(self, name: bytes) -> Settings:
         """All stored settings of the name, lasting or not."""
@@ -82,7 +84,7 @@ class NameTable:
     def page(self, in_use: Iterable[bytes], prefix: bytes, start_after: bytes, limit: int) -> list[bytes]:
         """Returns the first names with this prefix that have a key or are `in_use`, ascending."""
         names: set[bytes] = set()
-        for head in (self._prefix, OVERFLOW + bytes((self._kind,))):
+        for head in (self._prefix, OVERFLOW + bytes((self._kind,))):  # lasting settings, and overflowed rate limiters
             keys = islice(self._keys.walk(head + prefix, head + start_after), limit)
             names.update(key.removeprefix(head) for key in keys)
         names.update(name for name in in_use if name > start_after and name.startswith(prefix))

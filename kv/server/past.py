@@ -3,6 +3,9 @@
 The store numbers its writes, and *point* n is the state after write n. keyspace.py records here what each write has
 replaced, and `PastView` undoes the writes after a point.
 
+For example, write 12 changes "a" from 1 to 2, and write 15 deletes "a". A read at point 10 finds that write 12 is the
+key's first write after that point, and returns what write 12 has replaced: 1.
+
 This history is bounded and not replicated. A server starts to keep it at a transaction's first read, and stops once all
 points that it has given to readers have been dropped.
 """
@@ -49,6 +52,7 @@ class Past:
         self._removed_at: dict[bytes, int] = {}
         """The number of each key's last removal."""
         self._removed = SortedKeys([])
+        """The keys of `_removed_at` in order, so that a scan of an earlier point finds keys that no longer exist."""
         self._writes: deque[tuple[int, bytes, int]] = deque()
         """Number, key and size of each write, oldest first."""
         self._size_bytes = 0
@@ -75,7 +79,7 @@ class Past:
         numbers = self._numbers[key]
         if numbers[-1] == number:
             del self._numbers[key]
-        elif numbers[middle := len(numbers) // 2] <= number:
+        elif numbers[middle := len(numbers) // 2] <= number:  # trim half at once: each trim shifts the whole list
             del numbers[:middle]
         if self._removed_at.get(key) == number:
             del self._removed_at[key]
@@ -84,8 +88,8 @@ class Past:
     def value(self, key: bytes, present: Rope | None, point: int) -> Rope | None:
         """Returns what the key held at the point, given what it holds now."""
         numbers = self._numbers.get(key, ())
-        after = bisect_right(numbers, point)
-        return self._before[numbers[after]] if after < len(numbers) else present
+        first_later = bisect_right(numbers, point)
+        return self._before[numbers[first_later]] if first_later < len(numbers) else present
 
     def removed(self, prefix: bytes, after: bytes | None) -> Iterator[bytes]:
         """Yields the keys with this prefix after `after` that were removed lately, ascending."""
@@ -109,5 +113,6 @@ class PastView:
         return None if stored is None else stored.join()
 
     def walk(self, prefix: bytes, after: bytes | None) -> Iterator[bytes]:
+        """Yields the keys that existed at the point. Each of them exists now, or was removed since, or both."""
         keys = heapq.merge(self._present.walk(prefix, after), self._past.removed(prefix, after))
         return (key for key, _ in groupby(keys) if self.get(key) is not None)

@@ -4,7 +4,13 @@ A queue *entry* is an item, or a *waiter*: a blocked consumer or producer. As ke
 the quota without further code. queues.py decides when an entry changes its state, for example from waiting to claimed.
 
 An entry's key holds all that is known of it except an item's value. So the keys of one state are in the order of
-delivery, and a change of state copies no value. Two indexes are keys too; only the counts are derived.
+delivery, and a change of state copies no value. Two indexes are keys too, and only the counts are derived:
+
+    ITEM <queue> _END <state> <number> <tries> <due time> <tag length> <tag> <error>    an entry, with the item's value
+    ITEM _END "d" <due time> <the entry's key>       index of the delays and reservations, by the time when they end
+    ITEM _END "k" <queue> _END <the item's key=>     index of the deduplication keys that unfinished items have taken
+
+An *unfinished* item is waiting, delayed or claimed. A claimed item and a waiter are written with their lease.
 """
 
 from __future__ import annotations
@@ -26,10 +32,11 @@ _HEAD: Final = Struct(">BQBQH")
 """After `ITEM`, the name and `_END`: state, number, tries, due time, length of the tag; then tag and error."""
 _INDEXES: Final = ITEM + _END
 _DUE: Final = _INDEXES + b"d"
-"""Then a due time of 8 bytes, and the key of the entry that is due."""
+"""Prefix of the index of due times. A due time of 8 bytes follows, and the key of the entry that is due."""
 _TAKEN: Final = _INDEXES + b"k"
-"""Then a queue's name, `_END`, and the `key=` of an unfinished item."""
+"""Prefix of the index of deduplication keys. A queue's name follows, `_END`, and the `key=` of an unfinished item."""
 NO_VALUE: Final = bytes((ValueKind.BYTES,))
+"""The encoded value of waiters and index keys: empty bytes."""
 
 
 class EntryState(IntEnum):
@@ -44,12 +51,13 @@ class EntryState(IntEnum):
     PRODUCER = 6
     PRODUCER_WITH_RESERVATION = 7
     LATE = 8
-    """A waiter that has left its reservation unused."""
+    """A waiter whose reservation has expired unused. Nothing is reserved for it, but it is served as if it still had a
+    reservation when its command arrives."""
 
 
 UNFINISHED: Final = (EntryState.CLAIMED, EntryState.WAITING, EntryState.DELAYED)
 ITEM_STATES: Final = (EntryState.DEAD, *UNFINISHED)
-_NONE: Final = (0,) * len(EntryState)
+_ZERO_COUNTS: Final = (0,) * len(EntryState)
 
 
 class QueueEntry(NamedTuple):
@@ -58,7 +66,7 @@ class QueueEntry(NamedTuple):
     name: bytes
     state: int
     number: int
-    """The number of the write with which it came."""
+    """The write number at which the item was added or the waiter first joined. It orders the entries of one state."""
     tries: int = 0
     due_ms: int = 0
     """The log time at which a delay or a reservation ends; 0: none."""
@@ -120,7 +128,7 @@ class Entries:
         self._keys = keys
         self._counts: dict[bytes, list[int]] = {}
         """For each queue that has entries, how many are in each state."""
-        self.totals: Final = list(_NONE)
+        self.totals: Final = list(_ZERO_COUNTS)
         """How many entries of all queues together are in each state."""
         for key in keys.walk(ITEM, None):
             if not is_index(key):
@@ -133,7 +141,7 @@ class Entries:
 
     def counts(self, name: bytes) -> Sequence[int]:
         """How many entries of the queue are in each state."""
-        return tuple(self._counts.get(name, _NONE))
+        return tuple(self._counts.get(name, _ZERO_COUNTS))
 
     def walk(self, name: bytes, state: EntryState, first: int = 0) -> Iterator[QueueEntry]:
         """Yields the entries in this state from the number `first` on. Nothing may change meanwhile."""
@@ -144,7 +152,7 @@ class Entries:
         return list(islice(self.walk(name, state), count)) if count > 0 else []
 
     def first_with_tag(self, name: bytes, state: EntryState, tag: bytes, count: int) -> list[QueueEntry]:
-        """Like `first`, among the waiters of one process. It reads the keys of all waiters in that state."""
+        """Returns the first `count` waiters of the process `tag`. It may read the keys of all waiters in that state."""
         keys = (key for key in self._keys.walk(ITEM + name + _END + bytes((state,)), None) if key.endswith(tag))
         return list(map(parse_entry, islice(keys, count)))
 
@@ -163,8 +171,10 @@ class Entries:
         """Yields unfinished items, among them the one with this `key=` if it exists. That item comes first or second,
         unless it is a dead letter that was retried: then all older items may come before it.
 
-        The index of keys holds no number. But `add` writes an item, perhaps its due time, and then its key, and `move`
-        keeps that key. So the version of the index key is the item's number plus 1 or 2.
+        The index of deduplication keys does not store the item's number, but its version reveals the number. `add`
+        writes the item, perhaps its due time, and then the index key, which `move` leaves alone. So the index key's
+        version is the item's number plus 1 or 2, and the search starts there. A retried dead letter has a newer index
+        key, so a second pass starts from 0.
         """
         if version := self._keys.version(_TAKEN + name + _END + key):
             for first in (max(0, version - 2), 0):
@@ -222,7 +232,7 @@ class Entries:
         return value
 
     def _count(self, entry: QueueEntry, change: int) -> None:
-        counts = self._counts.get(entry.name) or self._counts.setdefault(entry.name, list(_NONE))
+        counts = self._counts.get(entry.name) or self._counts.setdefault(entry.name, list(_ZERO_COUNTS))
         counts[entry.state] += change
         self.totals[entry.state] += change
         if change < 0 and not any(counts):

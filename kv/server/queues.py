@@ -8,6 +8,12 @@ makes it a dead letter after its last try. So an item may be processed twice, bu
 A *waiter* is a blocked consumer or producer. It may have died, so it is not handed an item, but a *reservation*: a
 short-lived right to claim or add one. Each change ends with `give_reservations`, which matches the available items and
 free capacity with the first waiters.
+
+For example, consumers A and B wait, and an item arrives. A gets the reservation and a notification, and claims the
+item. If A does not claim within `RESERVATION_MS`, `advance` ends the reservation, and B gets the next one.
+
+Enqueues and acknowledgements may be part of a transaction, which must do everything or nothing. So they have two steps:
+`check` changes nothing and returns a `QueuePlan`, and `apply` carries the plan out.
 """
 
 from __future__ import annotations
@@ -59,7 +65,7 @@ ITEM_OVERHEAD_BYTES: Final = 24
 
 
 class Side(NamedTuple):
-    """One of a queue's two wait queues."""
+    """A queue's waiting consumers, or its waiting producers: the two states that such a waiter can be in."""
 
     waits: EntryState
     has_reservation: EntryState
@@ -118,6 +124,7 @@ class QueueTable:
         return plan
 
     def _check_dequeues(self, plan: QueuePlan, dequeues: Sequence[Dequeue]) -> None:
+        """Adds the items with these keys to `plan.removed`. Rejects the command if the search passes too many items."""
         removed, passed_count = dict.fromkeys(plan.removed), 0
         for name, key in dequeues:
             for entry in self._entries.candidates(name, key):
@@ -128,14 +135,16 @@ class QueueTable:
         plan.removed[:] = removed
 
     def _check_enqueues(self, plan: QueuePlan, enqueues: Sequence[Enqueue]) -> None:
-        growth = Counter[bytes]()
+        """Adds the enqueues to the plan, without the items that are duplicates. Raises `Full`."""
+        growth = Counter[bytes]()  # by queue: the plan's net change of the number of unfinished items
         growth.subtract(entry.name for entry in plan.removed)
         taken = {(entry.name, entry.tag): False for entry in plan.removed}
         for enqueue in enqueues:
             name = enqueue.name
             settings = plan.settings[name] = merged(plan.settings.get(name) or self.settings(name), enqueue.declared)
             items = [item for item in enqueue.items if self._is_new(name, item, taken)]
-            growth[name] += (count := sum(item.error is None for item in items))
+            count = sum(item.error is None for item in items)  # an item with an error is loaded as a dead letter
+            growth[name] += count
             waiter = None if enqueue.waiter in plan.ended else self._waiter(name, enqueue.waiter)
             if count and not enqueue.is_forced:
                 self._check_capacity(name, settings.get("maxsize", 0), growth[name], waiter)
@@ -146,7 +155,10 @@ class QueueTable:
             require_count(len(plan.added))
 
     def _is_new(self, name: bytes, item: NewItem, taken: dict[tuple[bytes, bytes], bool]) -> bool:
-        """Whether the item is no duplicate. `taken` has the keys that the plan takes or frees, and gets the item's."""
+        """Whether the item is no duplicate. Records the item's key in `taken`.
+
+        `taken` overrides the stored index: by (queue, key), True if the plan takes the key, False if it frees the key.
+        """
         if not item.key or item.error is not None:
             return True
         was_taken = taken.get((name, item.key), self._entries.is_taken(name, item.key))
@@ -154,6 +166,7 @@ class QueueTable:
         return not was_taken
 
     def _check_capacity(self, name: bytes, maxsize: int, growth: int, waiter: QueueEntry | None) -> None:
+        """Raises `Full`. Reserved capacity counts as used, unless this producer has had a reservation itself."""
         counts = self._entries.counts(name)
         count = _unfinished(counts) + (0 if _had_reservation(waiter, PRODUCERS) else counts[PRODUCERS.has_reservation])
         if maxsize and count + growth > maxsize:
@@ -166,7 +179,8 @@ class QueueTable:
         return added - removed + sum(self._settings_growth(*each) for each in plan.settings.items())
 
     def _settings_growth(self, name: bytes, settings: Settings) -> int:
-        """The settings of a queue that has items count as no growth, so that any consumer can drain a full store."""
+        """Returns by how much storing the settings grows the state. For a queue that has items it returns 0, so that
+        any consumer can drain a full store."""
         counts = self._entries.counts(name)
         return 0 if any(counts[state] for state in ITEM_STATES) else self._names.growth_bytes(name, settings)
 
@@ -178,7 +192,8 @@ class QueueTable:
             self._names.update(name, settings)
         for name, item in plan.added:
             self._entries.add(new_entry(name, item, self._keys.write_count + 1, now_ms), item.value)
-        for name in {entry.name: None for entry in plan.removed} | plan.settings:
+        changed_queues = {entry.name: None for entry in plan.removed} | plan.settings  # an ordered set
+        for name in changed_queues:
             self.give_reservations(name, now_ms)
 
     # -- claiming and giving back -------------------------------------------------------------------------------------
@@ -229,7 +244,7 @@ class QueueTable:
     # -- waiters ------------------------------------------------------------------------------------------------------
 
     def join(self, name: bytes, side: Side, lease_id: int, process: bytes, before: QueueEntry | None) -> None:
-        """Makes the lease a waiter. It keeps the position of the waiter that the same call was `before`."""
+        """Makes the lease a waiter. If the same call has waited already, as the waiter `before`, it keeps its place."""
         entry = QueueEntry(name, side.waits, lease_id if before is None else before.number, tag=process)
         self._entries.add(entry, lease_id=lease_id)
 
@@ -243,6 +258,7 @@ class QueueTable:
         return _had_reservation(self._waiter(name, lease_id), side)
 
     def _waiter(self, name: bytes, lease_id: int) -> QueueEntry | None:
+        """Returns the lease's entry if the lease is a waiter of this queue. Such a lease has exactly one queue key."""
         entries = map(parse_entry, self._leases.queue_keys(lease_id)[:1])
         return next((entry for entry in entries if entry.name == name and entry.state not in ITEM_STATES), None)
 
@@ -250,14 +266,15 @@ class QueueTable:
         """After a change of the queue, notifies the next waiters, and the callers that wait for the queue to drain."""
         counts = self._entries.counts(name)
         if counts[EntryState.CONSUMER]:
-            self._serve(name, CONSUMERS, counts[EntryState.WAITING], now_ms)
+            self._reserve_for(name, CONSUMERS, counts[EntryState.WAITING], now_ms)
         if counts[EntryState.PRODUCER]:
             maxsize = self.settings(name).get("maxsize")
-            self._serve(name, PRODUCERS, maxsize - _unfinished(counts) if maxsize else RESERVATIONS_MAX, now_ms)
+            self._reserve_for(name, PRODUCERS, maxsize - _unfinished(counts) if maxsize else RESERVATIONS_MAX, now_ms)
         if not _unfinished(counts):
             self._keys.notify(DRAINED_NEWS + name)
 
-    def _serve(self, name: bytes, side: Side, supply: int, now_ms: int) -> None:
+    def _reserve_for(self, name: bytes, side: Side, supply: int, now_ms: int) -> None:
+        """Gives reservations to the first waiters of one side, until they cover `supply`: the items or free places."""
         count = min(supply, RESERVATIONS_MAX) - self._entries.counts(name)[side.has_reservation]
         for waiter in self._entries.first(name, side.waits, count):
             lease_id = self._entries.lease_id(waiter)
@@ -274,7 +291,8 @@ class QueueTable:
     def advance(self, now_ms: int, budget: int) -> int:
         """Ends the delays and reservations that are due, the longest overdue first, as far as the log entry has
         `budget` for the work. Returns the work done, in removed keys."""
-        moved, moved_max, changed = 0, budget // DUE_WORK, dict[bytes, None]()
+        moved, moved_max = 0, budget // DUE_WORK
+        changed = dict[bytes, None]()  # the queues with a moved entry, as an ordered set
         while moved < moved_max and (entry := self._entries.pop_due(now_ms)) is not None:
             if entry.state in ITEM_STATES:
                 self._entries.move(entry, entry.to(EntryState.WAITING))
@@ -287,8 +305,11 @@ class QueueTable:
         return moved * DUE_WORK
 
     def _evict(self, late: QueueEntry, count_max: int) -> int:
-        """Ends a reservation, and removes the other waiters of its process, which may be dead. Returns the cost in
-        moves."""
+        """Ends the unused reservation of the waiter `late`. Returns the additional cost, in moves of entries.
+
+        The waiter's process may be dead, and each of its other waiters would then delay the queue by another
+        reservation. So those waiters are removed and notified. If the process is alive, they join again.
+        """
         side = CONSUMERS if late.state == CONSUMERS.has_reservation else PRODUCERS
         self._entries.move(late, late.to(EntryState.LATE), self._entries.lease_id(late))
         scanned = self._entries.counts(late.name)[side.waits]
@@ -393,9 +414,10 @@ class QueueTable:
 
 
 def new_entry(name: bytes, item: NewItem, number: int, now_ms: int) -> QueueEntry:
+    """Returns the entry for an enqueued item: waiting, delayed, or a dead letter if the item comes with an error."""
     if item.error is not None:
         return QueueEntry(name, EntryState.DEAD, number, item.tries, 0, item.key, item.error)
-    return _after(QueueEntry(name, EntryState.WAITING, number, item.tries, 0, item.key), item.delay_ms, now_ms)
+    return _delayed_by(QueueEntry(name, EntryState.WAITING, number, item.tries, 0, item.key), item.delay_ms, now_ms)
 
 
 def _released(claimed: QueueEntry, release: Release, settings: Settings, now_ms: int) -> QueueEntry:
@@ -408,10 +430,10 @@ def _released(claimed: QueueEntry, release: Release, settings: Settings, now_ms:
         first_s, longest_s = settings.get("backoff_s", BACKOFF_S)
         delay_ms = round(min(first_s * 2.0 ** (tries - 1), longest_s) * 1000)
     tries = tries if release.is_try else max(0, tries - 1)
-    return _after(QueueEntry(name, EntryState.WAITING, number, tries, 0, key), delay_ms, now_ms)
+    return _delayed_by(QueueEntry(name, EntryState.WAITING, number, tries, 0, key), delay_ms, now_ms)
 
 
-def _after(waiting: QueueEntry, delay_ms: int, now_ms: int) -> QueueEntry:
+def _delayed_by(waiting: QueueEntry, delay_ms: int, now_ms: int) -> QueueEntry:
     return waiting.to(EntryState.DELAYED, now_ms + delay_ms) if delay_ms else waiting
 
 

@@ -66,7 +66,7 @@ class TokenBucket(NamedTuple):
         return int(self.settings["per_s"] * (TOKEN // 1000))
 
     def due_ms(self, count: int) -> int:
-        """Returns the log time at which it holds `count` tokens."""
+        """Returns the log time at which it holds `count` tokens. Dividing the negative shortfall rounds the wait up."""
         return self.at_ms - (self.level - count * TOKEN) // self.gain_per_ms
 
     def settled(self, now_ms: int, settings: Settings) -> TokenBucket:
@@ -94,6 +94,7 @@ class RateTable:
         self._may_overflow = True
         self._lasting = NameTable(keys, NameKind.RATE_LIMITER)
         self._buckets = dict(buckets)
+        """The table: the buckets that are refilling, without those that have overflowed into keys."""
         self._full_at = Deadlines((name, bucket.due_ms(bucket.burst)) for name, bucket in self._buckets.items())
 
     def rows(self) -> list[tuple[bytes, TokenBucket]]:
@@ -114,7 +115,8 @@ class RateTable:
 
     @contextmanager
     def without_overflow(self) -> Iterator[None]:
-        """The rule of `Opcode.TAKE` and `Opcode.CONFIGURE`: a bucket beyond the table raises `OperationRejected`."""
+        """Applies the rule of the old opcodes `TAKE` and `CONFIGURE`: a bucket that does not fit into the table raises
+        `OperationRejected` instead of overflowing."""
         self._may_overflow = False
         try:
             yield
@@ -132,7 +134,7 @@ class RateTable:
             raise BURST_EXCEEDED.of(count=count, burst=bucket.burst)
         if bucket.level < count * TOKEN:
             raise RATE_EXCEEDED.of(wait_ms=bucket.due_ms(count) - now_ms)
-        self._keep(name, bucket._replace(level=bucket.level - count * TOKEN))
+        self._store_bucket(name, bucket._replace(level=bucket.level - count * TOKEN))
         return bucket.level // TOKEN - count
 
     def _bucket(self, name: bytes, settings: Settings) -> TokenBucket:
@@ -144,8 +146,11 @@ class RateTable:
             return parse_overflow(key, self._keys.value(key))
         return self._buckets.get(name)
 
-    def _keep(self, name: bytes, bucket: TokenBucket, other_growth_bytes: int = 0) -> None:
-        """`other_growth_bytes`: by how much the rest of the command grows the state. Raises `StoreFull`."""
+    def _store_bucket(self, name: bytes, bucket: TokenBucket, other_growth_bytes: int = 0) -> None:
+        """Stores the bucket in the table, or else in an internal key. Raises `StoreFull`.
+
+        `other_growth_bytes`: by how much the rest of the command grows the state.
+        """
         key, full_ms = _PREFIX + name, bucket.due_ms(bucket.burst)
         if name in self._buckets or len(self._buckets) < LIMITERS_MAX:
             self._keys.remove(key)
@@ -172,7 +177,7 @@ class RateTable:
         settings = {**before, **changes}
         if "per_s" in settings:
             bucket = self._bucket(name, before if "per_s" in before else settings).settled(now_ms, settings)
-            self._keep(name, bucket, self._lasting.growth_bytes(name, changes))
+            self._store_bucket(name, bucket, self._lasting.growth_bytes(name, changes))
         self._lasting.update(name, changes)
 
     def forget(self, name: bytes, now_ms: int) -> bool:

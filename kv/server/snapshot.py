@@ -2,6 +2,13 @@
 
 A snapshot is a flat stream of msgpack fields: limits, counters, leases and rate limiters, then each key with its
 *record* (value, version, lease and expiry). `KVMachine` uses this file, and so does `raft-kv dump`.
+
+    header          format, limits, write count, log time, end of the pause, numbers of leases, limiters and keys
+    each lease      id, TTL, deadline, holder, wait queue, permits, rank or flags, cohort (see `LeaseRow`)
+    each limiter    name, and its packed settings, level and time
+    each key        key, record (key_records.py); in ascending order
+
+Queues and lasting settings are internal keys, so they need no section of their own.
 """
 
 from __future__ import annotations
@@ -42,7 +49,8 @@ FRAGMENT_BYTES_MAX: Final = 256 * 1024
 """Most bytes of keys and records that are packed in one step."""
 HOLDS_OR_CONFIRMED: Final = 1
 WANTS_LOCK: Final = 2
-"""A lease in a wait queue has no rank, so a snapshot stores the sum of these flags in that field."""
+"""The flags of a lease that is in a wait queue. Such a lease has no rank, so the rank's field stores their sum. The
+first flag means "holds" at a lock or semaphore, and "has confirmed" at a barrier."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,19 +103,27 @@ def read_snapshot(chunks: Iterable[memoryview]) -> SnapshotContent:
 
 
 def lease_fields(row: LeaseRow) -> tuple[int | bytes, ...]:
+    """Returns the eight fields that a snapshot stores for a lease."""
     flags = HOLDS_OR_CONFIRMED * (row.is_holder or row.is_confirmed) + WANTS_LOCK * row.wants_lock
     return *row[:4], row.wait_queue, row.permits, flags if row.wait_queue else row.rank, row.cohort
 
 
 def _read_lease(reader: FieldReader, write_count: int) -> LeaseRow:
     lease = LeaseRow(
-        reader.read_count(write_count),
-        *(reader.read(int), reader.read(int), reader.read(bytes)),
-        *(reader.read(bytes), reader.read_count(names.COUNT_MAX)),
-        *(reader.read_count(names.COUNT_MAX), reader.read_count(write_count)),
+        lease_id=reader.read_count(write_count),
+        ttl_ms=reader.read(int),
+        deadline_ms=reader.read(int),
+        holder=reader.read(bytes),
+        wait_queue=reader.read(bytes),
+        permits=reader.read_count(names.COUNT_MAX),
+        rank=reader.read_count(names.COUNT_MAX),
+        cohort=reader.read_count(write_count),
     )
-    is_consistent = bool(lease.wait_queue) != bool(lease.cohort) or not any(lease[4:])
-    is_void_contender = not lease.ttl_ms and any(lease[4:])
+    # A contender is either in a wait queue or has passed a barrier (`cohort`), never both. Any other lease leaves all
+    # fields from `wait_queue` on empty.
+    has_contender_fields = any(lease[4:])
+    is_consistent = bool(lease.wait_queue) != bool(lease.cohort) or not has_contender_fields
+    is_void_contender = not lease.ttl_ms and has_contender_fields
     if not lease.lease_id or lease.ttl_ms < 0 or lease.deadline_ms < 0 or not is_consistent or is_void_contender:
         raise Malformed("a lease is invalid")
     if not lease.wait_queue:
@@ -134,7 +150,11 @@ def _read_bucket(reader: FieldReader) -> tuple[bytes, TokenBucket]:
 
 
 def pack_keys(runs: Iterable[list[tuple[bytes, Record]]]) -> Iterator[bytes]:
-    """Yields each key and its record as two fields. The bytes do not depend on where the runs end."""
+    """Yields each key and its record as two fields. A *run* is a list of consecutive keys with their records.
+
+    A small run is packed in one step. A run with long values is yielded part by part, so that no value is copied. The
+    bytes are the same either way, and do not depend on where the runs end.
+    """
     for run in filter(None, runs):
         fields: list[Any] = list(chain.from_iterable(run))
         if Rope not in map(type, fields) and sum(map(len, fields)) <= FRAGMENT_BYTES_MAX:
@@ -147,13 +167,15 @@ def pack_keys(runs: Iterable[list[tuple[bytes, Record]]]) -> Iterator[bytes]:
 
 
 def _read_blocks(reader: FieldReader, write_count: int, lease_ids: set[int], count: int) -> Iterator[Block]:
-    before = b""
+    """Reads and validates `count` keys with their records, a block at a time."""
+    before = b""  # the last key of the previous block
     while count:
         fields = reader.read_byte_fields(2 * min(count, BLOCK_KEYS_MAX))
-        if len(fields) % 2:
+        if len(fields) % 2:  # the reader may return fewer fields, and has stopped between a key and its record
             fields.append(reader.read(bytes))
         keys = fields[::2]
-        if not all(map(lt, [before, *keys], keys)):
+        is_ascending = all(map(lt, [before, *keys], keys))  # compares each key with its predecessor
+        if not is_ascending:
             raise Malformed("the keys are not in order")
         block = _check_records(keys, fields[1::2], write_count)
         if any(lease_id not in lease_ids for _, lease_id in block.leased):
@@ -166,7 +188,7 @@ def _read_blocks(reader: FieldReader, write_count: int, lease_ids: set[int], cou
 
 
 def _check_records(keys: list[bytes], records: list[bytes], write_count: int) -> Block:
-    """Checks column by column, which takes a third of the time of a loop over the keys."""
+    """Validates the records and returns their block. Works by column, in a third of the time of a loop over keys."""
     if min(map(len, records)) < BODY_AT:
         raise Malformed("a record is cut off")
     versions, lease_ids, expiries = zip(*map(HEAD.unpack_from, records), strict=True)
@@ -174,13 +196,16 @@ def _check_records(keys: list[bytes], records: list[bytes], write_count: int) ->
         raise Malformed("a version is beyond the last write")
     if not KIND_BYTES.issuperset(map(itemgetter(HEAD.size), records)):
         raise Malformed("a value is of no known kind")
-    leased, expiring = (list(compress(zip(keys, column, strict=True), column)) for column in (lease_ids, expiries))
+    # The (key, lease) and (key, expiry) pairs whose number is not 0.
+    leased = list(compress(zip(keys, lease_ids, strict=True), lease_ids))
+    expiring = list(compress(zip(keys, expiries, strict=True), expiries))
     return Block(keys, records, leased, expiring)
 
 
 def _check_internal_keys(block: Block) -> None:
     for key, record in zip(block.keys, block.records, strict=True):
         _, lease_id, expires_ms = HEAD.unpack_from(record)
+        # Among the internal keys, all overflowed rate limiters expire, and no other key does.
         if key >= INTERNAL and bool(expires_ms) != key.startswith(OVERFLOW):
             raise Malformed("a key's expiry is invalid")
         if key.startswith(OVERFLOW):

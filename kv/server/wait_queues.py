@@ -6,6 +6,10 @@ to join. A *cohort* is the parties that pass a barrier together.
 
 A wait queue exists while it has contenders, and keeps its number of permits or parties for that long. A number that
 `configure` has set is kept until it is deleted (names.py).
+
+For example, a semaphore with 2 permits has the contenders [41, 42, 45], of which the first two are holders. When lease
+41 ends, the table *admits* 45: it makes 45 a holder, and notifies its caller. `SemaphoreTable` and `BarrierTable` have
+the rules, their base class has the lists, and `WaitQueues` holds one table of each kind.
 """
 
 from __future__ import annotations
@@ -47,7 +51,8 @@ class WaitQueueTable(ABC):
 
     _kind: ClassVar[NameKind]
     _setting: ClassVar[str]
-    _mark: ClassVar[bytes]
+    """The name of the setting that `_WaitQueue.count` holds."""
+    _name_prefix: ClassVar[bytes]
     """Precedes the names of this table in listings, notifications and snapshots."""
 
     def __init__(self, keys: Keyspace, leases: LeaseTable) -> None:
@@ -87,12 +92,12 @@ class WaitQueueTable(ABC):
         """Yields the contenders of one name, in order."""
         for lease_id in self._queues[name].contenders if name in self._queues else ():
             at = self.position(lease_id, now_ms)
-            permits = 0 if self._mark else at.permits
+            permits = 0 if self._name_prefix else at.permits  # only barriers have a prefix, and they list no permits
             holder = self._leases.holder(lease_id, now_ms)
-            yield Contender(self._mark + name, permits, at.before_count, lease_id, *holder, at.holds)
+            yield Contender(self._name_prefix + name, permits, at.before_count, lease_id, *holder, at.holds)
 
     def all_contenders(self, prefix: bytes, now_ms: int) -> Iterator[Contender]:
-        for name in sorted(name for name in self._queues if (self._mark + name).startswith(prefix)):
+        for name in sorted(name for name in self._queues if (self._name_prefix + name).startswith(prefix)):
             yield from self.contenders(name, now_ms)
 
     def _append(self, lease_id: int, name: bytes, count: int) -> _WaitQueue:
@@ -151,7 +156,7 @@ class SemaphoreTable(WaitQueueTable):
     A lock takes all permits of the semaphore of its name, so its holder is alone whatever the settings are.
     """
 
-    _kind, _setting, _mark = NameKind.SEMAPHORE, "permits", b""
+    _kind, _setting, _name_prefix = NameKind.SEMAPHORE, "permits", b""
 
     def __init__(self, keys: Keyspace, leases: LeaseTable, rows: Iterable[LeaseRow] = ()) -> None:
         super().__init__(keys, leases)
@@ -163,7 +168,8 @@ class SemaphoreTable(WaitQueueTable):
                 if row.wants_lock:
                     self._locks.add(row.lease_id)
         self._backlog: set[bytes] = set()
-        """The names whose first waiter could be admitted. It is derived from the state, so snapshots omit it."""
+        """The names whose first waiter could hold, but has not been admitted yet, for example because of
+        `ADMITTED_PER_COMMAND`. It is derived from the state, so snapshots omit it."""
         self.resume()
 
     def row(self, row: LeaseRow) -> LeaseRow:
@@ -199,7 +205,7 @@ class SemaphoreTable(WaitQueueTable):
 
     def position(self, lease_id: int, now_ms: int) -> WaitPosition:
         _, queue, before_count = self._find(lease_id)
-        permits = 1 if lease_id in self._locks else queue.count or 1
+        permits = 1 if lease_id in self._locks else (queue.count or 1)
         holds = before_count < queue.holder_count
         return WaitPosition(lease_id, before_count, permits, holds, pause_ms=self._leases.pause_ms(now_ms))
 
@@ -210,11 +216,13 @@ class SemaphoreTable(WaitQueueTable):
     # -- admitting ----------------------------------------------------------------------------------------------------
 
     def _has_space(self, queue: _WaitQueue, permits: int, *, is_lock: bool) -> bool:
+        """Whether one more contender could hold now. `is_lock`: that contender wants all permits."""
         if not queue.holder_count:
             return not self._leases.is_paused
         return queue.holder_count < permits and not is_lock and queue.contenders[0] not in self._locks
 
     def _may_admit(self, queue: _WaitQueue) -> bool:
+        """Whether there is a waiter, and the first waiter could hold now."""
         if queue.holder_count == len(queue.contenders):
             return False
         return self._has_space(queue, queue.count, is_lock=queue.contenders[queue.holder_count] in self._locks)
@@ -246,7 +254,7 @@ class SemaphoreTable(WaitQueueTable):
         return 0 if self._backlog else None
 
     def resume(self) -> None:
-        """Finds the waiters that could hold: in a snapshot, and when the pause after a restore has ended."""
+        """Rebuilds the backlog: after a snapshot was loaded, and when the pause of grants after a restore has ended."""
         self._backlog = {name for name, queue in self._queues.items() if self._may_admit(queue)}
 
     def admit_backlog(self) -> None:
@@ -275,11 +283,12 @@ class BarrierTable(WaitQueueTable):
     party is slow to confirm. So a confirmation is valid only while the store keeps hearing from the party.
     """
 
-    _kind, _setting, _mark = NameKind.BARRIER, "parties", BARRIER
+    _kind, _setting, _name_prefix = NameKind.BARRIER, "parties", BARRIER
 
     def __init__(self, keys: Keyspace, leases: LeaseTable, rows: Iterable[LeaseRow] = ()) -> None:
         super().__init__(keys, leases)
         self._passed: dict[int, _Passed] = {}
+        """The parties that have passed, by lease. Each is kept until its lease ends, because it may ask late."""
         for row in rows:
             if row.cohort:
                 self._passed[row.lease_id] = _Passed(row.rank, row.permits, row.cohort)
@@ -316,11 +325,11 @@ class BarrierTable(WaitQueueTable):
             return
         self._leases.renew((lease_id,), now_ms)
         name, queue, _ = self._find(lease_id)
-        if len(queue.confirmed) + (lease_id not in queue.confirmed) != queue.count:
+        confirmed_with_this_party = len(queue.confirmed) + (lease_id not in queue.confirmed)
+        if confirmed_with_this_party != queue.count:
             return
-        if silent := {
-            each for each in queue.confirmed if now_ms - self._leases.renewed_ms(each) > PARTY_SILENCE_MS_MAX
-        }:
+        silent = {each for each in queue.confirmed if now_ms - self._leases.renewed_ms(each) > PARTY_SILENCE_MS_MAX}
+        if silent:
             queue.confirmed -= silent
             self._keys.next_number()
             self._keys.notify(BARRIER + name)
@@ -343,7 +352,8 @@ class BarrierTable(WaitQueueTable):
         """Removes a lease that has ended."""
         self._passed.pop(lease_id, None)
         if lease_id in self._names:
-            self._remove(lease_id)[1].confirmed.discard(lease_id)
+            _, queue, _ = self._remove(lease_id)
+            queue.confirmed.discard(lease_id)
 
     def position(self, lease_id: int, now_ms: int) -> WaitPosition:
         if (passed := self._passed.get(lease_id)) is not None:
