@@ -9,6 +9,10 @@ suspends, so a thread runs the whole coroutine with one `send(None)`, and Ctrl-C
 other exception.
 
 In a Ray task, a `ThreadWaiter` releases the task's CPU while it waits (raft_actors/client/task_cpu.py).
+
+The file has three parts: the functions that turn one definition into several methods; `Calls`, through which all
+requests of one client pass; and the two waiters, each with a `Mailbox` for waiting until another thread sends an item.
+A *deadline* (`until_s`) is a time on `time.monotonic()`.
 """
 
 from __future__ import annotations
@@ -58,6 +62,7 @@ GIVEN_BACK: Final = (
     "the call was cancelled but may still take effect in the store: any permit or queue item that it acquires there "
     "is given back, or becomes free again when its ttl_s expires"
 )
+"""The note that `note_release` adds to a `CancelledError`."""
 
 # -- one function, several methods ------------------------------------------------------------------------------------
 
@@ -66,7 +71,7 @@ Asked: TypeAlias = tuple[StoreRequest[T], float | UseDefault | None]
 """The request of a call, and its timeout in seconds."""
 
 GRACE_S: Final = 5.0
-"""`grace_s` of a client without a timeout."""
+"""Seconds that a client without a timeout gives the store for the last answer of a wait (`Calls.grace_s`)."""
 
 
 def blocking(
@@ -108,6 +113,7 @@ def awaited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[An
     async def twin(self: Any, /, *args: P.args, **options: P.kwargs) -> T:
         request, timeout_s = call(self, *args, **options)
         calls = self._calls
+        # Only a read of many keys has `found`.
         waiting = calls.perform(request, timeout_s) if request.found is None else calls.perform_many(request, timeout_s)
         del request, args, options  # only the command's bytes have to wait for the answer
         result: T = await waiting
@@ -130,7 +136,10 @@ def submitted(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[
 
 
 def _describe(method: Any, call: Callable[..., Any], returned: str) -> None:
-    """Gives `method` the docstring and signature of `call`, for `help`, with `Asked[T]` unwrapped."""
+    """Gives `method` the docstring and signature of `call`, for `help`.
+
+    `returned` is a template for the return type: "Future[{}]" turns the `Asked[int]` of `call` into `Future[int]`.
+    """
     signature = inspect.signature(call)
     result = str(signature.return_annotation).partition("[")[2].removesuffix("]")
     update_wrapper(method, call)
@@ -138,7 +147,10 @@ def _describe(method: Any, call: Callable[..., Any], returned: str) -> None:
 
 
 class TransactionScope:
-    """Marks the thread or task in which a transaction is open, and any asyncio tasks that it starts meanwhile."""
+    """Marks the thread or task in which a transaction is open, and any asyncio tasks that it starts meanwhile.
+
+    `Calls` uses the mark to reject a `store.put` inside a transaction, which would not be part of the commit.
+    """
 
     def __init__(self, group: str) -> None:
         self.group: Final = group
@@ -170,7 +182,8 @@ class Calls(Requester):
     def call_on_close(self, method: Callable[[], None]) -> None:
         """Makes `close` call this bound method, without keeping its object alive. Raises `ClientClosed`."""
         self._on_close.add(WeakMethod(method, self._on_close.discard))
-        self.require_open()  # second: `close` either finds the method, or has set `is_closed` in time
+        # Checked after the `add`. So a concurrent `close` either finds the method, or has already set `is_closed`.
+        self.require_open()
 
     def require_open(self) -> None:
         """Raises `ClientClosed` after `close`."""
@@ -192,7 +205,8 @@ class Calls(Requester):
     def _prepare(
         self, request: Request[Any], timeout_s: float | UseDefault | None
     ) -> tuple[GroupClient, float, Observe | None]:
-        # Urgent commands are those of leases and locks. They change no data, and a release must always pass.
+        # Rejects a write inside an open transaction. Urgent commands, which are those of leases and locks, are exempt:
+        # they change no data, and a release must always pass.
         if _SCOPES.get() and request.read is None and not request.is_urgent:
             self.require_no_transaction()
         return Requester._prepare(self, request, timeout_s)
@@ -207,7 +221,7 @@ class Calls(Requester):
             )
 
     def seconds(self, timeout_s: float | UseDefault | None) -> float:
-        """Like `resolve_s`, but raises `ConfigError` if the caller has given an invalid timeout."""
+        """Returns the seconds that `timeout_s` stands for; `math.inf`: no limit. Raises `ConfigError` if invalid."""
         if timeout_s is not USE_DEFAULT:
             check_timeout(limit_s(timeout_s))
         return self.resolve_s(timeout_s)
@@ -238,7 +252,7 @@ class Calls(Requester):
         return Requester.wait(self, request, timeout_s)
 
     def release_cpu(self, source: object, is_ready: Callable[[], bool], until_s: float) -> None:
-        """Like `task_cpu.release_until`, with this store's servers."""
+        """Gives the Ray task's CPU back until `is_ready()` or the deadline. `source`: the future or mailbox."""
         try:
             servers = self.shared.get().servers.cached_handles()
         except RaftActorsError:  # the client is closed, which the wait will notice
@@ -254,7 +268,7 @@ class Calls(Requester):
             logic.close()  # if it has not started, Python would warn that it was never awaited
 
     async def perform_many(self, request: StoreRequest[Any], timeout_s: float | UseDefault | None) -> Any:
-        """Like `perform`, for a read of many keys: other coroutines run while its values are decoded."""
+        """Awaits a read of many keys, and lets other coroutines run while the values are decoded."""
         assert request.found is not None, "it reads one key"
         found = await self.perform(replace(request, decode=request.found), timeout_s)
         return {key: value async for key, value in self.decoded(found)}
@@ -299,7 +313,7 @@ def left_s(until_s: float) -> float:
 
 
 def note_release(failure: BaseException) -> None:
-    """Adds a note to a `CancelledError` that whatever the call acquired is released. Replaces any earlier note."""
+    """Notes on a `CancelledError` that whatever the call acquired is released. Replaces any earlier note."""
     if isinstance(failure, asyncio.CancelledError):
         failure.__notes__ = [GIVEN_BACK]
 
@@ -368,9 +382,10 @@ class ThreadWaiter(Waiter):
     async def call(self, request: Request[T], timeout_s: float | UseDefault | None = USE_DEFAULT) -> T:
         if not task_cpu.can_release():
             return self.calls.wait(request, timeout_s)
+        # This is a Ray task. It keeps its CPU for a prompt answer, and only then waits in `result`, which releases it.
         self.calls.require_thread()
         future, keep_until_s = self.calls.submit_direct(request, timeout_s), time.monotonic() + KEEP_CPU_IN_CALL_S
-        future.attempt(KEEP_CPU_IN_CALL_S)
+        future.attempt(KEEP_CPU_IN_CALL_S)  # on the fast path, this thread sends the request itself
         if not _ends_within(future, left_s(keep_until_s)):
             await self.result(future, time.monotonic() + WAIT_GRACE_S + self.calls.resolve_s(timeout_s))
         return future.result()
@@ -382,7 +397,7 @@ class ThreadWaiter(Waiter):
         self, future: Future[T], until_s: float = math.inf, check: Callable[[], object] | None = None
     ) -> T:
         if isinstance(future, DecodedFuture):
-            future.attempt(left_s(until_s))
+            future.attempt(left_s(until_s))  # on the fast path, this thread sends the request itself
         while not future.done():
             wait_s = min(POLL_S, left_s(until_s))
             poll_at_s = time.monotonic() + wait_s
@@ -394,7 +409,7 @@ class ThreadWaiter(Waiter):
 
     async def sleep(self, seconds: float) -> None:
         with contextlib.suppress(Late):
-            await self.result(Future(), time.monotonic() + seconds)
+            await self.result(Future(), time.monotonic() + seconds)  # unlike `time.sleep`, this releases a task's CPU
 
     def mailbox(self) -> Mailbox[Any]:
         return _ThreadMailbox(self.calls)
@@ -445,7 +460,7 @@ def _keep_cpu_s(wait_s: float) -> float:
 
 
 def _ends_within(future: Future[Any], wait_s: float) -> bool:
-    """Whether the future ends in time. May raise its exception."""
+    """Waits up to `wait_s` for the future, and returns whether it has ended. May raise the future's exception."""
     try:
         future.result(wait_s)
     except TimeoutError as late:
@@ -455,7 +470,10 @@ def _ends_within(future: Future[Any], wait_s: float) -> bool:
 
 
 def _is_from_a_wait(late: TimeoutError) -> bool:
-    """Whether a future's own wait raised this error. Elapsed time cannot tell: a wall clock jump may end a wait."""
+    """Whether `Future.result` raised this error, rather than a signal handler, judged by the innermost frame.
+
+    The elapsed time cannot tell, because a jump of the wall clock may end a wait early.
+    """
     *_, (frame, _) = walk_tb(late.__traceback__)
     return frame.f_globals["__name__"] in (Future.__module__, DecodedFuture.__module__)
 

@@ -3,6 +3,10 @@
 This is the client's side. Each party is a lease in the barrier's wait queue in the store; wait_queue.py does the
 waiting.
 
+A barrier opens in two steps. First all parties arrive, and the wait queue is *complete*. The store then notifies the
+parties, and each *confirms* that it is still present: at a barrier, asking for one's position is that confirmation. The
+last confirmation opens the barrier. `_Barrier` overrides the steps of `WaitQueue` that differ from a lock's.
+
 A lock that is granted after its caller gave up can be released again, but the opening of a barrier cannot be undone. So
 a party that cannot find out whether it was counted raises an error with the outcome "unknown", and never joins the next
 round automatically.
@@ -76,7 +80,8 @@ class _Barrier(WaitQueue):
 
     async def _enter(self, attempt: Acquisition, *, waits: bool) -> WaitPosition | None:
         if (position := await super()._enter(attempt, waits=waits)) is not None:
-            self._adopted = {"parties": position.permits}  # the store forgets it between two rounds
+            # Remember the number of parties: unless it was configured, the store forgets it between two rounds.
+            self._adopted = {"parties": position.permits}
             if position.is_complete:
                 attempt.until_s = max(attempt.until_s, time.monotonic() + CONFIRM_S)
         return position
@@ -118,6 +123,7 @@ class _Barrier(WaitQueue):
 
 
 def _leave(lease: HeldLease, position: WaitPosition) -> BarrierResult:
+    """Releases the lease of a party that has passed, and returns the result of its `wait`."""
     lease.abandon()
     return BarrierResult(position.before_count, position.cohort)
 

@@ -2,6 +2,10 @@
 
 `Queue.claim` returns one of the public classes at the top. Each wraps a `HeldClaim`, which this process renews in the
 background (lease.py), and which decides whether a returned item has used up one of its *tries*.
+
+An item that has used up all its tries becomes a dead letter. So `HeldClaim._release` says at all times how the items
+would return if the claim ended now. It starts as `UNTRIED`, and uses up a try once the consumer reads a value or enters
+a `with` block. An explicit `release(...)`, or an exception from the block, replaces it (`plan_release`).
 """
 
 from __future__ import annotations
@@ -198,7 +202,7 @@ class HeldClaim(HeldLease):
 
     loss_rejection = CLAIM_LOST
     loss_in_block = CLAIM_LOST.sentence
-    is_kept = False  # a consumer that raises outside a `with` block must not keep the item from others
+    is_kept = False  # renewal stops at garbage collection, so that a forgotten claim does not keep its items forever
 
     def __init__(self, leases: Leases, ttl_s: float, queue: bytes) -> None:
         super().__init__(leases, ttl_s)
@@ -208,12 +212,14 @@ class HeldClaim(HeldLease):
         self._queue = queue
         self._release = UNTRIED
         """How the items return to the queue if the claim ends now."""
-        self._max_s = self._overrun_s = math.inf
-        """The seconds that the work may take, and the time at which they expire."""
+        self._max_s = self._overrun_at_s = math.inf
+        """The claim's `max_s`, and the time on the renewer's clock at which the work has taken that long."""
         self._ack: Future[int] | None = None
+        """The acknowledgement that `ack` has sent, if any."""
 
     def mark_waiting(self, lease_id: int) -> None:
-        """Records that the store has granted a waiter. It excludes no other holder, so the store decides on its end."""
+        """Records that the store has granted a waiter instead of items. A waiter excludes no other consumer, so the
+        local clock need not end it."""
         self.ttl_s, self.expires_locally = WAITER_TTL_MS / 1000, False
         self.mark_granted(lease_id)
 
@@ -234,7 +240,8 @@ class HeldClaim(HeldLease):
         return [self.leases.requests.decode(value) for value in self.encoded()]
 
     def values_to_take(self) -> list[Any]:
-        """Decodes the values for `get`, whose caller has not seen them yet. Only an unreadable item uses up a try."""
+        """Decodes the values for `Queue.get`. If one cannot be decoded, only that item uses up a try: the caller has
+        not seen the others."""
         values = []
         for item in self.items:
             try:
@@ -250,36 +257,40 @@ class HeldClaim(HeldLease):
         self._mark_begun()
 
     def _mark_begun(self) -> None:
+        """Records that work on the items has begun, so that an end without an acknowledgement uses up a try."""
         if self._release is UNTRIED:
             self._release = Release(is_try=True, error=b"its consumer ended the claim without an acknowledgement")
 
     def limit_to(self, max_s: float) -> None:
         """Ends the claim `max_s` seconds from now, however long this process lives."""
-        self._max_s, self._overrun_s = max_s, self.renewer.clock_s() + max_s
+        self._max_s, self._overrun_at_s = max_s, self.renewer.clock_s() + max_s
 
     @property
     def until_s(self) -> float:
-        return min(super().until_s, self._overrun_s)
+        return min(super().until_s, self._overrun_at_s)
 
     @property
     def _has_overrun(self) -> bool:
-        return self.renewer.clock_s() >= self._overrun_s
+        return self.renewer.clock_s() >= self._overrun_at_s
 
     def should_renew(self) -> bool:
         return super().should_renew() and not self._has_overrun
 
     def mark_ended(self) -> None:
-        """The renewal thread calls this after `max_s`, so the items are requeued even if their handler hangs."""
+        """Ends the claim locally. After `max_s`, also asks the store to requeue the items.
+
+        The renewal thread calls this method, so the items are requeued even if their handler hangs.
+        """
         must_release = self._has_overrun and not self.is_released and self.phase is not Phase.REQUESTED
         super().mark_ended()
         if must_release:
             self.end_in_background()
 
     def _error(self, sentence: str, outcome: Outcome) -> LeaseEnded:
-        return super()._error(f"{self._overrun}, so {sentence}" if self._has_overrun else sentence, outcome)
+        return super()._error(f"{self._overrun_reason}, so {sentence}" if self._has_overrun else sentence, outcome)
 
     @property
-    def _overrun(self) -> str:
+    def _overrun_reason(self) -> str:
         return f"the work took longer than max_s={self._max_s:g}"
 
     # -- giving back --------------------------------------------------------------------------------------------------
@@ -303,7 +314,7 @@ class HeldClaim(HeldLease):
     def end_request(self) -> StoreRequest[bool]:
         release = self._release
         if self._has_overrun and not self.is_released:
-            release = Release(True, None, self._overrun.encode())
+            release = Release(True, None, self._overrun_reason.encode())
         return self.leases.requests.release(self.id, release, self.count)
 
     def unused_command(self, lease_id: int) -> bytes:
@@ -320,7 +331,7 @@ class HeldClaim(HeldLease):
             try:
                 self._ack = waiter.submit(request, timeout_s)
                 await waiter.result(self._ack)
-            except Overloaded:  # other callers' load must not cause a second delivery
+            except Overloaded:  # send it again as urgent: other callers' load must not cause a second delivery
                 request.is_urgent = True
                 self._ack = waiter.submit(request, timeout_s)
                 await waiter.result(self._ack)
@@ -360,8 +371,11 @@ class HeldClaim(HeldLease):
 
     @contextlib.contextmanager
     def acknowledging(self, *, is_alone: bool = True) -> Iterator[None]:
-        """Wraps an acknowledgement. A renewal may report the claim as ended before the answer arrives, which is not a
-        loss. Renewal stops after an unknown outcome: the item is either done or goes to another consumer.
+        """Wraps the sending of an acknowledgement, and moves the claim to the phase that its outcome calls for.
+
+        The claim is marked as released first. A renewal may report the claim as ended before the acknowledgement's
+        answer arrives, and that must not look like a lost claim. If the acknowledgement is rejected, the claim is held
+        again, unless it was lost. After an unknown outcome renewal stops: the item is done or goes to another consumer.
 
         `is_alone`: the command acknowledges no other claim, so `ClaimLost` means this one.
         """

@@ -129,6 +129,7 @@ class _Observer(Notifications):
         super().__init__(lock._waiter, encode_name(lock._name), math.inf)
         self._request = lock._state_request
         self._reported: Leader | None = None
+        """The last result of `next_leader`. None means "no leader" only once `_has_reported` is set."""
         self._has_reported = False
 
     async def next_leader(self) -> Leader | None:

@@ -54,8 +54,11 @@ class NamedHandle(Handle):
         super().__init__(store)
         self._name = plain(name)
         self._settings = self._checked(settings)
+        """The settings that the user gave this handle."""
         self._adopted: Settings = {}
+        """The settings that the handle has learned from the store, to send again if the store forgets them."""
         self._is_compared = False
+        """Whether the store has found that `_settings` agree with the stored settings."""
 
     def _checked(self, given: Settings) -> Settings:
         settings = {
@@ -68,11 +71,12 @@ class NamedHandle(Handle):
 
     def _answer_s(self, until_s: float) -> float:
         """Returns the seconds that the store has for one answer: the rest of the wait, or the client's timeout if that
-        is longer."""
-        least_s = self._calls.grace_s if until_s else self._calls.timeout_s  # 0: the call does not wait
+        is longer. An `until_s` of 0 stands for a call that does not wait."""
+        least_s = self._calls.grace_s if until_s else self._calls.timeout_s
         return capped_s(max(least_s, left_s(until_s)))
 
     def _declared(self) -> Declared:
+        """Returns the settings to send with a command, and whether the store must still compare them."""
         if self._is_compared:
             return Declared({**self._adopted, **self._settings}, is_first_use=False)
         return Declared(self._settings, is_first_use=True)
@@ -100,7 +104,7 @@ class NamedHandle(Handle):
         self._settings = {**self._settings, **changes}
 
     async def _stored_settings(self, timeout_s: float | UseDefault | None) -> dict[str, Any]:
-        encode_name(self._name)  # as a prefix, an empty name would pass
+        encode_name(self._name)  # rejects an empty name, which the listing below would accept as a prefix
         page = await self._waiter.call(self._requests.names(self._kind, self._name, "", 1), timeout_s)
         return next((named.settings for named in page if named.name == self._name), {})
 

@@ -17,8 +17,14 @@ ENDED is final, and is only this process's view: the store may keep the lease a 
 passing through RELEASING is *lost*. `Lease`, `Permit` and `Claim` wrap a `HeldLease`, and expose only the methods that
 a user may call.
 
-A closing client marks all its leases as ended locally, but releases only those under which no work can be running. The
-store keeps the other leases until their holders release them or they expire.
+A lease is *unsettled* for as long as the store may have it and this process may have to release it. `Leases.end_all`
+goes through the unsettled leases when a client closes. It marks them all as ended locally, but releases only those
+under which no work can be running. The store keeps the other leases until their holders release them or they expire.
+
+Several threads change a lease: its holder, the renewal thread, the sender thread and a thread that closes the client.
+This file has no mutex, because a signal handler may interrupt the mutex's owner and then wait for the sender thread,
+which needs the mutex too. Where the holder races with a closing thread, each writes its own flag before it reads the
+other's, so at least one of them notices the other.
 """
 
 from __future__ import annotations
@@ -60,16 +66,16 @@ from raft_actors.network.actors import leave_ray
 T = TypeVar("T")
 
 UNREACHABLE: Final = (OperationError, UnsupportedEnvironment)
-"""Errors that prevent a release for now. They must not mask a block's exception; a forked child exits blocks, too."""
+"""Errors that prevent a release for now. `release` suppresses them, so that they do not mask the exception of a `with`
+block. `UnsupportedEnvironment` is what a forked child gets when it leaves a block that its parent entered."""
 POLL_S: Final = 0.001
 """Seconds between two checks by a closing client that waits for its releases."""
 EXIT_S: Final = 1.0
 """Seconds that an exiting process waits for its leases to be released."""
 _unsettled: Final[set[ReferenceType[HeldLease]]] = set()
-"""The leases that the store may have: those that are renewed, and those whose grant or release is in flight. It has no
-lock, because a signal handler may be waiting for the sender thread that changes it."""
+"""The unsettled leases: those that are renewed, and those whose grant or release is in flight."""
 _background: Final[dict[Future[Any], Leases]] = {}
-"""The operations that no caller waits for, but a closing client does. It has no lock, for the same reason."""
+"""The operations that no caller waits for, but a closing client does, each with the `Leases` of its client."""
 
 
 # -- what a user holds ------------------------------------------------------------------------------------------------
@@ -85,7 +91,7 @@ class BaseLease(LeaseToken):
         """Created only by the store's client, in the thread or task that acquires the lease."""
         super().__init__(held.leases.group, held.id)
         self._held = held
-        if held.id:
+        if held.id:  # an `AsyncLease` from `store.aio.lease()` is granted only when it is awaited
             held.hand_over()
 
     @property
@@ -107,6 +113,7 @@ class BaseLease(LeaseToken):
         self._held.require_alive()
 
     def _note_rejection(self, rejection: LeaseEnded | NotHeld) -> None:
+        """Called when the store has rejected a write that named this lease."""
         if self._is_fence or isinstance(rejection, LeaseEnded):
             self._held.mark_ended()
             self._held.renewer.renew_soon()  # after a restore the other leases have ended, too
@@ -154,9 +161,13 @@ class AsyncLease(BaseLease):
         super().__init__(held)
         self._timeout_s = timeout_s
         self._body: asyncio.Task[Any] | None = None
-        self._cancelled_before = 0
+        """The task that runs the `async with` block; None outside the block."""
+        self._cancellations_before = 0
+        """How many cancellations of that task were pending when the block began."""
         self._was_cancelled = False
+        """Whether `_guard_body` has cancelled that task because the lease was lost."""
         self._timer: asyncio.TimerHandle | None = None
+        """Calls `_guard_body` when the lease would expire."""
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self._acquire().__await__()
@@ -179,13 +190,13 @@ class AsyncLease(BaseLease):
         self._held.begin_block()
         self._body = asyncio.current_task()
         assert self._body is not None, "a coroutine without a task"
-        self._cancelled_before = self._body.cancelling()
+        self._cancellations_before = self._body.cancelling()
         self._held.on_end = self._notify_body
         self._guard_body()
         return self
 
     def _notify_body(self) -> None:
-        """Runs in any thread."""
+        """Makes the body's event loop run `_guard_body`. Called by whichever thread ends the lease."""
         if (body := self._body) is not None:  # read once: the body's thread may leave the block meanwhile
             with contextlib.suppress(RuntimeError):  # its loop is closed
                 body.get_loop().call_soon_threadsafe(self._guard_body)
@@ -207,9 +218,12 @@ class AsyncLease(BaseLease):
         if self._timer is not None:
             self._timer.cancel()
         loss = self._held.loss()
-        is_ours = self._was_cancelled and body is not None and body.uncancel() <= self._cancelled_before
+        # As in `asyncio.timeout`: take back our own cancellation. If no other was requested, raise the loss instead.
+        is_only_our_cancellation = (
+            self._was_cancelled and body is not None and body.uncancel() <= self._cancellations_before
+        )
         await self.end()
-        if is_ours and isinstance(failure, asyncio.CancelledError):
+        if is_only_our_cancellation and isinstance(failure, asyncio.CancelledError):
             raise loss or self._held.ended_error() from failure
         _report_loss(loss or self._held.loss(), failure)
 
@@ -238,10 +252,12 @@ class HeldLease:
     """A lease that this process requests, renews and must release. Thread-safe."""
 
     loss_rejection: Rejection[LeaseEnded] = LEASE_ENDED
+    """The error for using the lease after its end."""
     loss_in_block = (
         "the lease, lock or permit ended before its block did, so another holder may have run at the same "
         "time: check what the block wrote without `fence=`, and acquire it again"
     )
+    """The error message for a `with` block during which the lease was lost."""
     is_kept = True
     """Whether renewal continues when nothing refers to this object any more."""
 
@@ -266,15 +282,17 @@ class HeldLease:
         self._last_client: GroupClient | None = None
         """Sends the release after this lease's client was closed, if other clients of the process keep it open."""
         self.renew_at_s = 0.0
+        """When the next renewal is due, on the renewer's clock."""
         self._renew_every_s_max = math.inf
         self._sent_s = 0.0
         """When the request was sent that granted or last renewed the lease."""
         self._reached = {Phase.REQUESTED}
-        """The phases reached so far. Threads only add to this set, so no thread can undo another's ENDED. A lock could
-        deadlock: a signal handler may be waiting for the sender thread that ends the lease."""
+        """The phases reached so far, of which the latest is in force. Unlike an assignment to a single field, adding to
+        a set cannot undo another thread's ENDED. Only RELEASING is ever removed."""
         self._was_revoked = False
         """Whether the release found that the store had already ended the lease, unknown to this process."""
         self._is_cut_off = False
+        """Whether `cut_off` has simulated the death of this process, so that no release may be sent."""
 
     @property
     def phase(self) -> Phase:
@@ -296,7 +314,7 @@ class HeldLease:
         """Requests a position in a wait queue, or a claim, for a caller that waits until `until_s`. The request may
         take `ttl_s` longer, so that a late grant can still be released. From now on a closing client releases it."""
         try:
-            self._mark_unsettled()  # first: `end_all` either finds the lease, or has set `is_ending` in time
+            self._mark_unsettled()  # before the check: `end_all` either finds the lease, or has already set `is_ending`
             if self.leases.is_ending:
                 raise _closing()
             self._sent_s = self.renewer.clock_s()
@@ -335,7 +353,7 @@ class HeldLease:
 
     def mark_granted(self, lease_id: int) -> None:
         """Records the grant, and starts renewing. From now on a closing client releases the lease."""
-        self.id = lease_id  # first: a closing client needs it
+        self.id = lease_id  # set first: a closing client that finds the lease needs its id to release it
         self._mark_unsettled()
         self.renew_at_s = self._sent_s + self.renew_every_s
         self._reached.add(Phase.GRANTED)
@@ -351,8 +369,11 @@ class HeldLease:
         self.renew_at_s = min(self.renew_at_s, self.renewer.clock_s() + seconds)
 
     def mark_renewed(self, sent_s: float) -> None:
-        """Extends the lease, even past its local deadline: if the store stalled, so did log time, and no other process
-        took over. But a lease that was already reported as ended stays ended."""
+        """Records a renewal that was sent at `sent_s` and has succeeded.
+
+        This extends the lease even past its local deadline: the store still had the lease, for example because its
+        clock stood still during an outage, so no other process took over. But a lease in the phase ENDED stays ended.
+        """
         if self.phase is not Phase.ENDED:
             self._sent_s = max(self._sent_s, sent_s)
 
@@ -382,7 +403,8 @@ class HeldLease:
     def should_renew(self) -> bool:
         """Whether the store may still have the lease for this holder. Inside an `async with` block the local clock also
         ends the lease, because the block's body is cancelled on expiry."""
-        return self.phase is not Phase.ENDED if self.on_end is None else self.alive
+        is_in_async_block = self.on_end is not None
+        return self.alive if is_in_async_block else self.phase is not Phase.ENDED
 
     def is_overdue(self) -> bool:
         """Whether the lease has expired by the local clock, but is not known to have ended."""
@@ -394,7 +416,8 @@ class HeldLease:
         """Records that the current thread or task works under the lease from now on. Raises `ClientClosed`."""
         task = _current_task()
         self._holder = ref(threading.current_thread()), None if task is None else ref(task)
-        if self.leases.is_ending:  # read second: `_end` either sees the holder, or has set this in time
+        # Checked after `_holder` is set: a closing client either sees the holder, or has already set `is_ending`.
+        if self.leases.is_ending:
             self._holder = None
             self.abandon()
             raise _closing()
@@ -402,7 +425,7 @@ class HeldLease:
     def begin_block(self) -> None:
         """Records that a `with` block works under the lease. Raises `LeaseEnded` if its client is closing."""
         self.is_in_block = True
-        if self.leases.is_ending:  # read second, as in `hand_over`
+        if self.leases.is_ending:  # checked after `is_in_block` is set, for the same race as in `hand_over`
             self.is_in_block = False
             raise self.ended_error()
 
@@ -410,7 +433,8 @@ class HeldLease:
         """Whether work may be running under the lease: in a `with` block, or in another running thread or task."""
         if self.is_released or (holder := self._holder) is None:
             return False
-        thread, task = holder[0](), None if holder[1] is None else holder[1]()
+        thread_ref, task_ref = holder
+        thread, task = thread_ref(), None if task_ref is None else task_ref()
         if self.is_in_block:
             return True
         if thread is not threading.current_thread():
@@ -447,8 +471,10 @@ class HeldLease:
             self._send_end(self.unused_command(self.id))
 
     def _give_up(self) -> bool:
-        """Ends the lease here; returns False if it had already ended. This comes before the store is asked, which may
-        end the lease at once, whether or not the caller waits for the answer."""
+        """Ends the lease locally. Returns False if it had already ended.
+
+        Callers do this before they send the release, because the store may then admit another holder at once.
+        """
         if was_alive := self.alive:
             self.mark_released()
         self.mark_ended()
@@ -532,8 +558,12 @@ def _closing() -> ClientClosed:
 
 
 def _is_running(thread: threading.Thread) -> bool:
-    """Python 3.11 reports a thread as ended once a signal has interrupted a `join` of it, but still lists it. The main
-    thread is listed after its end, too."""
+    """Whether the thread still runs.
+
+    `is_alive` is not enough: in Python 3.11 it is False once a signal has interrupted a `join` of the thread. Such a
+    thread is still in `threading.enumerate()`, which proves nothing for the main thread: that one is listed after its
+    end.
+    """
     return thread.is_alive() or (thread is not threading.main_thread() and thread in threading.enumerate())
 
 
@@ -599,10 +629,11 @@ def _end(leases: list[HeldLease], is_busy: Callable[[], bool]) -> None:
     """Ends these leases, and releases those not in use, each as soon as it is granted. Waits for that, and while
     background operations are in flight (`is_busy`), but at most `EXIT_S`.
 
-    It polls, because this call may block the thread or the loop of a caller, or the thread of the callbacks.
+    It polls, because a callback might never run: this call may itself be blocking the event loop or the callbacks'
+    thread.
     """
     until_s = time.monotonic() + EXIT_S
-    requested = []
+    requested = []  # the leases whose grant is still in flight
     for lease in leases:
         lease.leases.is_ending = True  # set first, or a waiter for a lock would rejoin its wait queue
         if is_in_use := lease.is_in_use():

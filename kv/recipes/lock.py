@@ -5,6 +5,9 @@ These are the client's classes behind `store.lock` and `store.semaphore`. wait_q
 Each caller that holds or waits (a contender) has a lease. A permit is the lease of a contender that the store has
 admitted, and releasing the permit ends that lease.
 
+`lock.release()` and the end of a `with lock:` block name no permit, and many threads or tasks may share one lock
+object. So the object remembers which caller has which permit (`_PermitsByCaller`, at the end of the file).
+
 A holder that stalls may resume and keep writing after another process has acquired the lock. So data under a lock is
 safe only if each write passes the permit as `fence=`.
 """
@@ -76,11 +79,13 @@ class _Permits(WaitQueue):
         """The permits that `acquire` has returned."""
 
     async def _attempt(self, seconds: float, hand_over: Callable[[HeldLease, WaitPosition], T]) -> T | None:
-        own = partial(super()._attempt, seconds, hand_over)
+        """Acquires as `WaitQueue._attempt` does, but concurrent tries of a lock share a command (shared_tries.py)."""
+        own_attempt = partial(super()._attempt, seconds, hand_over)
         if seconds or self._role is not ContenderRole.LOCK:  # a semaphore may have a permit for each try
-            return await own()
-        self._requests.enter(self._entry(waits=False))  # bad input is rejected, whoever sends the command
-        return await try_together(self._waiter, self._name, own)
+            return await own_attempt()
+        # Build the request only to validate it, because this caller may never send its own.
+        self._requests.enter(self._entry(waits=False))
+        return await try_together(self._waiter, self._name, own_attempt)
 
     async def _acquire_as(
         self,
@@ -106,10 +111,12 @@ class _Permits(WaitQueue):
             return False
 
     def _remember(self, caller: object, kind: Callable[[HeldLease], P], lease: HeldLease, position: WaitPosition) -> P:
+        """Wraps the granted lease in a permit of the class `kind`, and records it for the caller's `release()`."""
         self._acquired.prune(caller, position.permits)
         return self._acquired.add(caller, kind(lease))
 
     def _take_back(self, caller: object) -> Any:
+        """Returns the permit that the caller's `release()` means, and forgets it."""
         try:
             return self._acquired.take(caller)
         except IndexError:
@@ -349,6 +356,7 @@ class _PermitsByCaller:
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._permits: list[tuple[ReferenceType[Any], BaseLease]] = []
+        """Each permit after its caller (a thread or a task), oldest first."""
 
     def add(self, caller: object, permit: P) -> P:
         self._permits.append((ref(caller), permit))
@@ -364,7 +372,8 @@ class _PermitsByCaller:
         with self._lock:
             callers = [entered() for entered, _ in self._permits]
             own = [at for at, each in enumerate(callers) if each is caller]
-            chosen = own or [at for at, each in enumerate(callers) if _is_over(each)] or [-1]
+            # The caller's own permits; or else those of finished callers; or else the newest permit of all.
+            chosen = own or [at for at, each in enumerate(callers) if _has_finished(each)] or [-1]
             return self._permits.pop(chosen[-1])[1]
 
     def prune(self, caller: object, count: int) -> None:
@@ -374,14 +383,16 @@ class _PermitsByCaller:
         Other lost permits are kept, or their caller's release would take another caller's permit. Entries are removed
         one by one, because a rebuilt list would miss what another thread or a signal handler adds meanwhile.
         """
-        over = [entry for entry in self._permits if not entry[1]._held.should_renew()]  # `alive` would end it
-        lost = [entry for entry in over if entry[0]() is caller and not entry[1]._held.is_released]
-        for entry in over:
-            if entry[1]._held.is_released or entry[0]() is None or entry in lost[:-count]:
+        # `should_renew` is used because reading `alive` would end a permit that is overdue by the local clock.
+        ended = [entry for entry in self._permits if not entry[1]._held.should_renew()]
+        lost_by_caller = [entry for entry in ended if entry[0]() is caller and not entry[1]._held.is_released]
+        for entry in ended:
+            caller_ref, permit = entry
+            if permit._held.is_released or caller_ref() is None or entry in lost_by_caller[:-count]:
                 with contextlib.suppress(ValueError):  # another thread removed it first
                     self._permits.remove(entry)
 
 
-def _is_over(caller: Any) -> bool:
+def _has_finished(caller: Any) -> bool:
     """Whether this thread or task has ended. None stands for one that was garbage-collected."""
     return caller is None or (caller.done() if isinstance(caller, asyncio.Task) else not caller.is_alive())

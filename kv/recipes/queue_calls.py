@@ -4,6 +4,8 @@
 the store grants it a *waiter* lease instead. When an item arrives, the store gives the first waiter a *reservation* and
 notifies it, and the consumer claims again. Producers wait for free capacity in the same way.
 
+`self._waiter` is unrelated to a waiter lease: it is the `Waiter` of kv/calls.py, which blocks or awaits.
+
 A call has two time limits. It waits for an item, or for free capacity, until its deadline `until_s`. It waits for the
 answer to each command until that deadline too, but at least for the client's timeout. The store's answer, not the
 caller's clock, decides the result, because the command may have taken effect just before the deadline.
@@ -71,14 +73,17 @@ class _Contender:
     def __init__(self, until_s: float) -> None:
         self.until_s: Final = until_s
         self.waiter: HeldClaim | None = None
+        """The lease with which the call waits in the queue, and which its next command ends."""
         self.requested: HeldClaim | None = None
+        """The lease that the command in flight may grant. After the answer, it is set only if it holds items."""
         self.has_acknowledged = False
+        """Whether the store has acknowledged the claim that was passed as `ack=`."""
 
     @property
     def has_time(self) -> bool:
         return time.monotonic() < self.until_s
 
-    def wait(self) -> Wait:
+    def wait_field(self) -> Wait:
         """Returns the `Wait` field of the call's next command."""
         return Wait(0 if self.waiter is None else self.waiter.id, _process_id(os.getpid()), self.has_time)
 
@@ -109,7 +114,10 @@ class QueueCalls(NamedHandle):
     async def _request(
         self, contender: _Contender, request: StoreRequest[Granted | None], ttl_s: float, late: Outcome
     ) -> Granted | None:
-        """Sends a command that may grant a lease, which becomes the contender's `waiter` or stays `requested`.
+        """Sends a command that may grant a lease, and records the answer in the contender.
+
+        A claim on items is left in `contender.requested`, and a waiter lease in `contender.waiter`. If the store grants
+        nothing, both are None.
 
         `late`: the outcome of the call if the store does not answer.
         """
@@ -160,6 +168,7 @@ class QueueCalls(NamedHandle):
         max_s: float | None,
         timeout_s: float | UseDefault | None,
     ) -> C | None:
+        """Implements `claim` and `claim_many`. `make` is the public class that wraps the claim."""
         max_s = math.inf if max_s is None else plain(max_s)
         if type(max_s) not in (int, float) or not max_s > 0:
             raise InvalidArgument(f"max_s={max_s!r:.80} must be a number of seconds above 0, or None for no limit")
@@ -195,13 +204,15 @@ class QueueCalls(NamedHandle):
                 ack, contender.has_acknowledged = None, True
             if granted is None:
                 return None
-            if (held := contender.requested) is None:
+            if (held := contender.requested) is None:  # the store has granted a waiter lease, not items
                 await self._wait_for_reservation(contender)
                 continue
             try:
                 held.items = granted.items or await self._read_items(held, contender.until_s)
                 held.require_alive()
-            except ClaimLost:  # the claim expired in transit: the next command requeues its items without using a try
+            except ClaimLost:
+                # The claim expired before it arrived. Name it as the next command's waiter lease: the store then ends
+                # it, and requeues its items without using up a try.
                 contender.waiter, contender.requested = held, None
             else:
                 return held
@@ -209,12 +220,14 @@ class QueueCalls(NamedHandle):
     async def _request_items(
         self, contender: _Contender, least: int, most: int, ack: LeaseToken | None, ttl_s: float
     ) -> Granted | None:
+        """Sends one claim command, which first acknowledges the earlier claim `ack`, if there is one."""
         done = ack._held if isinstance(ack, BaseClaim) else None
-        if done is not None and done.should_renew():  # as in `ack`, the store decides whether it is too late
+        if done is not None and done.should_renew():
+            # A bare token skips the check by the local clock: the store decides whether it is too late to acknowledge.
             ack = LeaseToken(done.leases.group, done.id)
         ack_id = 0 if ack is None else self._requests.lease_id(ack)
         name, ttl_ms, holder = encode_name(self._name), self._requests.ttl_ms(ttl_s), self._leases.holder()
-        command = ClaimItems(name, self._declared(), ttl_ms, least, most, ack_id, holder, contender.wait())
+        command = ClaimItems(name, self._declared(), ttl_ms, least, most, ack_id, holder, contender.wait_field())
         request = self._requests.claim(command, 0 if done is None else done.count)
         with contextlib.nullcontext() if done is None else done.acknowledging():
             return await self._request(contender, request, ttl_s, "unknown")
@@ -252,8 +265,11 @@ class QueueCalls(NamedHandle):
         )
 
     async def _acknowledge(self, held: HeldClaim, until_s: float) -> bool:
-        """Returns whether the caller gets the items. It also gets them after an unknown outcome: they may be gone from
-        the queue, and at worst they are delivered twice."""
+        """Acknowledges the claim of a `get`. Returns whether the caller gets the items: False if the claim was lost.
+
+        After an unknown outcome the caller gets them, because they may be gone from the queue. At worst they are
+        delivered twice.
+        """
         try:
             await held.ack(self._waiter, self._answer_s(until_s))
         except ClaimLost:
@@ -272,11 +288,12 @@ class QueueCalls(NamedHandle):
         return Enqueue(encode_name(self._name), self._declared(), items, waiter)
 
     async def _put(self, items: Sequence[NewItem], until_s: float = NO_WAIT, fence: LeaseToken | None = None) -> int:
-        """Returns how many items were added. They are sent again only with a reservation."""
+        """Enqueues the items, and returns how many were added. If the queue is full, waits for a reservation before it
+        sends the items again."""
         contender = _Contender(until_s)
         try:
             while True:
-                request = self._requests.enqueue(self._enqueue(items, contender.wait().waiter))
+                request = self._requests.enqueue(self._enqueue(items, contender.wait_field().waiter))
                 try:
                     added = await self._waiter.call(self._requests.fenced(request, fence), self._answer_s(until_s))
                 except Full as full:
@@ -296,7 +313,7 @@ class QueueCalls(NamedHandle):
         """Returns whether the producer has a reservation; False if the command sent at the deadline has found none."""
         while True:
             request = self._requests.await_capacity(
-                AwaitCapacity(encode_name(self._name), self._declared(), contender.wait())
+                AwaitCapacity(encode_name(self._name), self._declared(), contender.wait_field())
             )
             if (granted := await self._request(contender, request, LEASE_TTL_S, "not_done")) is None:
                 return False
@@ -340,7 +357,8 @@ class QueueCalls(NamedHandle):
         await self._compare_settings(until_s)
         values, generation = dict[int, Any](), SameGeneration()
         while wanted := min(limit - len(values), ITEMS_SHOWN_MAX):
-            request = self._requests.peek(self._name, next(reversed(values), start_after), wanted).within(generation)
+            last_number = next(reversed(values), start_after)
+            request = self._requests.peek(self._name, last_number, wanted).within(generation)
             page = await self._waiter.call(request, capped_s(left_s(until_s)))
             values |= {item.number: self._requests.decode_one_of(Encoded(item.value)) for item in page.items}
             if len(page.items) < wanted and not page.is_cut:
@@ -360,15 +378,15 @@ class QueueCalls(NamedHandle):
         return items
 
     async def _purge(self, call: str, mode: PurgeMode, number: int | None, timeout_s: float | UseDefault | None) -> int:
-        return await self._take_steps(Steps(self._waiter, call, timeout_s), mode, number)
+        return await self._purge_in_steps(Steps(self._waiter, call, timeout_s), mode, number)
 
     async def _delete(self, timeout_s: float | UseDefault | None) -> bool:
         steps = Steps(self._waiter, "delete", timeout_s)
-        count = await self._take_steps(steps, PurgeMode.DROP_ALL, None)
+        count = await self._purge_in_steps(steps, PurgeMode.DROP_ALL, None)
         return await steps.take(lambda: self._requests.forget(self._kind, self._name)) or count > 0
 
-    async def _take_steps(self, steps: Steps, mode: PurgeMode, number: int | None) -> int:
-        """Goes through all items that are there now, or the one with this number. Returns how many were handled."""
+    async def _purge_in_steps(self, steps: Steps, mode: PurgeMode, number: int | None) -> int:
+        """Purges, step by step, all items that exist now, or the one with this number. Returns how many it handled."""
         purge = Purge(encode_name(self._name), mode)
         if number is not None:
             number = _number("number", number, least=1)

@@ -5,6 +5,14 @@ This is the client's side of `store.rate_limiter`. The token bucket itself is in
 If there are too few tokens, the store rejects the command, changes nothing, and says how long to wait. So a caller that
 gives up has used no tokens. While tokens are scarce, the callers in one process wait in order, and only the first of
 them asks the store. There is no order between processes.
+
+Each call of `take` is a *taker*, and `_Takers` is the local wait queue. Suppose that the bucket is empty, and that A, B
+and C call `take`. A is rejected, sleeps for the time that the store has named, and asks again. B and C, which came
+after that rejection, wait at their mailboxes. When A has its tokens, A wakes B, and also C if enough tokens are left
+for both.
+
+If A is cancelled while its repeated command is in flight, that command may still take tokens. So that they are not
+wasted, B inherits the command, provided that B wants the same number of tokens.
 """
 
 from __future__ import annotations
@@ -39,10 +47,13 @@ class _Taker:
     count: int
     until_s: float
     mailbox: Mailbox[None]
+    """Wakes the taker when it may ask."""
     may_ask: bool = False
+    """Whether the taker may send its command, rather than wait for an earlier taker."""
     has_waited: bool = False
+    """Whether the taker has been rejected, or has waited for an earlier taker."""
     asking: Future[int] | None = None
-    """The command in flight of a taker that has waited; at first, that of a predecessor which has left."""
+    """The command in flight of a taker that has waited: its own, or one inherited from a cancelled taker."""
 
 
 class _Takers:
@@ -55,11 +66,13 @@ class _Takers:
         """The wait that the last rejection reported, or 0 if none of the current takers has been rejected."""
 
     def join(self, taker: _Taker) -> None:
+        """Appends the taker. It may ask at once if it is alone, or if no taker has been rejected."""
         with self._lock:
             self._takers[taker] = None
             taker.may_ask = not self.wait_ms or len(self._takers) == 1
 
     def record_rejection(self, taker: _Taker, wait_ms: int) -> None:
+        """Records that tokens are scarce. The rejected taker may ask again only if it is the first."""
         with self._lock:
             self.wait_ms = wait_ms
             taker.may_ask = taker is next(iter(self._takers))
@@ -72,9 +85,10 @@ class _Takers:
                 self.wait_ms = 0
             for position, successor in enumerate(self._takers):
                 tokens_left -= successor.count
-                if successor.may_ask or (position and tokens_left < 0):
+                if successor.may_ask or (position > 0 and tokens_left < 0):
                     return
-                # The first taker has waited longest, so it is the likeliest to be cancelled while it asks.
+                # Pass on the command that a cancelled taker has in flight. That case is common: the taker that asks
+                # has waited longest, so it is the likeliest to be cancelled.
                 if successor.count == taker.count:
                     successor.asking, taker.asking = taker.asking, None
                 with contextlib.suppress(RuntimeError):  # its event loop is closed: the next one may ask
@@ -100,7 +114,7 @@ class _RateLimiter(NamedHandle):
         takers = _takers.setdefault((self._leases.group, self._name), _Takers())
         try:
             takers.join(taker)
-            takers.leave(taker, await self._contend(taker, takers))
+            takers.leave(taker, tokens_left=await self._contend(taker, takers))
         except BaseException:  # not `finally`: Ctrl-C may come within `leave`
             takers.leave(taker)
             raise
@@ -133,7 +147,7 @@ class _RateLimiter(NamedHandle):
                 return
 
     async def _ask(self, taker: _Taker) -> int:
-        """Sends one command, and returns its result."""
+        """Returns the result of an inherited command if that succeeds, and otherwise sends the taker's own command."""
         answer_s = self._answer_s(taker.until_s)
         if taker.asking is not None:
             with contextlib.suppress(OperationError, Late):  # the predecessor's failure says nothing about this call
@@ -147,7 +161,7 @@ class _RateLimiter(NamedHandle):
         return tokens_left
 
     async def _result(self, taker: _Taker, asking: Future[int], until_s: float) -> int:
-        """Waits for a command. Only a cancellation leaves it with the taker, whose successor then gets its tokens."""
+        """Waits for the command's result. After a cancellation, the command stays in `taker.asking` to be inherited."""
         taker.asking = asking
         try:
             tokens_left = await self._waiter.result(asking, until_s)

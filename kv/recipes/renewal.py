@@ -3,6 +3,10 @@
 A holder measures the TTL from before it sent the request that granted or renewed its lease, and the store waits longer
 than that (kv/server/leases.py). So the holder knows of an expiry before the store acts on it. Every check reads a clock
 that keeps running while the machine is suspended. No clock can reveal that a virtual machine was frozen from outside.
+
+`Renewer` decides what to renew: as soon as one lease of a store is due, it renews all leases of that store together.
+`ThreadedRenewer` adds the thread that checks every `POLL_S`. A late check shows that the process has *stalled*, for
+example in a long call that held the GIL, and the error for a lost lease then says so.
 """
 
 from __future__ import annotations
@@ -83,8 +87,10 @@ class Renewer:
         self._held: dict[ReferenceType[Renewable], Renewable | None] = {}
         """The leases to renew. The value is a strong reference if the lease `is_kept`."""
         self._is_due = False
+        """Whether `renew_soon` has asked to renew all leases at the next check."""
 
     def held(self) -> list[Renewable]:
+        """Returns the leases to renew, and forgets those that were garbage-collected."""
         held = []
         for reference in list(self._held):
             if (lease := reference()) is None:
@@ -134,7 +140,7 @@ class Renewer:
             if isinstance(result, OperationError):
                 raise result
             ended = set(decode_ended(result))
-        except Superseded:  # the successor may give these locks to others
+        except Superseded:  # another store has replaced this one, and may give these locks to others
             ended = {lease.id for lease in leases}
         except OperationError:
             for lease in leases:
@@ -169,6 +175,7 @@ class ThreadedRenewer(Renewer):
         """Guards the start and exit of the thread. Reentrant, like the lock of a `GroupClient`."""
         self._thread: threading.Thread | None = None
         self._polled_s = 0.0
+        """When the thread last checked the leases."""
         self._stall_s, self._stalled_until_s = 0.0, 0.0
         """Duration and end time of this process's latest stall."""
 

@@ -26,28 +26,32 @@ SHARED_S: Final = 0.1
 _Round: TypeAlias = Future[bool]
 """Resolves to whether the store has answered the round's command."""
 _forming: Final[dict[tuple[Calls, str], _Round]] = {}
+"""By client and lock: the round that callers can still join, because its command has not been sent."""
 _in_flight: Final[dict[tuple[Calls, str], _Round]] = {}
+"""By client and lock: the round whose command awaits its answer."""
 
 
 async def try_together(waiter: Waiter, name: str, own_try: Callable[[], Awaitable[T | None]]) -> T | None:
     """Returns the result of `own_try`, or None if another caller's command has decided."""
-    key, ours, is_answered = (waiter.calls, name), _Round(), False
-    ours.set_running_or_notify_cancel()  # a waiting coroutine cannot cancel it for the others
+    key, our_round, is_answered = (waiter.calls, name), _Round(), False
+    our_round.set_running_or_notify_cancel()  # a waiting coroutine cannot cancel it for the others
     try:
-        if (forming := _forming.setdefault(key, ours)) is not ours:
+        if (
+            forming := _forming.setdefault(key, our_round)
+        ) is not our_round:  # another caller sends this round's command
             return None if await _is_answered(waiter, forming) else await own_try()
-        if (earlier := _in_flight.get(key)) is not None:
+        if (earlier := _in_flight.get(key)) is not None:  # others join our round while we wait for the earlier one
             await _is_answered(waiter, earlier)
         del _forming[key]  # before the command is sent: a caller that comes later needs a later answer
-        _in_flight[key] = ours
+        _in_flight[key] = our_round
         permit = await own_try()
         is_answered = True
         return permit
     finally:
         for rounds in (_forming, _in_flight):
-            if rounds.get(key) is ours:
+            if rounds.get(key) is our_round:
                 rounds.pop(key, None)
-        ours.set_result(is_answered)
+        our_round.set_result(is_answered)
 
 
 async def _is_answered(waiter: Waiter, other: _Round) -> bool:

@@ -31,6 +31,7 @@ class Steps:
         self._until_s = waiter.calls.until_s(timeout_s)
         self._has_begun = False
         self._generation = SameGeneration()
+        """Makes a step fail if the store was restored since the first step."""
         self.done_count = 0
         """Keys or items that the answered steps dealt with. The caller adds to it."""
 

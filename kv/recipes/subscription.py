@@ -1,8 +1,17 @@
 """Lets one thread or asyncio task wait for changes in the store.
 
-One *hub* thread per process fetches the changes (*news*) from the servers, and puts them into each reader's inbox
-(watch_hub.py). Watches read their inbox through a `Subscription`. Callers that wait for a lock, a barrier or a queue
-use `Notifications`. A *gap* means that the servers have discarded changes which the reader has not seen.
+That thread or task is the *reader*. Watches read through a `Subscription`. Callers that wait for a lock, a barrier or a
+queue use its subclass `Notifications`. In each process, one *hub* thread per store fetches the changes (*news*) from
+the servers (watch_hub.py):
+
+    server --> hub thread --> `WatchInbox` --> mailbox --> `Subscription.receive`, in the reader
+
+The inbox is the hub's record of the reader, and the mailbox is the queue between the two threads. The mailbox carries
+news, an error that ends the wait, or None for a *gap*: the servers have discarded changes that the reader has not seen.
+
+Flow control keeps a slow reader's mailbox from growing without limit. The hub counts the bytes that it has delivered,
+and the reader counts the bytes that it has read. While the difference is above `UNREAD_BYTES_MAX`, the inbox is *full*,
+and the hub fetches nothing for this reader.
 """
 
 from __future__ import annotations
@@ -46,7 +55,13 @@ class Subscription:
         is_one_key: bool = False,
         poll_s: float = POLL_S,
     ) -> None:
-        """`poll_s`: seconds between checks for events that do not wake the reader: a silent store, or a lost lease."""
+        """Does not join the hub yet: `begin` does.
+
+        `since`: the write number after which the news starts; with None, it starts at the first `inbox.refresh`.
+        `silence_s`: seconds without an answer from any server after which a wait raises `NoQuorum`.
+        `is_one_key`: whether `prefix` is a whole key, and matches no longer keys.
+        `poll_s`: seconds between checks for events that do not wake the reader: a silent store, or a lost lease.
+        """
         self._poll_s = poll_s
         self._waiter = waiter
         self._calls = waiter.calls
@@ -56,8 +71,9 @@ class Subscription:
         self.inbox: Final = WatchInbox(hub_of(self._calls.shared.get()), prefix, self._mailbox.put, since, is_one_key)
         self._has_joined = False
         self._has_lost_client = False
-        self._leave = weakref.finalize(self, self.inbox.leave)
-        """Runs at `close`, at garbage collection, and at the exit of the process. `alive` means still open."""
+        """Whether the subscription was closed because its client or store has ended, rather than by its user."""
+        self._finalizer = weakref.finalize(self, self.inbox.leave)
+        """Leaves the hub, once: at `close`, at garbage collection, or at process exit. It is `alive` until then."""
         self._calls.call_on_close(self._lose_client)
 
     def __enter__(self) -> Self:
@@ -68,7 +84,7 @@ class Subscription:
 
     def close(self) -> None:
         """Leaves the hub. A wait in another thread or task raises `ClientClosed`."""
-        self._leave()
+        self._finalizer()
 
     def begin(self) -> None:
         """Joins the hub, unless it has joined before."""
@@ -82,7 +98,7 @@ class Subscription:
     def _require_open(self) -> None:
         """Raises `ClientClosed` if the subscription is closed. For a caller that waits for a lock, an item or a value,
         that means a closing client or an exiting process, because no user can close such a subscription."""
-        if not self._leave.alive:
+        if not self._finalizer.alive:
             raise ClientClosed(
                 "the store's client was closed or its process is exiting, so this call stopped waiting: to continue, "
                 "get a new client with kv.connect",
@@ -91,16 +107,16 @@ class Subscription:
 
     @property
     def is_open(self) -> bool:
-        return self._leave.alive
+        return self._finalizer.alive
 
     @property
     def is_stopped(self) -> bool:
         """Whether the watch was closed while its client was open. That ends an iteration without an error."""
-        return not (self._leave.alive or self._has_lost_client)
+        return not (self._finalizer.alive or self._has_lost_client)
 
     def _join(self) -> None:
         self.inbox.hub.join(self.inbox)
-        if not self._leave.alive:  # another thread closed it meanwhile
+        if not self._finalizer.alive:  # another thread closed it meanwhile
             self.inbox.leave()
 
     async def call(self, request: Request[T]) -> T:
@@ -111,7 +127,10 @@ class Subscription:
     async def receive(self) -> Delivery | None:
         """Returns the next news; None: there is a gap. Raises `Timeout`, `NoQuorum`, `Superseded`, `ClientClosed`."""
         while True:
-            self.inbox.is_awaited = True  # before the check for a `close`, so that one of the two notices the other
+            # This reader races with a thread that calls `close`. The reader sets `is_awaited`, and then checks in
+            # `_next_wait_s` that the subscription is open. `close` marks the subscription as closed, and then wakes the
+            # reader if `is_awaited`. So either the reader sees the close, or `close` sees the waiting reader.
+            self.inbox.is_awaited = True
             try:
                 item = await self._mailbox.get(self._next_wait_s())
             except Late:
@@ -122,20 +141,20 @@ class Subscription:
                 self._fail(item)
             if not isinstance(item, ClientClosed):
                 return self._accept(item)
-            self._require_open()
+            self._require_open()  # raises if the `ClientClosed` came from `close`; else the hub's client has closed
             self._change_hub(item)
             self._join()
 
     async def until_fresh(self) -> list[News] | None:
         """Collects news until it covers every write acknowledged before this call. Returns None on a gap."""
-        asked = self.inbox.refresh()
+        refresh_number = self.inbox.refresh()
         news: list[News] = []
         while True:
             item = await self.receive()
             if item is None:
                 return None
             news.append(item.news)
-            if item.fresh >= asked:
+            if item.refreshes_served >= refresh_number:
                 return news
 
     def _next_wait_s(self) -> float:
@@ -160,8 +179,8 @@ class Subscription:
         return min(self._poll_s, self._until_s - now_s)
 
     def _accept(self, item: Delivery | None) -> Delivery | None:
-        """Accounts for one inbox item. Rejoins the hub after a gap."""
-        if item is None:
+        """Counts the item as read, for flow control, and wakes the hub if the inbox is no longer full."""
+        if item is None:  # a gap: the hub has dropped this inbox, so join again with nothing unread and no position
             self.inbox.read_bytes, self.inbox.position = self.inbox.delivered_bytes, None
             self._join()
         else:
@@ -184,7 +203,8 @@ class Subscription:
         raise end
 
     def _lose_client(self) -> None:
-        if self._leave.alive:  # a watch that its user has closed stays stopped, and raises no error
+        """Closes the subscription in such a way that its reader gets an error, not the end of an iteration."""
+        if self._finalizer.alive:  # a watch that its user has closed stays stopped, and raises no error
             self._has_lost_client = True
             self.close()
 
@@ -202,16 +222,24 @@ class Notifications(Subscription):
         since: int | None = None,
         check: Callable[[], object] | None = None,
     ) -> None:
-        """`name`: the name under which the store announces the changes. `lease`: the contender that waits, whose loss
-        ends the wait with `LeaseEnded`. `since`: the number of a write up to which the caller knows the state; all
-        notifications for it come later. `check` is called about every `POLL_S`; an exception from it ends the wait."""
+        """Prepares to wait for the notifications that the store sends under `name`.
+
+        `lease`: the waiting caller's lease. If it is lost, the wait ends with `LeaseEnded`.
+        `since`: a write number that precedes every notification which the caller needs.
+        `check`: called about every `POLL_S`. An exception from it ends the wait.
+        """
         super().__init__(waiter, WAIT_QUEUE + name, until_s, since=since)
         self._check = check
         self._lease = lease
         self._needs_refresh = since is None
+        """Whether a notification may have been missed, so that the next `wait` must return even without one."""
 
     async def wait(self) -> None:
-        """Waits for a notification. Without `since` the first comes without a change, so that none is missed."""
+        """Waits for a notification, or for a gap.
+
+        Without `since`, the first call returns as soon as the subscription is in effect. The caller then asks the
+        store, and so learns of a change that came before the subscription. The first call after a gap does the same.
+        """
         self.begin()
         if self._needs_refresh:
             self._needs_refresh = False
@@ -236,5 +264,5 @@ class Notifications(Subscription):
             self._check()
 
     def _change_hub(self, end: ClientClosed) -> None:
-        """Raises `end`: what this reader waited for is lost with its client."""
+        """Raises `end` instead of moving to a new hub: the lease or the call that was waiting ends with its client."""
         self._fail(end)

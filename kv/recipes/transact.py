@@ -5,6 +5,9 @@ A *conflict* means that a key which the function has read was changed before the
 When many callers change the same key at the same time, only one succeeds. So after a conflict, the callers in a process
 retry one at a time, using a local wait queue for each key that has caused a conflict. Between processes there is only a
 random pause. The wait queue only reduces conflicts and is not a lock: the store still checks every commit.
+
+The two functions at the top are the same loop, for threads and for coroutines. `_Attempts` decides when the loop runs
+again: after its first conflict a call waits in the key's wait queue, and after each further conflict it pauses.
 """
 
 from __future__ import annotations
@@ -124,7 +127,9 @@ class _Attempts:
 
     async def before_retry(self, transaction: Transaction | AsyncTransaction) -> None:
         """Waits to be first in the wait queue, or pauses after a repeated conflict. Raises `Conflict` on timeout."""
-        latest_s = self._until_s - (time.monotonic() - self._began_s)  # a retry cut short might end as unknown
+        # The latest start that leaves a retry as much time as the last attempt took. A commit that the deadline cuts
+        # short would have an unknown outcome.
+        latest_s = self._until_s - (time.monotonic() - self._began_s)
         if self._conflicts == 1 and transaction._conflict_key is not None:
             await self._wait_until_first(transaction._conflict_key, latest_s)
         else:
@@ -164,7 +169,9 @@ class _Ticket:
         self.name: Final = name
         """The store and the key."""
         self.until_s = until_s
+        """The call's deadline, after which the calls behind it may remove the ticket."""
         self.mailbox: Final = mailbox
+        """Wakes the call when its ticket has become the first."""
 
 
 class _WaitQueues:
@@ -186,7 +193,11 @@ class _WaitQueues:
             self._queues.setdefault(ticket.name, OrderedDict())[ticket] = None
 
     def is_first(self, ticket: _Ticket) -> bool:
-        """A call that is past its deadline is removed: its function hangs, or Ctrl-C kept it from leaving."""
+        """Whether the ticket's call may proceed.
+
+        First removes the tickets ahead that are past their deadline: such a call's function hangs, or Ctrl-C kept the
+        call from leaving.
+        """
         with self._lock:
             while (first := self._first(ticket.name)) is not None and first is not ticket:
                 if first.until_s > time.monotonic():
@@ -203,7 +214,7 @@ class _WaitQueues:
             elif was_first:
                 try:
                     first.mailbox.put(None)
-                except RuntimeError:  # its event loop is closed
+                except RuntimeError:  # its event loop is closed: expire the ticket, so that `is_first` removes it
                     first.until_s = 0.0
 
     def _first(self, name: tuple[str, str]) -> _Ticket | None:

@@ -5,10 +5,14 @@ applies the writes only if nothing that the transaction read has changed. The st
 scans by their ranges (kv/protocol/commands.py). Nothing is written before the commit, so any earlier failure has a
 definite outcome.
 
-All reads see the store at one point in time: that of the first read, which the server keeps for a while
+All reads see the store at one *point*: the write number at the first read, whose state the server keeps for a while
 (kv/server/past.py). So the function only sees a state that really existed, an exception from it is final, and a
 transaction that wrote nothing needs no commit. If the server no longer has that point, the transaction moves to the
 current state, provided that all its reads are still valid there.
+
+For example, `t.put("a", t.get("a") + 1)` reads "a" at version 7, and buffers the put. The commit says "if the version
+of 'a' is 7, put 'a'". If that *condition* fails, the transaction ends with a `Conflict`. `_Transaction` has the buffers
+and the commit, and its two subclasses add the public reads and the `with` block.
 """
 
 from __future__ import annotations
@@ -62,6 +66,7 @@ class _Transaction:
         self._requests = calls.requests
         self._fence = fence
         self._changes: dict[str, Encoded | None] = {}
+        """The buffered value of each written key; None: the key is deleted."""
         self._leases: dict[str, int] = {}
         """The lease id of each key that is put with a lease."""
         self._ttls_ms: dict[str, int] = {}
@@ -71,19 +76,22 @@ class _Transaction:
         self._adds: dict[str, int] = {}
         """What is added to each counter. No key is both here and in `_changes`."""
         self._acks: dict[HeldClaim, None] = {}
+        """The claims to acknowledge, as an ordered set."""
         self._enqueues: list[tuple[QueueCalls, list[NewItem]]] = []
         """The items in their order; consecutive ones of one queue together."""
         self._dequeues: list[Dequeue] = []
         self._item_count = 0
         """Number of items that are enqueued, dequeued or acknowledged."""
         self._found: dict[str, Versioned[Encoded] | None] = {}
-        """What each read or scanned key held at `_point`."""
+        """What each read or scanned key held at `_point`; None: the key did not exist."""
         self._read_by_name: dict[str, None] = {}
         """Keys that were read by name, in that order."""
         self._counted_keys: set[str] = set()
-        """Keys that were read by name or written: those that the commit carries."""
+        """Keys that were read by name or written. The commit carries them, so they count towards its size limit."""
         self._scanned: list[tuple[ConditionKind, str, Scanned]] = []
+        """One condition for each page that was scanned: its prefix, and what the page's range contained."""
         self._scanned_count = 0
+        """Number of keys on those pages."""
         self._point: int | None = None
         """The write number at which all reads hold; None: there was no read."""
         self._read_count = 0
@@ -158,7 +166,7 @@ class _Transaction:
         self._requests.add(key, amount)  # raises what the counter's own `add` would
         self._count_keys((key,))
         if key in self._changes:
-            self._changes[key] = Encoded(int_value(_sum(_count_in(self._changes[key]), amount)))
+            self._changes[key] = Encoded(int_value(_sum(_counter_value(self._changes[key]), amount)))
         else:
             self._adds[key] = _sum(self._adds.get(key, 0), amount)
 
@@ -232,6 +240,7 @@ class _Transaction:
         )
 
     def _require_own(self, given: Any, kinds: tuple[type, ...], rule: str) -> None:
+        """Raises `InvalidArgument`, with the text `rule`, unless `given` is one of `kinds` and of this store."""
         if _group_of(given, kinds) != self._requests.group:
             raise InvalidArgument(
                 f"{rule}, which must belong to the transaction's own store {self._requests.group!r}; nothing was "
@@ -273,7 +282,7 @@ class _Transaction:
     async def _end(self, failure: BaseException | None) -> None:
         """Commits or aborts at the block's end. A conflict that the block has caught or replaced is raised again."""
         self._scope.close()
-        if self._conflict_key is not None and _yields_to_a_conflict(failure):
+        if self._conflict_key is not None and _is_replaced_by_conflict(failure):
             raise _conflict()
         if failure is None:
             self.versions = await self._commit()
@@ -307,16 +316,18 @@ class _Transaction:
         `VersionMismatch`."""
         if not self._has_writes and self._fence is None:
             return {}
-        # Without writes only the fence is in question: held now, it was held at the point of the reads too.
+        # A transaction without writes checks only its fence. If the fence is held now, it was held during the reads.
         conditions = self._conditions() if self._has_writes else []
-        versions = {key: _version(found) for key, found in self._found.items()} if conditions else {}
+        read_versions = {key: _version(found) for key, found in self._found.items()} if conditions else {}
+        # The conditions from `if_version=`. They come after the reads' conditions, so the index of the condition that
+        # fails tells a `Conflict` from a `VersionMismatch`.
         expected = [
             (ConditionKind.VERSION_IS, key, version)
             for key, version in self._expected.items()
-            if versions.get(key) != version  # the read's condition is the same, and the key is counted once
+            if read_versions.get(key) != version  # else a read's condition covers it, and the key must count only once
         ]
         request = self._requests.commit_encoded(
-            conditions + expected, self._changes, {}, versions, self._leases, ttls_ms=self._ttls_ms
+            conditions + expected, self._changes, {}, read_versions, self._leases, ttls_ms=self._ttls_ms
         )
         request = self._requests.fenced(self._with_further_writes(request), self._fence)
         with ExitStack() as acknowledging:
@@ -358,7 +369,8 @@ class _Transaction:
         # hold there; the answer's point then becomes the whole transaction's `_point`.
         point = self._point
         while True:
-            read_count, conditions = self._read_count, self._conditions() if point is None else []
+            read_count = self._read_count
+            conditions = self._conditions() if point is None else []
             try:
                 answer = await self._call(self._requests.read_at(point, request, conditions))
             except HistoryGone:
@@ -366,8 +378,9 @@ class _Transaction:
                 continue
             if answer.failed is not None:
                 self._conflict_key = conditions[answer.failed][1]
-            self._require_open()
-            # Another task's read may have been accepted meanwhile, and was not among the conditions.
+            self._require_open()  # raises `Conflict` if a condition has failed
+            # Move to the new point only if no other task's read was accepted meanwhile: such a read was not among the
+            # conditions. An answer that is not at the transaction's point is discarded, and the read is repeated.
             if point is None and read_count == self._read_count:
                 self._point = answer.point
             if answer.point == self._point:
@@ -394,12 +407,13 @@ class _Transaction:
             found = self._found.get(key)
             value = self._changes.get(key, None if found is None else found.value)
             if key in self._adds:
-                value = Encoded(int_value(_sum(_count_in(value), self._adds[key])))
+                value = Encoded(int_value(_sum(_counter_value(value), self._adds[key])))
             if value is not None:
                 values[key] = value
         return values
 
     def _depend_on_range(self, prefix: str, start_after: str | None, page: Page) -> None:
+        """Records a scanned page, so that any change within the page's range becomes a conflict."""
         count = self._scanned_count + len(page.items)
         if count > SCAN_LIMIT_MAX:
             raise InvalidArgument(
@@ -491,10 +505,10 @@ class Transaction(_Transaction):
         missing_count = SCAN_LIMIT_MAX if limit is None else limit
         while True:  # a page is short if its values are large, or if the transaction deletes some of its keys
             page = await self._read_at_the_point(self._requests.page(prefix, start_after, missing_count))
-            until = list(page.items)[-1] if page.more else None
+            until = list(page.items)[-1] if page.more else None  # where the page's range ends; None: with the prefix
             self._depend_on_range(prefix, start_after, page)
             keys = set(page.items)
-            for key in (*self._changes, *self._adds):
+            for key in (*self._changes, *self._adds):  # add the transaction's own writes within the page's range
                 is_after_start = start_after is None or key > start_after
                 if key.startswith(prefix) and is_after_start and (until is None or key <= until):
                     keys.add(key)
@@ -535,9 +549,11 @@ def _conflict() -> Conflict:
     )
 
 
-def _yields_to_a_conflict(failure: BaseException | None) -> bool:
-    """Whether a conflict is raised instead of this result of a block. Ctrl-C, cancellation and unknown outcomes are
-    kept."""
+def _is_replaced_by_conflict(failure: BaseException | None) -> bool:
+    """Whether `Conflict` is raised in place of `failure`, the exception that ended a block (None: it ended normally).
+
+    Ctrl-C, a cancellation, an error with an unknown outcome and a `Conflict` itself are not replaced.
+    """
     if isinstance(failure, OperationError):
         return failure.outcome == "not_done" and not isinstance(failure, Conflict)
     return isinstance(failure, Exception | None)
@@ -554,7 +570,7 @@ def _version(found: Versioned[Encoded] | None) -> int:
     return 0 if found is None else found.version
 
 
-def _count_in(value: Encoded | None) -> int:
+def _counter_value(value: Encoded | None) -> int:
     """Returns the int of a counter; 0 for a missing key. Raises `TypeMismatch`."""
     count = 0 if value is None else int_in(value.data)
     if count is None:

@@ -3,11 +3,16 @@
 This is the client's side, and the base class of those in lock.py and barrier.py.
 
 The store keeps a wait queue for each name, and each caller in it (a contender) is a lease. `WaitQueue._contend` is the
-whole algorithm. The caller joins the wait queue with one command. Unless that command grants the request, the caller
-asks for its position after each notification. At the deadline, it withdraws with one command. Only the store's answers
-decide whether the request was granted, because a grant may come just before the deadline. A caller that may not wait
-joins only if it is granted immediately, and otherwise leaves no trace: callers that joined only to leave again would
-keep a free lock from each other.
+whole algorithm:
+
+1. `_enter`: join the wait queue with one command, which may grant the request at once.
+2. `_wait_for_grant`: otherwise, ask for the contender's position after each notification.
+3. `_give_up`: at the deadline, withdraw with one command. A grant may have come just before, so the store's answer
+   decides whether the request was granted, and not the caller's clock.
+4. `_begin_holding`: from the grant on, the local clock can end the lease too.
+
+A caller that may not wait joins only if it is granted immediately, and otherwise leaves no trace. If such callers
+joined and left again, each could find another one ahead of it, and none would get a free lock.
 
 Each acquisition has its own lease, so many threads and tasks may share one object. If a caller is interrupted or gets
 no answer, its lease is no longer renewed, and is ended as soon as possible, so that it blocks no later caller.
@@ -65,8 +70,11 @@ class Acquisition:
     began_s: float = field(init=False)
     until_s: float = field(init=False)
     reported_s: float = field(init=False)
-    _newest: Future[Any] | None = None
-    _was_possible: bool = False
+    """When `_report` last considered logging this wait."""
+    _last_request: Future[Any] | None = None
+    """The latest request whose answer is the contender's position."""
+    _was_grant_possible: bool = False
+    """What `may_be_granted` was before that request."""
 
     def __post_init__(self) -> None:
         self.began_s = self.reported_s = time.monotonic()
@@ -78,17 +86,20 @@ class Acquisition:
 
     def track(self, request: Future[T]) -> Future[T]:
         """Records a request whose answer is the contender's position."""
-        self._was_possible, self._newest = self.may_be_granted, request
+        self._was_grant_possible, self._last_request = self.may_be_granted, request
         return request
 
     @property
     def may_be_granted(self) -> bool:
         """At a barrier: whether the answers so far leave it possible that the party passes, or has passed."""
-        if self._newest is None or not self._newest.done():
-            return self._newest is not None
-        if (failure := self._newest.exception()) is not None:
-            return self._was_possible or not isinstance(failure, OperationError) or failure.outcome == "unknown"
-        position: WaitPosition | None = self._newest.result()
+        if self._last_request is None:
+            return False
+        if not self._last_request.done():
+            return True
+        if (failure := self._last_request.exception()) is not None:
+            # A request that certainly had no effect leaves things as they were. Any other may have opened the barrier.
+            return self._was_grant_possible or not isinstance(failure, OperationError) or failure.outcome == "unknown"
+        position: WaitPosition | None = self._last_request.result()
         return position is not None and (position.holds or position.is_complete)
 
 
@@ -111,7 +122,7 @@ class WaitQueue(NamedHandle):
     async def _acquire(
         self, timeout_s: float | UseDefault | None, hand_over: Callable[[HeldLease, WaitPosition], T]
     ) -> T:
-        """Like `_attempt`, but raises `Timeout` if nothing was granted."""
+        """Waits for a grant, and returns `hand_over(lease, position)`. Raises `Timeout` if nothing was granted."""
         given = self._timeout_s if timeout_s is USE_DEFAULT else timeout_s
         seconds = 0.0 if given == 0 else self._calls.seconds(given)
         if (granted := await self._attempt(seconds, hand_over)) is None:
@@ -123,8 +134,11 @@ class WaitQueue(NamedHandle):
         return granted
 
     async def _attempt(self, seconds: float, hand_over: Callable[[HeldLease, WaitPosition], T]) -> T | None:
-        """Returns what `hand_over` makes of the grant; None: the store has rejected or withdrawn the contender. Any
-        exception, Ctrl-C and a cancellation too, leaves nothing in the wait queue."""
+        """Waits up to `seconds` for a grant, and returns `hand_over(lease, position)`, such as a `Permit`.
+
+        Returns None if the store has rejected or withdrawn the contender. No exception leaves the contender in the wait
+        queue, not even Ctrl-C or a cancellation.
+        """
         attempt = Acquisition(seconds, self._new_contender())
         try:
             self._attempts.add(attempt)
@@ -132,7 +146,7 @@ class WaitQueue(NamedHandle):
             self._attempts.discard(attempt)
             return None if position is None else hand_over(attempt.lease, position)
         except BaseException as failure:
-            attempt.lease.withdraw()  # first: Ctrl-C may come again
+            attempt.lease.withdraw()  # before anything else, because a second Ctrl-C may cut this handler short
             self._attempts.discard(attempt)
             self._describe(attempt, failure)
             raise
@@ -168,7 +182,7 @@ class WaitQueue(NamedHandle):
         entering = attempt.track(attempt.lease.request(self._waiter, request, answer_by_s))
         try:
             position = await self._waiter.result(entering, answer_by_s, partial(self._check, attempt))
-        except GrantsPaused:
+        except GrantsPaused:  # the store was restored, so the leases that this process holds have ended
             self._leases.renewer().renew_soon()
             raise
         self._note_settings_ok()
@@ -219,9 +233,10 @@ class WaitQueue(NamedHandle):
         return None
 
     async def _begin_holding(self, attempt: Acquisition) -> None:
-        """Puts the lease under the local clock, because a holder must know of its expiry before the store acts on it.
+        """Lets the local clock end the lease, because a holder must know of its expiry before the store acts on it.
 
-        If an outage has outlasted the TTL, waits for the renewal in flight: the store has kept the contender.
+        After an outage longer than the TTL, the lease is overdue by that clock, although the store has just granted it.
+        So this method first waits for a renewal.
         """
         lease = attempt.lease
         until_s = min(self._answer_by_s(attempt), time.monotonic() + lease.ttl_s)
@@ -230,7 +245,7 @@ class WaitQueue(NamedHandle):
         lease.expires_locally = True
         lease.require_alive()
         try:
-            self._attempts.remove(attempt)  # whichever of this and `cancel` removes it has won
+            self._attempts.remove(attempt)  # races with `cancel`: whichever removes the attempt from the set wins
         except KeyError:
             raise LEASE_ENDED.of() from None
 
@@ -281,10 +296,10 @@ class WaitQueue(NamedHandle):
         if now_s < attempt.reported_s + REPORT_S:
             return
         attempt.reported_s = now_s
-        newest = _newest_report(self._leases.group, self._role, self._name)
-        if now_s < newest[0] + REPORT_S:
+        last_logged_s = _newest_report(self._leases.group, self._role, self._name)
+        if now_s < last_logged_s[0] + REPORT_S:
             return
-        newest[0] = now_s
+        last_logged_s[0] = now_s
         message = "%r has kept a caller waiting for %.0f s: %s"
         write = partial(log.log, self._log_level, message, self, now_s - attempt.began_s)
         if outage is not None:
@@ -297,10 +312,12 @@ class WaitQueue(NamedHandle):
     # -- parts --------------------------------------------------------------------------------------------------------
 
     def _new_contender(self) -> HeldLease:
-        """A waiter excludes no other holder yet, so expiring it locally would only cost it its position."""
+        """Returns a lease that the local clock does not end. A waiter excludes no other caller yet, so a local expiry
+        would only cost it its position."""
         return HeldLease(self._leases, self._ttl_s, expires_locally=False)
 
     def _answer_by_s(self, attempt: Acquisition) -> float:
+        """Returns the deadline for the store's answer: the attempt's deadline, but at least `grace_s` from now."""
         return max(attempt.until_s, time.monotonic() + self._calls.grace_s)
 
     def _entry(self, *, waits: bool) -> Enter:
@@ -323,6 +340,7 @@ class WaitQueue(NamedHandle):
         return admission_name(lease_id)
 
     def _obstacle(self) -> str:
+        """Returns why the wait has timed out, for the error message."""
         return f"no permit of the lock or semaphore {self._name!r} was free"
 
     def _describe(self, attempt: Acquisition, failure: BaseException) -> None:
@@ -355,5 +373,6 @@ def _described(state: WaitQueueState) -> str:
 
 @functools.lru_cache(maxsize=1024)
 def _newest_report(group: str, role: ContenderRole, name: str) -> list[float]:
-    """Returns a cell with the time at which this process last logged about the name."""
+    """Returns a list whose one element is when this process last logged about the name. The cache makes all callers
+    share that list, and the caller updates the element."""
     return [-math.inf]

@@ -10,6 +10,10 @@ If the servers have discarded changes that the watch has not seen (a gap), the w
 the differences, including deleted keys, as ordinary changes. So a loop that ignores gaps is still correct. A watch that
 resumes with `since` does not know which keys its reader has, and cannot compute those differences, so for such a watch
 a gap raises `HistoryGone`.
+
+`Watch` and `AsyncWatch` hand out the changes that `_ChangeTracker`, at the end of the file, works out. `wait_for_value`
+is separate, and follows one key with `_ValueWait`: read the key, subscribe, read again so that no change falls between
+the two, receive changes, and read a last time at the deadline.
 """
 
 from __future__ import annotations
@@ -83,6 +87,7 @@ class _Watch:
         self._subscription = Subscription(waiter, encoded, math.inf, since=since, silence_s=silence_s)
         self._tracker = _ChangeTracker(waiter.calls.requests, self._subscription)
         self._ready: deque[Change] = deque()
+        """The changes that the reader has yet to take. Their values are still encoded."""
         self._initial_count: int | None = None
         """How many keys of the first state the reader has yet to take; None: the watch has not begun."""
 
@@ -153,7 +158,8 @@ class Watch(_Watch):
         return self
 
     def __next__(self) -> Change:
-        if not (self._ready and self._subscription.is_open) and not self._calls.run(self._fetch()):
+        must_fetch = not (self._ready and self._subscription.is_open)
+        if must_fetch and not self._calls.run(self._fetch()):
             raise StopIteration
         return self._take()
 
@@ -224,6 +230,7 @@ class _ValueWait:
         self._is_following = False
         """Whether the subscription delivers every change after the last read."""
         self._is_over = False
+        """Whether the last read was sent after the deadline, so that the next step is `Timeout`."""
 
     async def next_values(self) -> list[Encoded | None]:
         """Returns values that the key has had since the last call, perhaps none. Raises `Timeout`."""
@@ -241,10 +248,12 @@ class _ValueWait:
         return await self._read()
 
     async def _follow(self) -> None:
+        """Subscribes to the key. The caller must read the key next, to cover the time before the subscription."""
         self._subscription.begin()
         self._is_following = await self._subscription.until_fresh() is not None
 
     async def _receive(self) -> list[Encoded | None]:
+        """Returns the values of the next news that are newer than the last read. After a gap, stops following."""
         if (item := await self._subscription.receive()) is None:
             self._is_following = False
             return []
@@ -252,7 +261,10 @@ class _ValueWait:
         return [None if value is None else Encoded(value) for _, value in rows]
 
     async def _read(self) -> list[Encoded | None]:
-        """Waits through an outage until the deadline, and at least for the client's timeout."""
+        """Reads the key, and returns its value in a list, which is empty if the version is that of the last read.
+
+        Retries through an outage until the deadline, and at least for the client's timeout.
+        """
         calls = self._waiter.calls
         give_up_s = max(self._until_s, time.monotonic() + calls.grace_s)
         while True:
@@ -271,7 +283,7 @@ class _ValueWait:
 
 
 def _encode_prefix(requests: Requests, prefix: str) -> bytes:
-    """Raises what a scan of this prefix would raise."""
+    """Returns the prefix as bytes. Raises what a scan of this prefix would raise."""
     requests.page(prefix, None, 1)
     return str(plain(prefix)).encode()
 
@@ -292,7 +304,7 @@ class _ChangeTracker:
         self.is_resumed: Final = inbox.position is not None
         """Whether this watch resumes an earlier one, and so does not know which keys were reported."""
         self._needs_state = False
-        """Stays True until the whole state is read: a reader may give up midway and come back."""
+        """Whether a gap requires reading the state again. It stays set if that read is interrupted."""
         self._has_gap = False
         """Whether there was a gap, and no change has been reported since."""
         self._until = inbox.position or 0
@@ -332,6 +344,8 @@ class _ChangeTracker:
         return changes
 
     def _record(self, number: int, name: bytes, before: int, kind: Kind, value: bytes | None) -> Change | None:
+        """Notes one row of the news as reported, and returns it as a `Change`. Returns None for the deletion of a key
+        that the reader was never told about. `before` is the key's previous version."""
         key = name.decode()
         if value is None:
             if self._reported.pop(key, None) is None and not self.is_resumed:
@@ -342,7 +356,12 @@ class _ChangeTracker:
         return Change(key, KINDS[kind], None if value is None else Encoded(value), number, before, after_gap)
 
     async def _read_state(self) -> tuple[int, dict[str, Versioned[Encoded]]] | None:
-        """Returns a write number and all watched keys as of that write; None: the caller must retry."""
+        """Returns a write number and all watched keys as of that write; None: the caller must retry.
+
+        The pages are read at different times. The first `until_fresh` makes sure that the subscription delivers every
+        change from before the first page on. The second collects the changes up to a write after the last page.
+        Applying those changes to the pages gives the state at that one write.
+        """
         if await self._subscription.until_fresh() is None:
             return None
         prefix = self._inbox.prefix.decode()

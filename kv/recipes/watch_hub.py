@@ -1,12 +1,19 @@
 """Fetches a store's changes for all watches of a process, one call at a time, and delivers them to each watch.
 
 The `Hub` is a thread that long-polls one server. Each watch (a *reader*) has a `WatchInbox`, and a *position*: the
-number of the last write that it has seen. The changes in one answer are *news*. A reader asks for *fresh* news if it
-needs every write that was acknowledged so far.
+number of the last write that it has seen. The changes in one answer are *news*. A reader asks for *fresh* news (a
+*refresh*) if it needs every write that was acknowledged so far. The server answers a fresh call without waiting for a
+change. It holds any other call until something has changed, or for `HOLD_MS`.
 
 The cost of a call depends on the number of changes, not on the number of readers. All readers that are up to date share
 one position in the history, the readers of a change are looked up by topic (a key or a prefix), and the server is sent
 only the topics that were added or removed since the last call.
+
+Other threads and the servers' answers reach the hub's thread as callbacks in `Hub._messages`. The thread repeats:
+
+1. `_review`: update `_Readers`, the set of inboxes that the next call serves.
+2. `_begin`: send the call. If a reader joins or wants a refresh meanwhile, `_woken` may abandon the call.
+3. `_answered`: deliver the news, or report a gap, or choose another member for the next call.
 """
 
 from __future__ import annotations
@@ -48,7 +55,7 @@ LATE_S: Final = 2.0
 PAUSE_S: Final = (0.02, 1.0)
 """Seconds to wait before a retry: the initial pause and the maximum."""
 UNREAD_BYTES_MAX: Final = 16 * 1024 * 1024
-"""Limit on the changes buffered for a slow reader. Beyond it, the hub fetches no more until the reader catches up."""
+"""Flow control: once a reader has this many bytes of unread changes, the hub fetches no more for that reader."""
 CHANGE_BYTES: Final = 200
 """Overhead of a change beyond its key and value, in bytes."""
 POLL_S: Final = 1.0
@@ -61,12 +68,12 @@ class Delivery:
 
     news: News
     size_bytes: int
-    fresh: int
+    refreshes_served: int
     """The number of the latest `WatchInbox.refresh` served: the watch now has every change from before that call."""
 
 
 Item: TypeAlias = Delivery | ClientClosed | Superseded | None
-"""None marks a gap: the servers no longer have the changes."""
+"""What a reader receives. None marks a gap: the servers no longer have the changes that the reader needs next."""
 
 
 @dataclass(slots=True, eq=False)
@@ -83,15 +90,15 @@ class WatchInbox:
     the inbox shares the hub's position."""
     is_one_key: bool = False
     is_awaited: bool = False
-    """Whether the reader is waiting for an item."""
-    asked: int = 0
-    """How often the reader has asked for fresh news."""
-    fresh: int = 0
-    """The number of the latest such request that was served."""
+    """Whether the reader is waiting for an item, so that `leave` must wake it."""
+    refreshes_asked: int = 0
+    """How often the reader has called `refresh`."""
+    refreshes_served: int = 0
+    """The number of the latest refresh that the hub has served."""
     delivered_bytes: int = 0
-    """Counted by the hub's thread."""
+    """The size of all news that was delivered, for flow control (`is_full`). Only the hub's thread writes it."""
     read_bytes: int = 0
-    """Counted by the reader."""
+    """The size of all news that the reader has taken. Only the reader writes it, so neither counter needs a lock."""
 
     @property
     def is_full(self) -> bool:
@@ -100,9 +107,9 @@ class WatchInbox:
 
     def refresh(self) -> int:
         """Requests news that covers every write acknowledged before this call. Returns the request's number."""
-        self.asked += 1
+        self.refreshes_asked += 1
         self.hub.wake(self)
-        return self.asked
+        return self.refreshes_asked
 
     def leave(self) -> None:
         """Leaves the hub, and ends the reader's wait."""
@@ -125,7 +132,8 @@ class _Readers:
         """The inboxes that have every change up to `position`."""
         self.position = 0
         self.catching_up: dict[WatchInbox, int] = {}
-        """The inboxes that have a position of their own or want fresh news, each with its `asked` count."""
+        """The inboxes that have a position of their own or want fresh news. The value is the inbox's `refreshes_asked`
+        when it was added: a call that has already been sent cannot serve a later refresh."""
         self.edits: dict[bytes, bool] = {}
         """The topics that were added (True) or removed (False) since the last call."""
         self._topics = Topics()
@@ -136,7 +144,7 @@ class _Readers:
             self.by_topic[topic], self.edits[topic] = {}, True
             self._topics.add(topic)
         self.by_topic[topic][inbox] = None
-        self.catching_up[inbox] = inbox.asked
+        self.catching_up[inbox] = inbox.refreshes_asked
 
     def discard(self, inbox: WatchInbox) -> None:
         if inbox in self.current:
@@ -153,10 +161,12 @@ class _Readers:
             self._topics.discard(topic)
 
     def positions(self) -> tuple[int, ...]:
+        """Returns the distinct positions of all inboxes, for the next call."""
         own = {inbox.position for inbox in self.catching_up if inbox.position is not None}
         return tuple(own | {self.position} if self.current else own)
 
     def at(self, position: int) -> list[WatchInbox]:
+        """Returns the inboxes that are at this position."""
         own = [inbox for inbox in self.catching_up if inbox.position == position]
         return [*self.current, *own] if position == self.position else own
 
@@ -164,20 +174,22 @@ class _Readers:
         """Moves all positions past the news. Returns the inboxes that get a delivery, each with its changes."""
         due: dict[WatchInbox, list[Row]] = {}
         for row in news.changes:
-            for topic in self._topics.matching(row[1]):
+            number, key = row[0], row[1]
+            for topic in self._topics.matching(key):
                 for inbox in self.by_topic[topic]:
                     position = self.position if inbox in self.current else inbox.position
-                    if position is not None and row[0] > position:
+                    if position is not None and number > position:
                         due.setdefault(inbox, []).append(row)
         self.position = max(self.position, news.until) if self.current else news.until
+        # An inbox becomes `current` once it has reached the shared position and its refreshes are served.
         for inbox, asked in list(self.catching_up.items()):
-            if is_fresh and asked > inbox.fresh:
-                inbox.fresh = asked
-                due.setdefault(inbox, [])
+            if is_fresh and asked > inbox.refreshes_served:
+                inbox.refreshes_served = asked
+                due.setdefault(inbox, [])  # the reader waits for a delivery, even one without changes
             elif inbox.position is None:
                 continue
             inbox.position = max(news.until, inbox.position or 0)
-            if inbox.position == self.position and asked == inbox.fresh:
+            if inbox.position == self.position and asked == inbox.refreshes_served:
                 del self.catching_up[inbox]
                 self.current[inbox] = None
         self.catching_up = dict(self.catching_up.items())  # a dict that was large stays slow to iterate
@@ -202,8 +214,11 @@ class Hub:
         self._client = weakref.ref(client)  # the client's own thread keeps it alive until it is closed
         self._group = client.group
         self._process = os.urandom(16)
+        """The id under which a server remembers this hub's topics."""
         self._lock = threading.RLock()
+        """Guards the start and the exit of the thread."""
         self._messages: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        """Callbacks that other threads leave for the hub's thread to run."""
         self._thread: threading.Thread | None = None
         self._inboxes: dict[WatchInbox, None] = {}
         """The inboxes that have joined. Any thread changes it."""
@@ -213,8 +228,9 @@ class Hub:
         self._call: _Call | None = None
         self._abandoned_count = 0
         """How many calls were abandoned since the last answer."""
-        self._numbers = 0
-        self._topics_at: MemberId | None = None
+        self._call_number = 0
+        """The number of the latest call."""
+        self._member_with_topics: MemberId | None = None
         """The member that should have the topics of the last call."""
         self._member_position = int.from_bytes(self._process[:2], "little")
         """Selects the member to ask. Starts at random, so that processes spread over the members."""
@@ -223,9 +239,9 @@ class Hub:
         self._backoff = Backoff(*PAUSE_S)
         self._not_before_s = 0.0
         self._answered_s = self._polled_s = time.monotonic()
-        """When a server answered last, and when this thread read the clock."""
+        """When a server last answered, and when the hub's thread last read the clock."""
         self.pending: str | None = None
-        """Why the store serves no caller yet, if that was the last answer."""
+        """The server's explanation if its last answer was `AwaitingFirstSnapshot`, for the reader's error message."""
 
     @property
     def silent_s(self) -> float:
@@ -247,7 +263,8 @@ class Hub:
         self._messages.put(partial(self._woken, inbox))
 
     def leave(self, inbox: WatchInbox) -> None:
-        if self._inboxes.pop(inbox, False) is None:
+        had_joined = self._inboxes.pop(inbox, False) is None  # the dict is a set: its values are None
+        if had_joined:
             self.wake(inbox)
 
     # -- the hub's thread ---------------------------------------------------------------------------------------------
@@ -258,7 +275,7 @@ class Hub:
                 if self._thread is not threading.current_thread():
                     return  # this thread is an orphan: Ctrl-C came before `join` recorded it
                 if not self._inboxes and self._messages.empty():
-                    self._thread = self._call = self._topics_at = None
+                    self._thread = self._call = self._member_with_topics = None
                     self._readers, self._to_review = _Readers(), {}
                     return
             try:
@@ -272,6 +289,7 @@ class Hub:
                 self._failed()
 
     def _step(self) -> None:
+        """Begins a call if none is in flight, waits for a message, and then runs all messages that have arrived."""
         now_s = time.monotonic()
         if now_s - self._polled_s > 2 * POLL_S:  # this process stalled, which is not silence of the store
             self._answered_s += now_s - self._polled_s
@@ -299,7 +317,7 @@ class Hub:
             self._messages.get()()
 
     def _woken(self, inbox: WatchInbox) -> None:
-        """Abandons the call in flight, which omits the inbox or will not bring the fresh news that it wants.
+        """Handles a `wake`. Abandons the call in flight, which omits the inbox or will not bring it fresh news.
 
         A fresh call is answered at once, so it is kept; and after two abandoned calls the next one is fresh. If every
         new watch restarted the call, a rapid series of them would starve all watches, and the hub would never leave a
@@ -314,19 +332,23 @@ class Hub:
 
     def _is_ready(self, inbox: WatchInbox) -> bool:
         """Whether the next call serves this inbox."""
-        has_start = inbox.position is not None or inbox.asked > inbox.fresh
+        has_start = inbox.position is not None or inbox.refreshes_asked > inbox.refreshes_served
         return inbox in self._inboxes and has_start and not inbox.is_full
 
     def _review(self) -> None:
+        """Updates `_readers` for the inboxes in `_to_review`: those that are ready are served, and the others not."""
         inboxes, self._to_review = self._to_review, {}
         for inbox in inboxes:
             self._readers.discard(inbox)
             if self._is_ready(inbox):
                 self._readers.add(inbox)
             elif inbox.is_full and inbox in self._inboxes:
-                self._to_review[inbox] = None  # its reader may drain it without noticing that it was full
+                # Check again before each call: the reader may drain the inbox without having seen it full, and then
+                # does not wake the hub.
+                self._to_review[inbox] = None
 
     def _begin(self, client: GroupClient, now_s: float) -> None:
+        """Sends the next call, or sets a pause if there is no member to ask or no inbox to serve."""
         self._review()
         members, readers = client.servers.members(), self._readers
         if not readers.by_topic:
@@ -335,24 +357,28 @@ class Hub:
             self._not_before_s = now_s + (PAUSE_S[0] if readers.by_topic else POLL_S)
             return
         member = MemberId(members[self._member_position % len(members)])
-        is_fresh = self._abandoned_count > 1 or any(asked > inbox.fresh for inbox, asked in readers.catching_up.items())
-        base = self._numbers if member == self._topics_at else 0
+        is_fresh = self._abandoned_count > 1 or any(
+            asked > inbox.refreshes_served for inbox, asked in readers.catching_up.items()
+        )
+        # A member that has the topics of the last call (`base`) gets only the edits. Any other member gets all topics.
+        base = self._call_number if member == self._member_with_topics else 0
         edits = readers.edits if base else dict.fromkeys(readers.by_topic, True)
         added = tuple(topic for topic, is_added in edits.items() if is_added)
         removed = tuple(topic for topic, is_added in edits.items() if not is_added)
-        readers.edits, self._topics_at = {}, member
-        number = self._numbers = self._numbers + 1
+        readers.edits, self._member_with_topics = {}, member
+        number = self._call_number = self._call_number + 1
         self._call = _Call(number, now_s + HOLD_MS / 1000 + LATE_S, is_fresh, len(members))
         data = encode_call(WatchCall(self._process, number, base, is_fresh, readers.positions(), added, removed))
         client.call(member, "watch", data, lambda answer: self._messages.put(partial(self._answered, number, answer)))
 
     def _failed(self) -> None:
         """Asks another member, after a pause."""
-        self._call = self._topics_at = None
+        self._call = self._member_with_topics = None
         self._member_position += 1
         self._not_before_s = time.monotonic() + self._backoff.next_pause()
 
     def _answered(self, number: int, data: bytes | None) -> None:
+        """Handles the answer to the call with this number. `data` is None if the call has failed."""
         call = self._call
         if call is None or call.number != number:
             return  # abandoned: the next call starts from the same positions
@@ -369,7 +395,7 @@ class Hub:
             for inbox in list(self._inboxes):
                 self._dismiss(inbox, Superseded(answer.why))
         elif answer is WatchRejection.BASE_UNKNOWN:
-            self._topics_at = None
+            self._member_with_topics = None
         elif isinstance(answer, Gone) and self._gone_count + 1 < call.member_count:
             self._gone_count += 1  # another member may have the changes: this one may have just started
             self._member_position += 1
@@ -383,20 +409,23 @@ class Hub:
                 self._deliver(answer, is_fresh=call.is_fresh and not answer.has_more)
 
     def _deliver(self, news: News, *, is_fresh: bool) -> None:
+        """Gives each inbox its part of the news. An inbox that is now full, or has left, drops out of the next call."""
         for inbox, changes in self._readers.advance(news, is_fresh=is_fresh).items():
             size_bytes = sum(CHANGE_BYTES + len(key) + len(value or b"") for _, key, _, _, value in changes)
             inbox.delivered_bytes += size_bytes
             if inbox.is_full or inbox not in self._inboxes:
                 self._to_review[inbox] = None
-            self._hand(inbox, Delivery(News(news.until, changes, has_more=False), size_bytes, inbox.fresh))
+            self._pass_to_reader(
+                inbox, Delivery(News(news.until, changes, has_more=False), size_bytes, inbox.refreshes_served)
+            )
 
     def _dismiss(self, inbox: WatchInbox, item: Item) -> None:
         """Forgets the inbox, then hands it its last item. In that order, because its reader may rejoin at once."""
         self._readers.discard(inbox)
         self._inboxes.pop(inbox, None)
-        self._hand(inbox, item)
+        self._pass_to_reader(inbox, item)
 
-    def _hand(self, inbox: WatchInbox, item: Item) -> None:
+    def _pass_to_reader(self, inbox: WatchInbox, item: Item) -> None:
         try:
             inbox.deliver(item)
         except RuntimeError:  # the reader's event loop is closed

@@ -283,8 +283,8 @@ def test_a_long_wait_logs_who_holds_the_lock(
 def test_a_burst_of_callers_in_one_process_costs_the_same_for_each_waiter(
     store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
-    count, wakes, hand = 200, [], Hub._hand
-    monkeypatch.setattr(Hub, "_hand", lambda *arguments: (wakes.append(1), hand(*arguments))[1])
+    count, wakes, hand = 200, [], Hub._pass_to_reader
+    monkeypatch.setattr(Hub, "_pass_to_reader", lambda *arguments: (wakes.append(1), hand(*arguments))[1])
 
     async def work() -> None:
         if kind == "barrier":
