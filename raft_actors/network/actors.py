@@ -5,6 +5,9 @@ The rest of the library uses these instead of `ray.get_actor` and `ray.get`, so 
 
 Raft messages and client calls leave through a `Wire`. A group started with `faults=True` uses one that drops, delays
 and holds calls (faults/model/wire.py). All other groups use `DIRECT`, which passes calls straight to Ray.
+
+The file has three parts: this process's connection to Ray, with the functions that find and create actors; calls that
+wait for an answer with a timeout; and the wire.
 """
 
 from __future__ import annotations
@@ -32,8 +35,9 @@ from raft_actors.system import require_linux
 K = TypeVar("K")
 
 IN_NO_GROUP: Final = {"scheduling_strategy": "DEFAULT"}
-"""Option for every actor without another scheduling strategy. Otherwise Ray puts the actor into the placement group of
-the creating task, where a pinned actor finds no free resources, and kills it with that group."""
+"""Keeps an actor out of placement groups: the option for every actor without another scheduling strategy. Otherwise Ray
+puts the actor into the placement group of the creating task, where a pinned actor finds no free resources, and kills
+the actor with that placement group."""
 
 NICENESS_VARIABLE: Final = "RAY_worker_niceness"
 """A worker of Ray lowers its own priority by this much as it starts: 15 unless its environment says otherwise."""
@@ -44,12 +48,13 @@ CREATE_PAUSE_S: Final = 0.05
 ANSWERED_S: Final = 0.1
 """Timeout for fetching an answer that has either arrived already or will not come."""
 
-_is_cut_off = False
+_is_forked_from_ray = False
 """Whether this process was forked from a connected process. Ray's threads and locks do not survive a fork: Ray still
 reports a connection, but every call would hang, even `ray.init` and `ray.shutdown`."""
-_of_worker: str | None = None
-"""The cached name of a worker's only connection. Ray kills a worker that asks for its own id after shutdown, even if
-exit handlers have yet to run."""
+_worker_connection: str | None = None
+"""In a Ray worker, the cached result of `connection()`, which never changes there. None in a driver, and before the
+first call. Without the cache, an exit handler would ask Ray for the worker's id after shutdown, and Ray kills a worker
+for that."""
 _has_left_ray = False
 """Whether this is an exiting worker, whose connection ends before Python's exit handlers run."""
 
@@ -57,7 +62,7 @@ _has_left_ray = False
 def leave_ray() -> None:
     """Call this at exit, when a worker can no longer use Ray."""
     global _has_left_ray  # noqa: PLW0603 - what the process is, and stays
-    _has_left_ray = _of_worker is not None
+    _has_left_ray = _worker_connection is not None
 
 
 def has_left_ray() -> bool:
@@ -67,7 +72,7 @@ def has_left_ray() -> bool:
 
 def is_worker() -> bool:
     """Whether this process is a worker that can use Ray. False before its first `connection()`."""
-    return _of_worker is not None and not (_is_cut_off or _has_left_ray)
+    return _worker_connection is not None and not (_is_forked_from_ray or _has_left_ray)
 
 
 @cache
@@ -90,11 +95,11 @@ def connection() -> str | None:
     Never use a handle from an ended connection: Ray would kill this process. The name includes the session, because the
     first driver of every Ray cluster has the same worker id.
     """
-    global _of_worker  # noqa: PLW0603 - what the process is, and stays
-    if _is_cut_off or _has_left_ray or not ray.is_initialized():
+    global _worker_connection  # noqa: PLW0603 - what the process is, and stays
+    if _is_forked_from_ray or _has_left_ray or not ray.is_initialized():
         return None
-    if _of_worker is not None:
-        return _of_worker
+    if _worker_connection is not None:
+        return _worker_connection
     if ray_internals.is_ray_client():  # Ray would return the client's context, which `runtime_context` must not keep
         return None
     context = runtime_context()
@@ -103,7 +108,7 @@ def connection() -> str | None:
     except AttributeError:  # Ray is shutting down, and its session is gone
         return None
     if ray_internals.is_worker_process():
-        _of_worker = name
+        _worker_connection = name
     return name
 
 
@@ -128,7 +133,7 @@ def require_ray() -> None:
 
 def reject_in_a_fork() -> None:
     """Raises `UnsupportedEnvironment` in a fork of a connected process, where every call to Ray would hang."""
-    if _is_cut_off:
+    if _is_forked_from_ray:
         raise UnsupportedEnvironment(
             "this process was forked from one that was connected to Ray, and cannot use that connection; nothing was "
             "done: start it with multiprocessing.get_context('spawn'), or call ray.init() only after the fork"
@@ -145,10 +150,13 @@ def _head_of(name: str) -> Head:
 def head_timeout(timeout_s: float | None = None, *, silence_s: float | None = None) -> Iterator[None]:
     """Wraps or decorates a public call. Its waits then raise `HeadUnreachable` if Ray's head is silent (head.py).
 
-    timeout_s: the call's timeout. silence_s: the silence that ends a call which may take any time. With neither, the
-    limits of the enclosing call hold, or else `head.SILENCE_S`.
+    timeout_s: the call's timeout. Once it has passed, a silence of `SILENCE_S_MIN` raises.
+    silence_s: how long a silence raises even before the timeout, or in a call without one. Default: `SILENCE_S_MAX` if
+    `timeout_s` is given.
+
+    With neither argument, the limits of the enclosing call hold. Without an enclosing call, `SILENCE_S` raises.
     """
-    if (name := connection()) is None:  # the call rejects by itself
+    if (name := connection()) is None:  # no head to watch: the wrapped call reports the missing connection
         yield
         return
     with scope(_head_of(name), timeout_s, silence_s):
@@ -193,7 +201,8 @@ def create_or_find(name: str, create: Callable[[], Any]) -> tuple[Any, bool]:
     Ray raises `ValueError` for a taken name, but also for many other reasons. The name counts as taken only if the
     actor is then found. Otherwise the exception from `create` propagates.
     """
-    if (found := find_actor(name)) is not None:  # a head that is lost already gets no request that it could run later
+    # Look first. If the head is already lost, this raises before a creation is sent, which the head could run later.
+    if (found := find_actor(name)) is not None:
         return found, False
     for attempts_left in reversed(range(CREATE_ATTEMPTS)):
         try:
@@ -241,8 +250,8 @@ def with_variables(variables: Mapping[str, str]) -> dict[str, Any]:
 
 
 def _forked() -> None:
-    global _is_cut_off  # noqa: PLW0603 - what the process is, and stays
-    _is_cut_off = ray.is_initialized()
+    global _is_forked_from_ray  # noqa: PLW0603 - what the process is, and stays
+    _is_forked_from_ray = ray.is_initialized()
 
 
 os.register_at_fork(after_in_child=_forked)
@@ -265,7 +274,7 @@ def get(ref: Any, timeout_s: float) -> Any:
     for slice_s in slices(timeout_s):
         try:
             return ray.get(ref, timeout=slice_s)
-        except RayTaskError:  # it also has the class of its cause
+        except RayTaskError:  # the actor's own error; it inherits from its cause, which may be a `GetTimeoutError`
             raise
         except GetTimeoutError:
             continue
@@ -286,9 +295,11 @@ def wait_for_all(refs: Sequence[Any], timeout_s: float) -> list[Any]:
 
 
 def result_of(ref: Any, timeout_s: float) -> Any:
-    """Like `get`, for clients' calls, but without Ray's one-time warning about blocking an async actor's loop.
-    Users that connect in `__init__`, as they should, would get a false warning and miss a later real one. A Ray future
-    would not warn either, but never completes while Ray unpickles a client for a task."""
+    """Like `get`, but without Ray's one-time warning about blocking an async actor's loop. For clients' calls.
+
+    Users that connect in `__init__`, as they should, would get a false warning and miss a later real one. Waiting for
+    `ref.future()` would not warn either, but that future never completes while Ray unpickles a client for a task.
+    """
     with ray_internals.no_blocking_get_warning():
         return get(ref, timeout_s)
 
@@ -331,8 +342,8 @@ Ended: TypeAlias = Callable[[Future[Any]], None]
 
 
 FRAGMENT_BYTES: Final = 64 * 1024
-"""Ray puts a longer argument into its object store. If that is full, the caller blocks, and so does every later
-heartbeat. Shorter arguments travel within the call, up to 10 MiB in total."""
+"""The longest argument of our Ray calls. Ray puts a much longer argument into its object store. If that is full, the
+caller blocks, and so does every later heartbeat. Shorter arguments travel within the call, up to 10 MiB in total."""
 
 
 def in_fragments(data: bytes) -> list[bytes]:

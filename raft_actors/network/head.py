@@ -7,6 +7,12 @@ A public call opens a *scope* with its timeout. In a scope, a request to the hea
 for it, and for actors, in short slices. Between slices it sends a *probe*, the cheapest request there is. It gives up
 only while that probe is unanswered, so a slow request is never taken for a lost head.
 
+For example, the head is lost, and a call has a timeout of 10 s. The first probe leaves after 0.1 s, and stays
+unanswered: the head is *silent*. After 5 s of silence a warning is logged, and at the timeout the call raises. With a
+timeout of 0.5 s, the call raises after `SILENCE_S_MIN`. With one of an hour, it raises after `SILENCE_S_MAX`.
+
+`Head` sends the probes and runs the requests. `ask_head` makes one request, and `slices` splits any other wait.
+
 Outside a scope, a request runs in the calling thread. Members and the keeper have no caller, and wait for the head.
 """
 
@@ -38,7 +44,8 @@ SILENCE_S_MAX: Final = 30.0
 POLL_S: Final = 0.1
 PROBE_INTERVAL_S: Final = 0.25
 STALLED_S: Final = 0.3
-"""A request that is pending for this long, while the head answers probes, waits for something else."""
+"""If the head answers a probe that was sent this long after a request, the request is waiting for something else than
+the head (see `ask_head`)."""
 REQUESTS_MAX: Final = 16
 """Requests in flight, and so threads, of one process. Ray cannot cancel a request: an abandoned one keeps its slot."""
 
@@ -53,9 +60,11 @@ class Head:
         self._slots = threading.BoundedSemaphore(REQUESTS_MAX)
         self._lock = threading.RLock()  # reentrant: a signal handler or a `__del__` may make a public call
         self._probe: tuple[float, Future[Any]] = -math.inf, Future()
-        """The latest probe, and when it was sent. At most one is in flight."""
+        """When the latest probe was sent, and the future of its answer. At most one probe is in flight. The initial
+        value stands for a probe that was answered long ago."""
         self._probe[1].set_result(None)
         self._warned_of: Future[Any] | None = None
+        """The probe whose silence was last logged, so that one silence causes one warning."""
 
     @property
     def silent_s(self) -> float:
@@ -77,8 +86,11 @@ class Head:
                 self._probe = time.monotonic(), _in_thread("raft-head-probe", self._request_probe)
 
     def notice_silence(self, seconds: float) -> bool:
-        """Returns whether the probe has been unanswered for this long, and then logs one warning: without its head, Ray
-        keeps Python from printing an exception that ends the program."""
+        """Returns whether the probe has been unanswered for this long. If so, logs a warning, once for each probe.
+
+        An exception alone might go unseen: without its head, Ray keeps Python from printing an exception that ends the
+        program.
+        """
         answer = self._probe[1]
         # The extra wait is for a process that was stopped or starved itself: the answer may be there, and unread.
         if self.silent_s < seconds or wait([answer], POLL_S).done:
@@ -136,9 +148,13 @@ def _in_thread(name: str, request: Callable[[], T]) -> Future[T]:
 
 @dataclass(frozen=True, slots=True)
 class _Scope:
+    """The limits of one public call."""
+
     head: Head
     deadline_s: float
+    """When the call's timeout passes, on the monotonic clock; infinite without a timeout."""
     silence_s: float
+    """The silence that ends the call before its deadline. After the deadline, `SILENCE_S_MIN` does."""
     changed: threading.Event = field(default_factory=threading.Event)
     """Set once the public call has begun to change something. Nested scopes share it."""
 
@@ -157,7 +173,8 @@ def scope(head: Head, timeout_s: float | None, silence_s: float | None) -> Itera
     deadline_s = outer.deadline_s if timeout_s is None else min(outer.deadline_s, time.monotonic() + timeout_s)
     if silence_s is None:
         silence_s = outer.silence_s if timeout_s is None else SILENCE_S_MAX
-    token = _scope.set(_Scope(head, deadline_s, min(max(silence_s, SILENCE_S_MIN), SILENCE_S_MAX), outer.changed))
+    silence_s = min(max(silence_s, SILENCE_S_MIN), SILENCE_S_MAX)
+    token = _scope.set(_Scope(head, deadline_s, silence_s, outer.changed))
     try:
         yield
     finally:
@@ -171,11 +188,13 @@ def note_change() -> None:
 
 
 def check_head() -> None:
-    """Call this in every round of a wait. Raises `HeadUnreachable` if the head is silent and the scope's time is up."""
+    """Call this in every round of a wait. Raises `HeadUnreachable` if the head has been silent for the scope's
+    limit."""
     if (present := _scope.get()) is not None:
         present.head.probe()
         limit_s = SILENCE_S_MIN if time.monotonic() >= present.deadline_s else present.silence_s
-        if present.head.notice_silence(min(limit_s, SILENCE_S)) and present.head.silent_s >= limit_s:
+        warn_after_s = min(limit_s, SILENCE_S)
+        if present.head.notice_silence(warn_after_s) and present.head.silent_s >= limit_s:
             raise present.head.error(present.outcome)
 
 
@@ -201,18 +220,22 @@ def ask_head(request: Callable[[], T], *, once: bool = False) -> T:
     if present is None:
         return request()
     began_s = time.monotonic()
-    answer: Future[T] | None = None
+    answer: Future[T] | None = None  # None until the request has got a thread
     while True:
-        if answer is None and (answer := present.head.begin(request)) is not None and once:
-            note_change()
+        if answer is None:
+            answer = present.head.begin(request)
+            if answer is not None and once:
+                note_change()
         if answer is not None:
             with suppress(TimeoutError):
-                answer.exception(POLL_S)
+                answer.exception(POLL_S)  # only waits
             if answer.done():
                 return answer.result()
-        # Ray holds a lock while it unpickles a task's arguments or imports its module, and a look-up needs that lock.
-        # If this thread is the holder, no other thread can complete the request.
-        if present.head.has_answered_since(began_s + STALLED_S) and (answer is None or not once):
+        # If the head answers probes but the request is stuck, run the request in this thread. Ray holds a lock while it
+        # unpickles a task's arguments or imports its module, and a look-up needs that lock. If this thread is the
+        # holder, no other thread can complete the request.
+        may_run_here = answer is None or not once
+        if present.head.has_answered_since(began_s + STALLED_S) and may_run_here:
             if once:
                 note_change()
             return request()

@@ -13,8 +13,9 @@ from typing import Final
 import psutil
 
 IDLE_S: Final = 360
-"""Ray's callers ping every five minutes while they wait for a call. So only a connection without a call is probed, and
-nothing is lost if a short partition closes that connection."""
+"""Seconds without traffic after which the kernel probes a connection. Ray's callers ping every five minutes while they
+wait for a call. So only a connection without a call is probed, and nothing is lost if a short partition closes that
+connection."""
 PROBE_EVERY_S: Final = 30
 PROBES: Final = 4
 

@@ -20,7 +20,8 @@ FILE_BYTES_MAX: Final = 50 * 2**20
 
 
 def set_up_logging() -> None:
-    """Without a log file, for example if Ray itself logs to the console, all lines go to stderr."""
+    """Adds the handlers, once per process. Without a log file, for example if Ray itself logs to the console, all lines
+    go to stderr."""
     logger = logging.getLogger("raft_actors")
     wanted = logging.getLevelNamesMapping().get(os.environ.get(LOG_LEVEL_VARIABLE, "").upper())
     logger.setLevel(wanted or logging.INFO)

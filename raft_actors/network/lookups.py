@@ -77,7 +77,13 @@ class Lookups:
         refreshed_s, has_all = -math.inf, False
         while not self._is_closed:
             now_s = time.monotonic()
-            due_s = refreshed_s + (shortest_s if self._is_requested else REFRESH_S if has_all else backoff.pause)
+            if self._is_requested:
+                pause_s = shortest_s
+            elif has_all:
+                pause_s = REFRESH_S
+            else:
+                pause_s = backoff.pause
+            due_s = refreshed_s + pause_s
             if now_s < due_s:
                 with contextlib.suppress(queue.Empty):
                     self._wakeup.get(timeout=max(0.0, min(due_s, self._meanwhile(now_s)) - now_s))

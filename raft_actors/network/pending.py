@@ -22,7 +22,9 @@ class Waits(Generic[T]):
     def __init__(self) -> None:
         self._numbers = itertools.count(1)
         self._ended: dict[int, Callable[[T | None], None]] = {}
+        """The callback of each request that still waits, by the request's number."""
         self._is_over = False
+        """Whether `end_all` has been called."""
 
     def __len__(self) -> int:
         return len(self._ended)

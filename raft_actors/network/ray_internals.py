@@ -306,13 +306,15 @@ def is_creators_handle(handle: Any) -> bool:
 
 
 def handle_to_bytes(handle: Any) -> bytes:
-    """Ray's own pickler would keep the actor alive for as long as this process lives."""
-    return bytes(HANDLES.require()[0](handle)[0])
+    """Serialises an actor handle. Ray's own pickler would keep the actor alive for as long as this process lives."""
+    serialize, *_ = HANDLES.require()
+    return bytes(serialize(handle)[0])
 
 
 def handle_from_bytes(data: bytes) -> object:
     """Returns a handle that does not keep its actor alive."""
-    return HANDLES.require()[1](data, weak_ref=True)
+    _, deserialize, *_ = HANDLES.require()
+    return deserialize(data, weak_ref=True)
 
 
 WORKER_TABLE: Final = Ability(
@@ -504,7 +506,8 @@ CALL_OPTIONS: Final = Ability(
 
 
 def drop_retries_if_exceptions_retry(method: Callable[..., Any], retries: int) -> None:
-    """A call of this method that has `retry_exceptions` and exactly so many retries gets none, through any handle."""
+    """Hooks into every call of this method, through any handle: if the call has `retry_exceptions`, and its
+    `max_task_retries` equals `retries`, then `max_task_retries` becomes 0."""
     function = inspect.unwrap(method)
     users_hook = getattr(function, "__ray_invocation_decorator__", None)
 
@@ -531,7 +534,10 @@ ATTEMPTS: Final = Ability(
 
 def attempt_number() -> int:
     """Returns how often Ray has sent the running call before. In an async actor this is always 0."""
-    return 0 if (found := ATTEMPTS.find()) is None else int(found[1](found[0].core_worker))
+    if (found := ATTEMPTS.find()) is None:
+        return 0
+    worker, attempt_number_of = found
+    return int(attempt_number_of(worker.core_worker))
 
 
 OWN_ACTOR: Final = Ability(

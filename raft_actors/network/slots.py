@@ -24,11 +24,13 @@ class Slots(Generic[C]):
     """The open calls of one kind to one actor. Used by one thread at a time."""
 
     def __init__(self, *, open_max: int, pending_max: int, probe_ms: int) -> None:
-        """`open_max` calls begin at once. Probes follow `probe_ms` apart, until `pending_max` calls are open."""
+        """Up to `open_max` calls may be open at a time. Beyond that only probes begin, `probe_ms` apart, until
+        `pending_max` calls are open."""
         self._open_max = open_max
         self._pending_max = pending_max
         self._probe_ms = probe_ms
         self._probe_at_ms = 0
+        """The earliest time for the next probe; 0: as soon as all calls are overdue."""
         self.calls: dict[int, C] = {}
         """The open calls by number, oldest first. Read-only outside this class."""
 

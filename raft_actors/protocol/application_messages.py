@@ -4,9 +4,18 @@ Either process can crash alone. The application connects (*attaches*) with a ran
 connection. From then on it sends proposals and read requests, and the peer sends it committed entries, at most two
 calls at a time. Either side may retry a call: entries are numbered, so nothing is applied twice.
 
-Every write crosses between the two processes twice. A call through Ray costs nearly a millisecond of processor time in
-all, a frame on a Unix socket some tens of microseconds; and a socket ends the moment its process does, where Ray takes
-more than a second to report a crash.
+    the application sends    the peer sends
+    Attach               ->  Attached, Restore or NotReady
+    a proposal           ->  a rejection; or later an Apply or a TermLost that names the proposal's number
+    Read, AskReadLease   ->  ReadAt, NotLeader or Overloaded
+
+    the peer sends           the application answers
+    Apply                ->  Applied, Gap, WrongEpoch or Stopped
+    AskSlice             ->  a slice, or SliceRejected
+
+The messages travel on a Unix socket, because every write crosses between the two processes twice. A call through Ray
+costs nearly a millisecond of processor time in all, and a frame on a socket some tens of microseconds. A socket also
+ends the moment its process does, whereas Ray takes more than a second to report a crash.
 """
 
 from __future__ import annotations
@@ -44,7 +53,7 @@ EXCHANGE_VERSION: Final = 3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checkpoint:
-    """The state hash at one of the indexes at which members compare."""
+    """The state hash at a log index. Members compare these hashes at fixed indexes, to detect diverging states."""
 
     index: LogIndex
     state_hash: bytes
@@ -54,7 +63,8 @@ class Checkpoint:
 class Provenance:
     """Which member computed a state.
 
-    A restored copy is no independent evidence of correctness.
+    A member that restored another member's snapshot has not computed that state itself. So equal state hashes of these
+    two members are no independent evidence that the state is correct.
     """
 
     computed_by: DirectoryId
@@ -94,7 +104,8 @@ class Attached:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Restore:
-    """Not attached: the log does not reach back to your state. Restore this snapshot (slices.py), then attach again."""
+    """Not attached: the peer's log no longer has the entries that follow the application's state. The application must
+    restore this snapshot (slices.py), and then attach again."""
 
     cluster_id: ClusterId
     settings: bytes
@@ -110,7 +121,8 @@ class NotReady:
 
     why: str
     has_failed: bool = False
-    """Whether the peer has stopped permanently. This state may be the cause, so clients must not read it."""
+    """Whether the peer has stopped permanently. The application's state may be the cause, so clients must not read that
+    state."""
 
 
 # -- apply ------------------------------------------------------------------------------------------------------------
@@ -183,6 +195,7 @@ class AskSlice:
     """
 
     job: int
+    """The peer's number for one snapshot. All requests for slices of that snapshot have the same number."""
     offset: int
     bytes_max: int
     by_reference: bool
@@ -201,8 +214,8 @@ class SliceRejected:
 
 # -- propose and read -------------------------------------------------------------------------------------------------
 #
-# What the application proposes is the payload of one entry, and goes to the peer as it is, under a number. The peer
-# answers only to reject it. For an entry that was appended `Apply` names the number.
+# A proposal has no message class: its frame holds the payload of one log entry, and the application's number for the
+# proposal. The peer answers only to reject it. Once the entry is committed, `Apply.proposals` names the number.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -247,11 +260,13 @@ class ArchiveState:
     error: str | None
     """Why the last upload failed."""
     superseded: Superseded | None
+    """Set if another cluster has taken the archive over."""
     pending: AwaitingFirstSnapshot | None = None
+    """Set while the archive still lacks this cluster's first snapshot."""
 
     @property
     def rejection(self) -> Superseded | AwaitingFirstSnapshot | None:
-        """Why this member serves no caller."""
+        """Why this member serves no caller; None if it does serve them."""
         return self.superseded or self.pending
 
 
@@ -280,7 +295,7 @@ _PROPOSAL: Final = Struct("<QQ")  # index, number; one for each proposal, before
 def encode_apply(
     epoch: Epoch, first_index: LogIndex, entries: Sequence[Entry], proposals: Mapping[LogIndex, int]
 ) -> list[bytes]:
-    """Encode an apply call as fragments for one frame. Entries have the same encoding as on disk and between peers.
+    """Encode an apply call as the parts of one payload. Entries are encoded as on disk and between peers.
 
     `proposals`: proposal numbers by index, for the entries that this application proposed.
     """
@@ -290,7 +305,7 @@ def encode_apply(
 
 
 def decode_apply(data: bytes) -> Apply:
-    """Decode the joined fragments from `encode_apply`. Raises `Malformed`."""
+    """Decode the joined parts from `encode_apply`. Raises `Malformed`."""
     if len(data) < _APPLY_HEAD.size or data[0] != EXCHANGE_VERSION:
         raise Malformed(
             f"{len(data)} bytes from the peer are not an apply call of version {EXCHANGE_VERSION}: "

@@ -2,7 +2,10 @@
 
 A batch carries its client's id and a sequence number, by which application/sessions.py recognises a retry. The client
 builds (*cuts*) a batch once, and every retry sends the same bytes. So server, log and disk pass the batch on unchanged,
-and only `apply` decodes it. *Fragments* are a msgpack list of byte strings (codec.py).
+and it is decoded only when its entry is applied. *Fragments* are the byte strings of one msgpack list (codec.py).
+
+    batch:            version | client id | sequence | acked_below | opens | the commands, as fragments
+    entry's payload:  length | checksum | batch | length | checksum | batch | ...
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ _FRAME: Final = Struct("<II")
 """The prefix of each batch in an entry: its length and its checksum."""
 FRAME_BYTES: Final = _FRAME.size
 
-BATCH_OVERHEAD_BYTES: Final = FRAME_BYTES + _HEAD.size + 5
+BATCH_OVERHEAD_BYTES: Final = FRAME_BYTES + _HEAD.size + 5  # 5: the longest header of a msgpack list
 """Fixed overhead of a batch in an entry. Each command adds up to `FRAGMENT_OVERHEAD_BYTES` more."""
 
 
@@ -45,7 +48,8 @@ class Batch(NamedTuple):
     acked_below: int
     """All sequences below this were answered, or given up as unknown, when the batch was cut."""
     opens: int | None
-    """An applied index that the client learned at first contact; in each batch that is cut before the first answer."""
+    """Allows this batch to open its session: a log index that was applied before the batch was first sent. None once an
+    answer has shown the client that the session is open."""
     commands: list[bytes]
     """Empty if the batch only carries `acked_below`."""
 
@@ -113,7 +117,8 @@ def join_batches(batches: Iterable[bytes]) -> bytes:
 def split_batches(payload: bytes) -> list[Batch | None]:
     """Returns the batches of one log entry, with None for an unreadable batch. Every member gets the same result.
 
-    A broken frame hides everything after it; the last element is then None.
+    If a batch's prefix is cut off, or its length points beyond the payload, no later batch can be found. The last
+    element is then None.
     """
     batches: list[Batch | None] = []
     at = 0
@@ -190,7 +195,7 @@ _NUMBER_OF: Final = {
 
 
 def encode_outcomes(outcomes: Iterable[Outcome]) -> bytes:
-    """The outcomes of one entry as the state hash hashes them."""
+    """Returns the outcomes of one entry as bytes. These are only an input of the state hash, and are never decoded."""
     parts: list[bytes] = []
     for outcome in outcomes:
         number = _NUMBER_OF[type(outcome)]

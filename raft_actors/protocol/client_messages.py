@@ -1,12 +1,15 @@
 """The requests and answers between a client and a member's server, with their encodings.
 
 Each call carries one batch of commands, or some queries; both are opaque bytes here. An *attempt* is one try at sending
-a batch. An answer is *definite* if it says for certain whether the attempt took effect.
+a batch. An answer is about one attempt, and holds for all commands of the batch. An answer is *definite* if it says for
+certain whether the attempt took effect:
 
-An answer speaks of one attempt at a batch, for all of its commands. `Done` is definite. `NotLeader`, `Overloaded`,
-`LogFull`, `TooLarge`, `SessionExpired`, `WindowExceeded`, `Unreadable`, `SequenceTaken`, `Superseded`, `ShuttingDown`
-and `AwaitingFirstSnapshot` say for certain that *this attempt* changed nothing: the batch was not applied only if the
-same is known of every other attempt at it. `Retired` and `Unknown` leave open whether it was.
+- `Done` is definite: the batch was applied.
+- `Retired` and `Unknown` are not definite: the batch may have been applied.
+- Every other `Answer` is a definite rejection: *this attempt* changed nothing.
+
+For example, attempt 1 times out, and attempt 2 gets `NotLeader`. The batch may still have been applied, by attempt 1. A
+client knows that a batch was not applied only if all its attempts were definitely rejected.
 """
 
 from __future__ import annotations
@@ -44,8 +47,9 @@ _SUBMIT: Final = Struct("<BIQBI")
 _QUERY: Final = Struct("<BIB")
 """Version, timeout in ms, position in `CONSISTENCIES`. The requests follow, as fragments."""
 _FLUSH: Final = Struct("<BIBQ")
-"""The head of a flush: that of a query with `_FLUSH_POSITION`, and the index."""
+"""The head of a flush: the fields of `_QUERY`, and then `Query.flush_index`."""
 _FLUSH_POSITION: Final = 255
+"""Stands in place of the position in `CONSISTENCIES`, and so marks a query as a flush."""
 
 Consistency: TypeAlias = Literal["stale", "linearizable", "lease"]
 """What a read promises. "linearizable": it sees every write that was done before it began. "lease": the same, sooner,
@@ -86,7 +90,8 @@ class Done:
     index: LogIndex
     term: Term
     cluster_id: bytes = b""
-    """Names the generation that answers (client/generations.py). The server fills it in with `from_cluster`."""
+    """The id of the cluster that answers, which a restore changes (client/generations.py). The server fills it in with
+    `from_cluster`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,8 +116,9 @@ class Query:
     consistency: Consistency
     requests: list[bytes]
     flush_index: LogIndex | None = None
-    """Makes it a flush, whose results are empty: answer once the archive holds every acknowledged write. 0 at first,
-    and then the index that `Uploading` named. Without that, a retry would wait for later writes too."""
+    """None for an ordinary query. A number makes the query a *flush*, which is answered with empty results once the
+    group's archive holds every acknowledged write. The first attempt sends 0. A retry sends the index that `Uploading`
+    named, or else the retry would wait for later writes too."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -148,7 +154,7 @@ class QueryDone:
     applied_index: LogIndex
     """The applied index of the state that answered. A client may open a session with it."""
     cluster_id: bytes = b""
-    """Names the generation that answers."""
+    """The id of the cluster that answers, as in `Done`."""
 
 
 Answer: TypeAlias = (

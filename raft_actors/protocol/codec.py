@@ -1,12 +1,24 @@
-"""Serialises dataclasses with msgpack, and validates every field on decoding. Unlike pickle, it runs no foreign code.
+"""Three encodings on top of msgpack, whose decoders check what they read. Unlike pickle, they run no foreign code.
 
-`Codec` handles messages. `join_fragments` and `split_fragments` handle *fragments*, a list of byte strings such as a
-batch's commands. `pack_fields` and `FieldReader` handle the flat stream of values in a snapshot.
+1. A *message* is a dataclass. `Codec` writes a version byte, and then the fields as a msgpack list. For example,
+   `Gap(applied_index=7)` as the second kind of a union becomes the list `[1, 7]`.
+2. *Fragments* are the byte strings of one msgpack list, such as a batch's commands or their results. `join_fragments`
+   makes the list, and `split_fragments` reads it.
+3. A snapshot begins with a flat stream of *fields*: numbers, bytes and strings, without any list. `pack_fields` yields
+   the stream in chunks, and `FieldReader` reads it from chunks that may be cut anywhere.
 
-A field's annotation says how it travels and what is accepted: `int` from 0 to 2**63 - 1, `bytes`, `str`, `bool`,
-a `NewType` of bytes (16 bytes: an id that was drawn), an `Enum` of ints, `X | None`, `tuple[X, ...]`, a dataclass (its
-fields in order), a union of dataclasses (their position in the union, then the fields). Order of fields and of unions
-is the format: a change of it raises the version; golden bytes in the tests say so.
+Damaged or hostile bytes raise `Malformed`, and must not use much memory first. `require_whole` explains that danger.
+
+In a message, a field's annotation says how the field is encoded, and which values are accepted:
+
+- `int` (from 0 to 2**63 - 1), `bytes`, `str` and `bool`;
+- a `NewType` of bytes, which is an id of 16 bytes;
+- an `Enum` of ints, `X | None`, and `tuple[X, ...]`;
+- a dataclass, as the list of its fields in order;
+- a union of dataclasses, as one list of the position in the union and then the fields.
+
+So the order of fields and of a union's kinds is part of the format, and changing it needs a new version. The tests
+compare with golden bytes.
 """
 
 from __future__ import annotations
@@ -48,7 +60,8 @@ TEXT_CHARS_MAX: Final = 4_096
 FRAME_BYTES_MAX: Final = 64 * 1024 * 1024
 """The size limit of a peer's message or a genesis. It is far above `append_bytes_max` plus the largest proposal."""
 SHORT_BYTES_MAX: Final = 1_024
-"""A message this short can announce only a few megabytes, however it nests its lists."""
+"""`require_whole` skips data up to this size. A decoder accepts no list with more elements than the data has bytes, so
+forged lengths in such data can claim only a few megabytes."""
 
 
 class Malformed(RequestRejected, ValueError):
@@ -56,7 +69,9 @@ class Malformed(RequestRejected, ValueError):
 
 
 _Pack: TypeAlias = Callable[[Any], Any]
+"""Turns a field's value into plain values for msgpack."""
 _Unpack: TypeAlias = Callable[[Any], Any]
+"""Checks what msgpack has decoded, and turns it into the field's value. Raises `Malformed`."""
 _Pair: TypeAlias = tuple[_Pack, _Unpack]
 
 
@@ -66,13 +81,17 @@ def checksum_of(data: bytes | memoryview) -> int:
 
 
 def require_whole(data: bytes, start: int = 0) -> None:
-    """Raise ValueError unless `data` holds, from `start` on, every element that its msgpack announces.
+    """Guards against forged lengths: raises ValueError unless every msgpack list in `data[start:]` has as many elements
+    as its header announces. Call it before decoding.
 
-    msgpack allocates a list as soon as it reads the length. A few kilobytes of nested lists, 5 bytes each, can thus
-    demand a hundred megabytes. This check scans all the data first without building objects.
+    msgpack allocates a list as soon as it reads the header. For example, the three bytes `dc ff ff` announce 65,535
+    elements, which take half a megabyte. If the first element is such a header again, and so on, the decoder may
+    allocate hundreds of megabytes before it finds that the elements are missing. This check only skips over the data,
+    and so builds no list.
     """
+    # The header of a list with more than 15 elements begins with 0xDC or 0xDD. Shorter lists are harmless.
     if len(data) <= SHORT_BYTES_MAX or (b"\xdd" not in data and b"\xdc" not in data):
-        return  # a list of more than 15 elements begins with one of these
+        return
     unpacker = msgpack.Unpacker(max_buffer_size=len(data))
     unpacker.feed(memoryview(data)[start:])
     try:
@@ -256,14 +275,14 @@ def _shape(value: Any) -> str:
     return f"{type(value).__name__} of {len(value)}" if isinstance(value, bytes | str | list) else type(value).__name__
 
 
-# -- many byte strings as one -----------------------------------------------------------------------------------------
+# -- fragments: many byte strings as one ------------------------------------------------------------------------------
 
 
 FRAGMENT_OVERHEAD_BYTES: Final = 5
 """Largest encoding overhead of one fragment."""
 _ONLY_BYTES: Final = frozenset({bytes})
 NESTING_MAX: Final = 1_024
-"""Depth of lists at which msgpack gives up."""
+"""The depth of nested lists at which msgpack gives up."""
 
 
 def join_fragments(fragments: Sequence[bytes]) -> bytes:
@@ -297,19 +316,23 @@ def count_fragments(data: bytes, start: int = 0) -> int:
 def split_fragments(data: bytes, start: int = 0, end: int | None = None) -> list[bytes]:
     """Returns copies of the fragments that fill `data[start:end]`. Raises `Malformed`.
 
-    Decoding stops at a second list, or at the first map or extension. Every member decodes each batch in the log, and
-    again at each restart, so malformed data must not cost much more than valid data.
+    Valid data is one list that holds only byte strings. Every member decodes each batch in the log, and again at each
+    restart, so malformed data must not cost much more than valid data. The hooks below therefore stop the decoding as
+    soon as msgpack has built a second list, a map or an extension.
     """
     view = memoryview(data)[start:end]
     lists: list[list[Any]] = []
 
-    def only_list(found: list[Any]) -> list[Any]:
+    def reject_second_list(found: list[Any]) -> list[Any]:
         lists.append(found)
-        return found if len(lists) == 1 else _no_fragment()
+        return found if len(lists) == 1 else _reject_element()
 
     try:
         count = _announced_count(view)
-        if count * NESTING_MAX > len(view):  # else all nested lists together have fewer elements than the data bytes
+        # The hooks see only finished lists, so they do not stop nested headers with forged lengths. But `max_array_len`
+        # limits each header to `count` elements. If even the deepest nesting is small beside the data, skip the scan.
+        forged_elements_max = count * NESTING_MAX
+        if forged_elements_max > len(view):
             require_whole(data[start:end])
         fragments: list[bytes] = msgpack.unpackb(
             view,
@@ -317,9 +340,9 @@ def split_fragments(data: bytes, start: int = 0, end: int | None = None) -> list
             max_map_len=0,
             max_ext_len=0,
             max_str_len=0,
-            list_hook=only_list,
-            object_hook=_no_fragment,
-            ext_hook=_no_fragment,
+            list_hook=reject_second_list,
+            object_hook=_reject_element,
+            ext_hook=_reject_element,
         )
     except (ValueError, msgpack.UnpackException) as failure:
         raise Malformed(
@@ -335,19 +358,20 @@ def split_fragments(data: bytes, start: int = 0, end: int | None = None) -> list
 
 
 def _announced_count(data: memoryview) -> int:
-    """Returns the length of the msgpack list that begins here. Raises ValueError if none does."""
+    """Returns the length that the header of the msgpack list at the start of `data` announces. Raises ValueError if
+    `data` begins with no list."""
     match data[:1].tolist():
-        case [first] if 0x90 <= first <= 0x9F:
+        case [first] if 0x90 <= first <= 0x9F:  # up to 15 elements: the length is part of the first byte
             return first - 0x90
-        case [0xDC]:
+        case [0xDC]:  # a 16-bit length follows
             return int.from_bytes(data[1:3], "big")
-        case [0xDD]:
+        case [0xDD]:  # a 32-bit length follows
             return int.from_bytes(data[1:5], "big")
         case _:
             raise ValueError("the data does not begin with a msgpack list")
 
 
-def _no_fragment(*_: object) -> NoReturn:
+def _reject_element(*_: object) -> NoReturn:
     raise ValueError("an element of the list is not a byte string")
 
 
@@ -357,21 +381,20 @@ def _no_fragment(*_: object) -> NoReturn:
 F = TypeVar("F", int, bytes, str)
 
 
-FRAGMENT_FIELDS: Final = 64
-"""Fields per fragment. With one fragment per field, producing a snapshot's slices would take three times as long."""
+CHUNK_FIELDS: Final = 64
+"""The most fields in one chunk. With one chunk per field, producing a snapshot would take three times as long."""
 LONG_BYTES: Final = 4_096
-"""A field at least this long ends its fragment, which keeps fragments short."""
+"""A field at least this long ends its chunk, which keeps chunks short."""
 
 
 def pack_fields(fields: Iterable[int | bytes | str]) -> Iterator[bytes]:
-    """Pack the fields, several per fragment. There are no containers, so a reader allocates only what the bytes
-    hold."""
+    """Yields the encoded fields, several per chunk. The stream has no lists, so it cannot have forged list lengths."""
     packer = msgpack.Packer(autoreset=False)
     count = 0
     for field in fields:
         packer.pack(field)
         count += 1
-        if count == FRAGMENT_FIELDS or (type(field) is bytes and len(field) >= LONG_BYTES):
+        if count == CHUNK_FIELDS or (type(field) is bytes and len(field) >= LONG_BYTES):
             yield packer.bytes()
             packer.reset()
             count = 0
@@ -379,7 +402,7 @@ def pack_fields(fields: Iterable[int | bytes | str]) -> Iterator[bytes]:
 
 
 def pack_byte_fields(fields: list[bytes]) -> bytes:
-    """Returns the bytes of `pack_fields` in one fragment, several times as fast."""
+    """Returns the bytes of `pack_fields` in one chunk, several times as fast: it packs a list, and drops the header."""
     packer = msgpack.Packer()
     packed: bytes = packer.pack(fields)
     return packed[len(packer.pack_array_header(len(fields))) :]
@@ -395,13 +418,13 @@ def bytes_head(length: int) -> bytes:
 
 
 class FieldReader:
-    """The fields at the beginning of a stream, then whatever follows them."""
+    """Reads the fields at the beginning of a stream, one by one. `rest` then yields the raw bytes that follow them."""
 
     def __init__(self, chunks: Iterable[memoryview]) -> None:
         """Takes chunks as it needs them."""
         self._chunks = iter(chunks)
         self._chunk = memoryview(b"")
-        self._begin = 0
+        self._chunk_offset = 0
         """Where in the stream the present chunk begins."""
         self._unpacker = msgpack.Unpacker(max_array_len=0, max_map_len=0, max_ext_len=0)
 
@@ -444,7 +467,7 @@ class FieldReader:
 
     def rest(self) -> Iterator[memoryview]:
         """Yields the rest of the stream. No more fields may be read afterwards."""
-        remainder = self._chunk[self._unpacker.tell() - self._begin :]
+        remainder = self._chunk[self._unpacker.tell() - self._chunk_offset :]
         if remainder:
             yield remainder
         yield from self._chunks
@@ -457,7 +480,7 @@ class FieldReader:
                 pass
             except (ValueError, msgpack.UnpackException) as broken:
                 raise Malformed("a field of the snapshot cannot be decoded: use another snapshot or backup") from broken
-            self._begin += len(self._chunk)
+            self._chunk_offset += len(self._chunk)
             chunk = next(self._chunks, None)
             if chunk is None:
                 raise Malformed("the snapshot is cut off: use another snapshot or backup")

@@ -3,9 +3,11 @@
 The same bytes are written to disk (raft_actors/storage) and sent between peers (peer_messages.py). Fields have fixed
 sizes and are little-endian.
 
-An envelope, a hello and a genesis each begin with a frame head: magic `RA`, version, kind. An entry begins with the
-same version byte and stands inside such a frame, or inside a framed record of the log. Every value has one encoding
-only, and a decoder accepts nothing else: what it accepts encodes to the same bytes again.
+A *frame* here is a genesis or a message between peers, and begins with a head: magic `RA`, version, kind. (The frames
+on a Unix socket, in frames.py, are another format.) An entry has no such head, and begins with the version byte. It is
+always part of something larger, such as a message or a record of the log.
+
+Every value has only one encoding, so whatever a decoder accepts encodes to the same bytes again.
 
 Decoders do not trust their input. Anything malformed, truncated, too long or of another version raises `CodecError` and
 no other exception; counts and lengths are checked against the remaining bytes before use. Encoders trust their input: a
@@ -61,7 +63,8 @@ _COUNT: Final = Struct("<H")
 _MEMBER: Final = Struct("<I16sB")  # member id, directory id, voter
 _EXTENDED: Final = 0x8000
 """Set in a configuration's member count if moves and annotations follow the members."""
-_MOVE: Final = Struct("<II")  # source, target
+_MOVE: Final = Struct("<II")
+"""A move: the member id that is to be replaced, and the member id that replaces it."""
 _LENGTH: Final = Struct("<I")
 
 ENTRY_BYTES_MIN: Final = _ENTRY.size
@@ -76,7 +79,7 @@ class CodecError(ValueError):
 
 
 def entry_parts(entry: Entry) -> tuple[bytes, bytes]:
-    """Returns an encoded entry in two fragments: its head, and the command's data, which is not copied.
+    """Returns an encoded entry in two parts: its head, and the command's data, which is not copied.
 
     The head is packed when the leader first sends or writes the entry. It is cached on the entry, and travels with it
     to the other members. (Two threads may pack it at once; both get the same bytes.)
@@ -140,6 +143,7 @@ def read_entry(data: bytes, at: int, end: int) -> tuple[Entry, int]:
     else:
         raise CodecError(f"unknown kind of payload {kind}")
     entry = Entry(id=EntryId(term, index), payload=payload, stamp_ms=stamp_ms, read_lease_ms=read_lease_ms)
+    # Cache the same bytes that `_pack_head` would make, so that sending or writing the entry need not pack them.
     entry.keep_head(data[at : body if kind == _COMMAND else entry_end])
     return entry, entry_end
 
@@ -281,8 +285,7 @@ def decode_genesis(data: bytes) -> Genesis:
     return Genesis(cluster_id=cluster_id, group=group, configuration=configuration, settings=settings)
 
 
-# -- the small parts, most of them shared with peer_messages.py
-# ---------------------------------------------------------
+# -- the small parts, most of them shared with peer_messages.py ---------------------------------------------------
 
 
 def read_head(data: bytes) -> int:
@@ -305,6 +308,7 @@ def read_head(data: bytes) -> int:
 
 
 def _read_bytes(data: bytes, at: int) -> tuple[bytes, int]:
+    """Reads a length and then so many bytes. Returns those bytes, and the offset after them."""
     if len(data) - at < _LENGTH.size:
         raise CodecError("cut off before a length")
     (length,) = _LENGTH.unpack_from(data, at)

@@ -26,7 +26,8 @@ _HEAD: Final = Struct("<IBQ")
 
 
 class IpcKind(IntEnum):
-    """What a frame holds. An answer carries the number of its request, and no payload where there is no answer."""
+    """What a frame holds. An answer carries the number of its request. An empty `READ_ANSWER` means that the peer has
+    no answer."""
 
     ATTACH = 1
     ATTACH_ANSWER = 2
@@ -39,7 +40,8 @@ class IpcKind(IntEnum):
     TERM_LOST = 9
     ASK_SLICE = 10
     SLICE = 11
-    """Number: the job. Payload: the length of the encoded `Slice`, the `Slice`, and its data."""
+    """A part of a snapshot. The number is `AskSlice.job`. Payload: the length of the encoded `Slice`, the `Slice`, and
+    its data."""
     SLICE_REJECTED = 12
     PROPOSE_URGENTLY = 13
     SUBMIT = 14
@@ -51,9 +53,10 @@ class IpcKind(IntEnum):
     """The method failed, and may have done something."""
     PROPOSE_EXEMPT = 19
     COLLECT = 20
-    """Between a relay and a server: the call of this number is answered by a later reply (bundles.py)."""
+    """From a relay: asks for the answer to an earlier call with this number. From a server: that answer is ready, but
+    did not fit into the reply (relay/bundles.py)."""
     PING = 21
-    """From a client to a relay, which answers at once; `NO_ANSWER` if it gets nothing from the server."""
+    """From a client to a relay, which answers at once: with `NO_ANSWER` if the relay's calls to the server stall."""
     WANT_UPLOAD = 22
     """From the application, without a payload. Number: the index that a flush waits for."""
     ARCHIVE_STATE = 23
@@ -64,6 +67,7 @@ PROPOSE_KINDS: Final = {
     WriteClass.URGENT: IpcKind.PROPOSE_URGENTLY,
     WriteClass.EXEMPT: IpcKind.PROPOSE_EXEMPT,
 }
+"""A proposal's write class travels as the kind of its frame."""
 PROPOSED_CLASSES: Final = {kind: write_class for write_class, kind in PROPOSE_KINDS.items()}
 
 
@@ -80,21 +84,25 @@ class IpcFrame(NamedTuple):
 
 
 def encode_frame(kind: IpcKind, number: int, *payload: bytes) -> bytes:
-    """The bytes of one frame. The payload may come in fragments."""
+    """The bytes of one frame. The payload may be given in several parts."""
     length = sum(map(len, payload))
     assert length <= _BYTES_MAX[kind], f"{length} bytes in one frame; at most {_BYTES_MAX[kind]}"
     return b"".join((_HEAD.pack(length, kind, number), *payload))
 
 
 class FrameReader:
-    """Finds frames in a stream that arrives in fragments. It copies a long payload once."""
+    """Finds the frames in a stream that arrives in arbitrary parts. It copies a long payload once.
+
+    The reader waits in turn for a head, which has a fixed size, and for the payload whose length the head gives.
+    """
 
     def __init__(self) -> None:
         self._head: tuple[IpcKind, int] | None = None
-        """Kind and number of the frame whose payload is awaited; None while a head is."""
+        """Kind and number of the frame whose payload is awaited; None while a head is awaited."""
         self._parts: list[bytes] = []
         """What has arrived of that payload or head."""
         self._missing_bytes = _HEAD.size
+        """How many bytes of that payload or head have yet to arrive."""
 
     @property
     def is_within_frame(self) -> bool:

@@ -2,6 +2,10 @@
 
 An *envelope* is a Raft request or reply (core/messages.py) with its cluster, sender and addressee. `Hello`, `PeerEnded`
 and `Join` are one-way notices. Decoders do not trust their input, and raise only `CodecError`.
+
+An encoded envelope is `_ENVELOPE`, then the fixed fields of its message (one `_..._FORM` for each kind), and then what
+has no fixed size: entries, a configuration, or a report of free space. In the forms, "head" is the magic, the version
+and the kind (entries.py). core/messages.py explains the fields.
 """
 
 from __future__ import annotations
@@ -55,6 +59,7 @@ from raft_actors.protocol.entries import (
 
 _ENVELOPE: Final = Struct("<2sBB16sI16sQI")  # head, cluster id, sender, directory id, start count, addressee
 _KIND_AT: Final = 3
+"""The offset of the kind in a head."""
 _TERM: Final = Struct("<Q")  # the first field of every message
 _NOTICE_FORM: Final = Struct("<2sBB16sI16sQ")  # head, cluster id, member id, directory id, start count
 _JOIN_FORM: Final = Struct("<2sBB16s")  # head, directory id; a genesis follows
@@ -126,7 +131,8 @@ def encode_envelope(envelope: Envelope) -> bytes:
 
 
 def headline(data: bytes) -> tuple[int | None, int | None]:
-    """Returns an encoded envelope's term and entry count, for records. The count is None except for AppendEntries."""
+    """Returns an encoded envelope's term and entry count without decoding the rest, for a recorded run. The count is
+    None except for AppendEntries."""
     term: int = _TERM.unpack_from(data, _ENVELOPE.size)[0]
     if data[_KIND_AT] != FrameKind.APPEND_ENTRIES:
         return term, None
@@ -380,7 +386,7 @@ def _decode_install_snapshot(data: bytes, at: int) -> InstallSnapshot:
 
 
 def _unpack_last(form: Struct, data: bytes, at: int) -> tuple[Any, ...]:
-    """The fields of `form`, which must be all that follows `at`."""
+    """Unpacks `form` at offset `at`. Raises `CodecError` unless the form ends exactly where `data` ends."""
     if len(data) - at != form.size:
         raise CodecError(f"{len(data) - at} bytes where {form.size} belong")
     return form.unpack_from(data, at)

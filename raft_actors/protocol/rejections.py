@@ -35,7 +35,7 @@ class LogFull:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Superseded:
-    """Definite, nothing was appended or read, and no member will: another cluster owns the group's archive."""
+    """Definite, nothing was appended or read: another cluster owns the group's archive, so every member rejects."""
 
     why: str
     """Names the path and its new owner."""
@@ -43,7 +43,8 @@ class Superseded:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AwaitingFirstSnapshot:
-    """Definite, nothing was appended or read: a restore may not find this generation of the group yet. Ask again."""
+    """Definite, nothing was appended or read: the archive still lacks the first snapshot since the group was created,
+    restored or recovered, so a later restore might not find the group's writes. Ask again."""
 
     why: str
     """Names the path. The leader adds why its last upload failed, if it did."""

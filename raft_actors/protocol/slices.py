@@ -7,6 +7,10 @@ Three transfers use the same slices: from an application to the peer that writes
 a lagging peer, and from there to the application that restores it. The receiver requests one slice at a time, by
 offset. So it alone controls how much is in flight, retries when an answer is lost, and recognises a duplicate or late
 answer by its offset.
+
+`StateSlicer` is the application's end of the first transfer. It gathers the *fragments* of the state, the byte strings
+of any size that the state machine's `snapshot` yields, until they fill a slice. A receiver uses `SliceTransferMode` to
+choose between reference and inline, and `checked` to verify a slice.
 """
 
 from __future__ import annotations
@@ -22,7 +26,7 @@ from raft_actors.protocol.entries import CHUNK_BYTES_MAX
 INLINE_BYTES_MAX: Final = 64 * 1024
 """Longest slice that travels within a Ray call. A longer answer would need the object store, which may be full."""
 STEP_BYTES: Final = 64 * 1024
-"""Bytes of state that one step gathers, or slightly more: about a millisecond of work."""
+"""Bytes of state that one step (`StateSlicer.gather`) gathers, or slightly more: about a millisecond of work."""
 STEP_FRAGMENTS: Final = 50
 """Most fragments that one step gathers; this bounds the step when each fragment holds only a few keys."""
 LARGE_BYTES: Final = 64 * 1024
@@ -74,18 +78,21 @@ INLINE_RUN: Final = 16
 
 
 class SliceTransferMode:
-    """Chooses how to request the next slice: by reference, unless one was lost recently. A reference is a cache."""
+    """Chooses how to request the next slice: by reference, unless a slice was lost recently. Ray's object store may
+    lose an object at any time."""
 
-    __slots__ = ("_left", "_run")
+    __slots__ = ("_inline_left", "_next_inline_run")
 
     def __init__(self) -> None:
-        self._left = 0
-        self._run = INLINE_RUN
+        self._inline_left = 0
+        """How many more slices to request inline; 0: by reference."""
+        self._next_inline_run = INLINE_RUN
+        """How many slices to request inline after the next loss."""
 
     @property
     def by_reference(self) -> bool:
         """Whether to use the object store. Otherwise at most INLINE_BYTES_MAX travel within the call."""
-        return self._left == 0
+        return self._inline_left == 0
 
     def bytes_max(self, bytes_max: int) -> int:
         """Returns the size to request: `bytes_max`, capped for an inline slice."""
@@ -93,12 +100,12 @@ class SliceTransferMode:
 
     def arrived(self) -> None:
         """Record that a slice arrived, by reference or inline."""
-        self._left = max(0, self._left - 1)
+        self._inline_left = max(0, self._inline_left - 1)
 
     def lost(self) -> None:
         """Record a lost slice: request the next few inline, then try a reference again."""
-        if self._left == 0:
-            self._left, self._run = self._run, 2 * self._run
+        if self._inline_left == 0:
+            self._inline_left, self._next_inline_run = self._next_inline_run, 2 * self._next_inline_run
 
 
 SLICE: Final[Codec[Slice]] = Codec(Slice, version=1)
@@ -119,18 +126,19 @@ def describe(last: EntryId, offset: int, data: bytes | memoryview, *, ends: bool
 
 def checked(slice_: Slice, data: memoryview) -> Iterator[memoryview]:
     """Yields the data 4 MiB at a time, verifying each checksum first. Raises `Malformed`."""
-    if len(data) != slice_.size or len(slice_.checksums) != -(-slice_.size // CHUNK_BYTES_MAX):
+    chunk_count = -(-slice_.size // CHUNK_BYTES_MAX)  # divides, and rounds up
+    if len(data) != slice_.size or len(slice_.checksums) != chunk_count:
         raise Malformed(
             f"received {len(data)} bytes and {len(slice_.checksums)} checksums for a snapshot slice of {slice_.size} "
             "bytes, which do not match: retry the transfer"
         )
-    for fragment, checksum in zip(_cut(data), slice_.checksums, strict=True):
-        if checksum_of(fragment) != checksum:
+    for chunk, checksum in zip(_cut(data), slice_.checksums, strict=True):
+        if checksum_of(chunk) != checksum:
             raise Malformed(
                 f"the snapshot slice at offset {slice_.offset} does not match its checksum: "
                 "retry the transfer, and check the sender's hardware if this repeats"
             )
-        yield fragment
+        yield chunk
 
 
 def _cut(data: memoryview) -> Iterator[memoryview]:
@@ -138,7 +146,11 @@ def _cut(data: memoryview) -> Iterator[memoryview]:
 
 
 class StateSlicer:
-    """Cuts a state into slices while reading it from the machine. Keeps the latest slice for retries."""
+    """Cuts a state into slices while reading it from the machine. Keeps the latest slice for retries.
+
+    For each slice, call `gather` until it returns True, and then `take`. The caller may do other work between the
+    calls.
+    """
 
     def __init__(self, last: EntryId, fragments: Iterator[bytes]) -> None:
         """`last`: the last entry that the state in `fragments` covers."""
@@ -148,11 +160,13 @@ class StateSlicer:
         self.gathered_bytes = 0
         """Bytes gathered for the next slice."""
         self._exhausted = False
-        self._kept: tuple[Slice, bytes] | None = None
+        self._latest_slice: tuple[Slice, bytes] | None = None
+        """What `take` returned last; None before the first slice."""
 
     @property
     def offset(self) -> int:
-        return 0 if self._kept is None else self._kept[0].end_offset
+        """Where in the state the next slice begins."""
+        return 0 if self._latest_slice is None else self._latest_slice[0].end_offset
 
     def gather(self, bytes_max: int) -> bool:
         """Gather for one short step. Returns True once a slice of `bytes_max` is ready. Machine errors propagate."""
@@ -170,8 +184,8 @@ class StateSlicer:
         return self._exhausted or self.gathered_bytes >= bytes_max
 
     def _add(self, fragment: bytes) -> None:
-        """Large fragments are joined by `take`. Small ones are joined here, step by step: tens of thousands at once
-        would stop all threads for longer than a loop may stall."""
+        """Add a fragment to the next slice. Large fragments are joined only by `take`. Small ones are joined here, step
+        by step: joining tens of thousands at once would hold the GIL, and so stall the event loop, for too long."""
         if len(fragment) >= LARGE_BYTES:
             self._gathered.append(fragment)
         else:
@@ -188,8 +202,8 @@ class StateSlicer:
         rest = self._cut_off(bytes_max)
         data = b"".join(self._gathered)
         self._gathered, self.gathered_bytes = rest, sum(map(len, rest))
-        self._kept = (describe(self.last, offset, data, ends=self._exhausted and not rest), data)
-        return self._kept
+        self._latest_slice = (describe(self.last, offset, data, ends=self._exhausted and not rest), data)
+        return self._latest_slice
 
     def _cut_off(self, bytes_max: int) -> list[bytes | bytearray | memoryview]:
         """Remove and return the gathered bytes beyond `bytes_max`, without copying."""
@@ -216,10 +230,12 @@ class StateSlicer:
 
         A retry may request smaller parts than the original slice, because they use another transport.
         """
-        if self._kept is None:
+        if self._latest_slice is None:
             return None
-        kept, data = self._kept
-        if not (kept.offset <= offset < kept.end_offset or (kept.ends and offset == kept.end_offset)):
+        kept, data = self._latest_slice
+        is_inside = kept.offset <= offset < kept.end_offset
+        is_end_of_state = kept.ends and offset == kept.end_offset
+        if not (is_inside or is_end_of_state):
             return None
         part = data[offset - kept.offset :][:bytes_max]
         return describe(self.last, offset, part, ends=kept.ends and offset + len(part) == kept.end_offset), part

@@ -1,10 +1,17 @@
 """The wire format between a relay and a server, and the relay's socket name.
 
-A *relay* is an actor that forwards the calls of one node's clients to a server, many in one Ray call: a *bundle*.
+A *relay* is an actor that forwards the calls of one node's clients to a server, many in one Ray call: a *bundle*. A
+bundle is the relay's id, and then one frame for each call, under the relay's own number for the call. The server
+replies with frames as soon as any of the calls has an answer:
 
-A bundle is the relay's id, then frames: the calls of its clients under the relay's own numbers, or `COLLECT` for a call
-of an earlier bundle. The reply is frames too: `ANSWER`, `NO_ANSWER`, or `COLLECT` for an answer that did not fit.
-A call that the reply does not mention is still running.
+    bundle                          reply
+    SUBMIT 1, QUERY 2, QUERY 3  ->  ANSWER 2, COLLECT 3
+    COLLECT 3                   ->  ANSWER 3
+    COLLECT 1                   ->  ANSWER 1
+
+The first reply does not mention call 1, which is still running. Its `COLLECT 3` says that the answer to call 3 is
+ready, but did not fit. The relay asks for both answers with `COLLECT` frames in further bundles. `NO_ANSWER` in a reply
+means that the call failed, and may have taken effect.
 """
 
 from __future__ import annotations

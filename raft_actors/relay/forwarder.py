@@ -24,17 +24,17 @@ from raft_actors.sockets.client_listener import ClientListener, Method, Reply
 LOG: Final = logging.getLogger("raft_actors.relay")
 
 CALLS_MAX: Final = 1024
-"""Calls without an answer. Further ones fail, and their clients retry through Ray."""
+"""The most calls without an answer. Further ones fail, and their clients retry through Ray."""
 BUNDLE_BYTES: Final = 1024 * 1024
 """A bundle of this size leaves at once."""
 GATHER_S_MAX: Final = 0.01
 """The longest that a call waits for others to join its bundle."""
 GATHER_SHARE: Final = 2
-"""Nor does it wait longer than half of the last response time."""
+"""A call also waits no longer than the last response time divided by this."""
 STALLED_S: Final = 0.1
 """If calls are open and no reply has come for this long, pings fail. The fault may be the relay's own."""
 REPLY_S_MAX: Final = 10.0
-"""A server holds a call for two seconds at most. One that is silent for this long is given up."""
+"""Seconds without a reply after which the forwarder stops. A working server holds a call for two seconds at most."""
 
 
 class Forwarder:
@@ -48,13 +48,18 @@ class Forwarder:
         self._open: dict[int, Reply] = {}
         """The calls without an answer, by number."""
         self._bundle: list[IpcFrame] = []
+        """The calls that have been gathered for the next bundle."""
         self._bundle_bytes = 0
         self._expected_count = 0
-        """The calls that were open when the last bundle left. Their callers are likely to call again."""
+        """The next bundle leaves as soon as it has this many calls: as many as were open when the last bundle left,
+        because their callers are likely to call again."""
         self._response_s = 0.0
+        """How long the server took for its latest reply."""
         self._timer: asyncio.TimerHandle | None = None
+        """Sends the next bundle if the expected calls do not come in time."""
         self._used_s = self._progress_s = time.monotonic()
-        """When a client last sent anything; when a reply last came, or a call that found none open."""
+        """`_used_s`: when a client last sent anything. `_progress_s`: since when the server has owed a reply, that is,
+        the time of its last reply, or of a later call that found no other call open."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._has_failed = asyncio.Event()
 
@@ -78,9 +83,11 @@ class Forwarder:
 
     def _answer_ping(self, data: bytes, reply: Reply) -> None:
         self._used_s = time.monotonic()
-        reply(None if self._open and self._used_s - self._progress_s >= STALLED_S else b"")
+        is_stalled = bool(self._open) and self._used_s - self._progress_s >= STALLED_S
+        reply(None if is_stalled else b"")
 
     def _take(self, kind: IpcKind, data: bytes, reply: Reply) -> None:
+        """Adds a client's call to the next bundle, and sends the bundle if it is complete."""
         self._used_s = time.monotonic()
         if len(self._open) >= CALLS_MAX or len(data) > CALL_BYTES_MAX:
             reply(None)
@@ -117,7 +124,8 @@ class Forwarder:
             if frame.kind is IpcKind.COLLECT:  # a large answer, which gets a call of its own
                 self._spawn(self._exchange([frame]))
             else:
-                self._open.pop(frame.number)(frame.payload if frame.kind is IpcKind.ANSWER else None)
+                reply_to_client = self._open.pop(frame.number)
+                reply_to_client(frame.payload if frame.kind is IpcKind.ANSWER else None)
         if running:
             self._spawn(self._exchange([IpcFrame(IpcKind.COLLECT, number, b"") for number in running]))
 

@@ -20,9 +20,10 @@ from raft_actors.sockets.client_listener import Method
 LOG: Final = logging.getLogger("raft_actors.application")
 
 REPLY_BYTES_MAX: Final = 64 * 1024
-"""Answers in one reply, unless it has only one. Ray passes a much longer reply through its object store."""
+"""The most bytes of answers in one reply, unless it has only one answer. Ray passes a much longer reply through its
+object store."""
 KEPT_MAX: Final = 4096
-"""Calls that wait to be collected. Further ones count as failed."""
+"""The most calls that wait to be collected. Further ones count as failed."""
 KEEP_S: Final = 10.0
 """How long a call waits to be collected: its relay may have ended."""
 
@@ -48,10 +49,12 @@ class RelayedCalls:
     """The calls of all relays at one server. Used on one event loop."""
 
     def __init__(self, methods: Mapping[IpcKind, Method], together: Callable[[], AbstractContextManager[None]]) -> None:
-        """`methods`: the handler for each kind of call. `together`: calls that begin within it share a round."""
+        """`methods`: the handler for each kind of call. `together`: returns a context, in which all calls that begin
+        share one round of replication or of heartbeats."""
         self._methods = methods
         self._together = together
         self._kept: dict[_Key, _Call] = {}
+        """The calls that wait to be collected: still running, or with an answer that did not fit into a reply."""
 
     async def serve(self, bundle: bytes) -> bytes:
         """Returns the reply as soon as any call of the bundle has its answer. Raises `Malformed`."""
@@ -66,7 +69,8 @@ class RelayedCalls:
         return encode_frames(self._reply(relay_id, calls))
 
     def _take(self, relay_id: bytes, frame: IpcFrame) -> _Call:
-        """Returns the kept call that the frame collects, or begins the one that it holds."""
+        """Returns the call for one frame of a bundle: the kept call that a `COLLECT` asks for, or else a new call,
+        which begins here."""
         if (kept := self._kept.pop((relay_id, frame.number), None)) is not None:
             return kept
         call = _Call(frame.number)
@@ -88,6 +92,7 @@ class RelayedCalls:
         frames: list[IpcFrame] = []
         kept: list[_Key] = []
         size_bytes = 0
+        # Smallest answers first, so that as many as possible fit.
         for call in sorted(calls, key=lambda call: len(call.answer.payload) if call.answer else 0):
             if call.answer is not None and (not size_bytes or size_bytes + len(call.answer.payload) <= REPLY_BYTES_MAX):
                 size_bytes += len(call.answer.payload)

@@ -3,8 +3,11 @@
 A *relay* is an actor that takes the calls of a node's client processes over a Unix socket, and forwards many of them in
 one Ray call. That saves CPU time under load, but adds a hop. ray_servers.py keeps one `RelayRoute` per server.
 
-The relay is used only while this process is busy, and at least `BUSY_PROCESSES_MIN` processes of the node are busy with
-the same server.
+A call goes through the relay only if all of these hold, and otherwise through Ray:
+
+1. This process is *busy*: it has lately spent more than a fifth of its time in calls to this server (`_note_call`).
+2. At least `BUSY_PROCESSES_MIN` processes of the node are busy with the same server (`BusyProcesses`).
+3. The relay has answered a call or a ping within the last `FRESH_S` (`_fresh_link`).
 
 Calling threads only read and write single attributes here, so they never wait for a lock, and Ctrl-C cannot leave an
 update half done. All other work happens in `poll`, on the lookup thread, and only while this process is busy.
@@ -45,41 +48,46 @@ FRESH_S: Final = 0.35
 PING_S_MAX: Final = 0.5
 """If a ping takes this long, the connection is closed, which ends the calls on it."""
 OPEN_S_MAX: Final = 3.0
-"""A server answers every call within this time (`ClientLimits.call_ms`)."""
+"""How long after its last call the relay is still pinged, because a call may be open. A server answers every call
+within this time (`ClientLimits.call_ms`)."""
 REQUEST_PAUSES_S: Final = (1.0, 60.0)
 """Pauses between requests for a relay that does not appear."""
 
 
 class BusyProcesses:
-    """Counts this node's busy processes, up to `BUSY_PROCESSES_MIN`.
+    """Finds out whether at least `BUSY_PROCESSES_MIN` processes of this node are busy with one server.
 
-    Each busy process binds one of a fixed set of socket names. The kernel gives each name to only one process.
+    There are that many socket names for each server, and each busy process tries to bind one. The kernel gives a name
+    to only one process, and frees it when the process exits. So enough processes are busy if all names are bound.
     """
 
     def __init__(self) -> None:
-        self._held: tuple[str, socket.socket] | None = None
+        self._bound: tuple[str, socket.socket] | None = None
+        """The name that this process has bound, and the socket; None if it has bound none."""
 
     @property
     def is_counted(self) -> bool:
-        return self._held is not None
+        """Whether this process is one of those that have bound a name."""
+        return self._bound is not None
 
     def join(self, server_address: str) -> bool:
         """Binds a free name, unless this process has one. Returns whether all names are bound. Raises `OSError`."""
         names = [f"{server_address}-busy-{number}" for number in range(BUSY_PROCESSES_MIN)]
-        if (held := self._held) is not None and held[0] not in names:  # another thread may `leave` at any time
+        held = self._bound  # read once, because another thread may `leave` at any time
+        if held is not None and held[0] not in names:  # the server has a new address
             self.leave()
         for name in names:
-            self._held = self._held or _take(name)
+            self._bound = self._bound or _bind(name)
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
             return all(probe.connect_ex(name) == 0 for name in reversed(names))
 
     def leave(self) -> None:
-        held, self._held = self._held, None
+        held, self._bound = self._bound, None
         if held is not None:
             held[1].close()
 
 
-def _take(name: str) -> tuple[str, socket.socket] | None:
+def _bind(name: str) -> tuple[str, socket.socket] | None:
     bound = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     keep_from_forks(bound)
     try:
@@ -99,21 +107,28 @@ class RelayRoute:
         self._now_s = now_s
         self._is_on = os.environ.get(RELAY_VARIABLE) != "0"
         self._busy_until_s = -math.inf
-        """A leaky bucket: each call adds `BUSY_SHARE` times its duration."""
+        """The time at which a leaky bucket will be empty. The bucket holds at most `BUSY_S_MAX` seconds, and drains in
+        real time. Each call adds `BUSY_SHARE` times its duration, so the bucket fills if calls take more than a fifth
+        of the time."""
         self._is_busy = False
         """True from when the bucket is half full until it is empty."""
         self.busy_processes: Final = BusyProcesses()
-        self._has_concurrent_callers = False
+        self._is_node_busy = False
+        """Whether the last `poll` found this process busy, and enough processes of the node too."""
         self._link: ServerLink | None = None
+        """The connection to the relay, which may have ended."""
         self._used_s = self._answered_s = self._pinged_s = -math.inf
+        """When a call last chose the relay, when the relay last answered, and when it was last pinged. A failed call
+        resets `_answered_s`, so that the next calls go through Ray."""
         self._ping: Future[bytes] | None = None
         self._request_at_s = -math.inf
+        """The earliest time at which to ask again for a missing relay."""
         self._backoff = Backoff(*REQUEST_PAUSES_S)
         self._is_closed = False
 
     def call(self, kind: IpcKind, data: bytes, call_ray: Callable[[], Future[bytes]]) -> Future[bytes]:
         """Begins a call through the relay, or else by `call_ray`, whose exceptions propagate."""
-        if not self._takes(kind, data):
+        if not self._may_relay(kind, data):
             return call_ray()
         began_s, relayed = self._now_s(), None
         if (link := self._fresh_link(began_s)) is not None:
@@ -127,20 +142,23 @@ class RelayRoute:
         return answer
 
     def exchange(self, kind: IpcKind, data: bytes, timeout_s: float) -> bytes | None:
-        """Like `ServerLink.exchange`. Raises `NotSent` if the call has to go through Ray."""
+        """Makes a call through the relay, and blocks for the answer. None: the call failed, or `timeout_s` passed.
+
+        Raises `NotSent` if the call has to go through Ray.
+        """
         began_s = self._now_s()
-        if not self._takes(kind, data) or (link := self._fresh_link(began_s)) is None:
+        if not self._may_relay(kind, data) or (link := self._fresh_link(began_s)) is None:
             raise NotSent
         answer = link.exchange(kind, data, timeout_s)
         self._note_call(began_s, is_relayed=True, is_answered=answer is not None)
         return answer
 
-    def _takes(self, kind: IpcKind, data: bytes) -> bool:
+    def _may_relay(self, kind: IpcKind, data: bytes) -> bool:
         return self._is_on and kind in RELAYED_KINDS and len(data) <= CALL_BYTES_MAX
 
     def _fresh_link(self, now_s: float) -> ServerLink | None:
         """Returns the link for a call that begins now; None if it goes through Ray."""
-        if not self._has_concurrent_callers or now_s - self._answered_s > FRESH_S:
+        if not self._is_node_busy or now_s - self._answered_s > FRESH_S:
             return None
         self._used_s = now_s
         return self._link
@@ -164,11 +182,11 @@ class RelayRoute:
         now_s = self._now_s()
         if now_s >= self._busy_until_s:
             self._is_busy = False
-        self._has_concurrent_callers = self._finds_concurrent_callers(server_address)
-        if self._has_concurrent_callers and (self._link is None or self._link.ended.done()):
+        self._is_node_busy = self._finds_node_busy(server_address)
+        if self._is_node_busy and (self._link is None or self._link.ended.done()):
             self._connect(server_address, on_missing)
         has_calls = now_s - self._used_s < OPEN_S_MAX
-        if self._link is not None and (self._has_concurrent_callers or has_calls):
+        if self._link is not None and (self._is_node_busy or has_calls):
             self._check(self._link, now_s)
         if self._is_closed:  # the closing thread may have missed the newly opened sockets
             self.close()
@@ -180,7 +198,7 @@ class RelayRoute:
         if (link := self._link) is not None:
             link.close()
 
-    def _finds_concurrent_callers(self, server_address: str) -> bool:
+    def _finds_node_busy(self, server_address: str) -> bool:
         if self._is_busy and server_address:
             with contextlib.suppress(OSError):  # this process has no descriptor left
                 return self.busy_processes.join(server_address)

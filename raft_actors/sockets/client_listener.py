@@ -1,10 +1,11 @@
-"""The server's side of the socket between it and the clients on its own node.
+"""The server's side of the socket between it and the clients on its own node. A relay listens in the same way.
 
 The *server* is the actor with a member's state machine. It accepts the same calls on this Unix socket as through Ray,
-one frame per call. server_link.py is the client's side.
+one frame per call, because a Ray call costs ten times the CPU time of a frame. `ClientListener` accepts connections,
+and a `ClientConnection` passes each frame to the method for its kind. server_link.py is the client's side.
 
-A Ray call costs ten times the CPU time of a frame. The socket's name is random and available only through Ray, so a
-client that knows it has asked the very process that listens, not a process that Ray has replaced.
+A server's socket has a random name, which a client learns only by a Ray call to the server. So a client cannot connect
+to an old process that Ray had already replaced when the client asked.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ Method: TypeAlias = Callable[[bytes, Reply], None]
 """Begins a call, and replies now or later. A task for each call would cost three more iterations of the event loop."""
 
 CONNECTIONS_MAX: Final = 2048
-"""A client process has one or two; any further clients call through Ray."""
+"""The most open connections. A client process has one or two; any further clients call through Ray."""
 CALLS_MAX: Final = 64
 """Concurrent calls per connection. Clients make fewer; any excess waits in the socket."""
 BACKLOG: Final = 128
@@ -47,11 +48,12 @@ class ClientListener:
         self._methods = methods
         self._connections: set[ClientConnection] = set()
         self._address = ""
-        self._has_tried = asyncio.Event()
+        """The address at which this listener listens; "" while it does not."""
+        self._has_tried_to_listen = asyncio.Event()
 
     async def address(self) -> str:
         """Returns the socket address for clients on this node, or "" if they must call through Ray."""
-        await self._has_tried.wait()
+        await self._has_tried_to_listen.wait()
         return self._address
 
     async def listen_for_ever(self) -> None:
@@ -60,14 +62,15 @@ class ClientListener:
             try:
                 await self.listen(f"\0raft-actors-{secrets.token_hex(16)}")
             except OSError as failure:  # no descriptor left, or a kernel without abstract names
-                if self._address or not self._has_tried.is_set():
+                # Warn at the first try, or if listening has worked until now, but not at every retry.
+                if self._address or not self._has_tried_to_listen.is_set():
                     LOG.warning(
                         "the server cannot open its local socket (%s), so clients on this node use slower Ray calls "
                         "until it can: check the limit on open files",
                         failure,
                     )
             self._address = ""
-            self._has_tried.set()
+            self._has_tried_to_listen.set()
             await asyncio.sleep(RETRY_S)
 
     async def listen(self, address: str) -> None:
@@ -78,7 +81,7 @@ class ClientListener:
             listener.bind(address)
             listener.listen(BACKLOG)
             self._address = address
-            self._has_tried.set()
+            self._has_tried_to_listen.set()
             while True:
                 await self._accept(listener)
 
@@ -108,7 +111,9 @@ class ClientConnection(asyncio.Protocol):
         self._connections = connections
         self._reader = FrameReader()
         self._calls: Waits[bytes] = Waits()
-        self._takes_answers = True
+        """The calls without an answer. The table ensures that a call is answered once, even if its method replies and
+        then raises."""
+        self._client_reads_answers = True
         self._transport: asyncio.Transport
 
     def close(self) -> None:
@@ -136,12 +141,12 @@ class ClientConnection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         """asyncio: the client has stopped reading answers."""
-        self._takes_answers = False
+        self._client_reads_answers = False
         self._read_or_pause()
 
     def resume_writing(self) -> None:
         """asyncio: the client reads answers again."""
-        self._takes_answers = True
+        self._client_reads_answers = True
         self._read_or_pause()
 
     # -- inside -------------------------------------------------------------------------------------------------------
@@ -153,7 +158,8 @@ class ClientConnection(asyncio.Protocol):
                 f"a client sent a frame of kind {frame.kind.name}, which is not a request: "
                 "check that both sides run the same version of raft-actors"
             )
-        reply = partial(self._calls.end, self._calls.begin(partial(self._answer, frame.number)))
+        own_number = self._calls.begin(partial(self._answer, frame.number))
+        reply = partial(self._calls.end, own_number)
         try:
             method(frame.payload, reply)
         except Exception:
@@ -169,13 +175,13 @@ class ClientConnection(asyncio.Protocol):
             self._transport.write(encode_frame(IpcKind.NO_ANSWER, number))
         else:
             self._transport.write(encode_frame(IpcKind.ANSWER, number, answer))
-        if len(self._calls) == CALLS_MAX - 1:
+        if len(self._calls) == CALLS_MAX - 1:  # this answer has brought the count below the limit
             self._read_or_pause()
 
     def _read_or_pause(self) -> None:
         """Read only while fewer than `CALLS_MAX` calls run and the client reads its answers."""
         with contextlib.suppress(RuntimeError):  # it is closed, or was not paused
-            if self._takes_answers and len(self._calls) < CALLS_MAX:
+            if self._client_reads_answers and len(self._calls) < CALLS_MAX:
                 self._transport.resume_reading()
             else:
                 self._transport.pause_reading()

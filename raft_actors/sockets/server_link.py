@@ -1,7 +1,13 @@
-"""A client's Unix socket connection to a server on the same node.
+"""A client's Unix socket connections to a server on the same node, or to the node's relay.
 
-A call on this socket costs much less CPU time than a Ray call, so client/ray_servers.py prefers it. Each call and each
-answer is one numbered frame. client_listener.py is the server's side.
+A call on a socket costs much less CPU time than a Ray call, so client/ray_servers.py prefers it. Each call and each
+answer is one frame (protocol/frames.py). client_listener.py is the other end. A `ServerLink` has two ways to call:
+
+- `call` returns a future at once, and is what the client's sender thread uses. All such calls share one connection, and
+  each answer carries its call's number. A reader thread completes the futures. A writer thread sends the bytes that did
+  not fit into the socket at once.
+- `exchange` blocks until the answer arrives, and is what a user's thread uses on the fast path (client/direct.py). The
+  thread borrows a `_DirectConnection`, and writes and reads by itself, which saves the switches between threads.
 """
 
 from __future__ import annotations
@@ -23,8 +29,9 @@ from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
 
 READ_BYTES: Final = 256 * 1024
+"""The most bytes that the reader thread takes in one read."""
 DIRECT_READ_BYTES: Final = 64 * 1024
-"""Python allocates this much for each read, and a larger block costs system calls."""
+"""The same for `exchange`. Python allocates this much for each read, and a larger block costs system calls."""
 
 
 class NotSent(Exception):
@@ -44,7 +51,8 @@ class _LinkThread(threading.Thread):
 
 
 def is_link_thread() -> bool:
-    """Whether the current thread is a link's reader or writer, on which answers depend."""
+    """Whether the current thread is a link's reader or writer. Such a thread must not wait for an answer, because the
+    answer could then never arrive."""
     return isinstance(threading.current_thread(), _LinkThread)
 
 
@@ -77,7 +85,7 @@ def _raise_as(kind: type[Exception], failure: OSError) -> NoReturn:
 
 
 class _DirectConnection:
-    """A connection without threads, for one call at a time."""
+    """A connection without threads, on which `ServerLink.exchange` makes one call at a time."""
 
     def __init__(self, address: str) -> None:
         """Raises `NotSent`."""
@@ -90,7 +98,8 @@ class _DirectConnection:
         self._poll.register(self._socket, select.POLLIN)
 
     def exchange(self, frame: bytes, timeout_s: float) -> IpcFrame | None:
-        """Returns the answer; None if it is late. Raises `NotSent`, `LinkEnded` and `Malformed`."""
+        """Sends the frame, and returns the answer; None after `timeout_s`. Raises `NotSent`, `LinkEnded` and
+        `Malformed`."""
         until_s = time.monotonic() + timeout_s
         try:
             if self._socket.send(frame, socket.MSG_NOSIGNAL) < len(frame):
@@ -111,7 +120,7 @@ class _DirectConnection:
 
 
 class ServerLink:
-    """The connections to one server: one for the sender thread, and others for fast-path attempts.
+    """The connections to one server: one that all uses of `call` share, and one for each `exchange` in progress.
 
     `call` never blocks on the server, even if the server is frozen. It never waits for another thread of this process
     either: a user's `__del__` may run at any line, call the store, and wait for the thread that is inside `call`. So
@@ -124,27 +133,35 @@ class ServerLink:
         self._socket.setblocking(True)
         self.address: Final = address
         self.ended: Final[Future[None]] = Future()
+        """Done once the shared connection has closed, and its calls in flight have failed."""
         self._sending = threading.Lock()
-        """Fault injection and pings send from other threads. A call that finds this lock held is not sent."""
+        """Held while `call` sends, because fault injection and pings call from other threads than the sender thread. A
+        call that finds this lock held does not wait, and is not sent."""
         self._calls: Waits[IpcFrame] = Waits()
+        """The calls in flight on the shared connection, by number."""
         self._unsent: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         """Bytes that did not fit into the socket, and the frames after them. None stops the writer thread."""
         self._unsent_queued = self._unsent_written = 0
         """How many items callers have added to `_unsent`, and how many the writer has sent. If the two are equal,
         a caller may write to the socket directly."""
-        self._spare: list[_DirectConnection] = []
+        self._idle_connections: list[_DirectConnection] = []
         """Idle connections for `exchange`. None of them has a partial or unanswered frame."""
-        self._takes_exchanges = True
+        self._can_exchange = True
+        """False after `close`, or once an exchange has found its connection broken. `exchange` then raises
+        `NotSent`."""
         # Start both threads now: starting a thread needs a lock that another thread may hold.
-        _LinkThread(target=self._write, name="raft-server-link-writer", daemon=True).start()
+        _LinkThread(target=self._run_writer, name="raft-server-link-writer", daemon=True).start()
         try:
-            _LinkThread(target=self._read, name="raft-server-link", daemon=True).start()
+            _LinkThread(target=self._run_reader, name="raft-server-link", daemon=True).start()
         except RuntimeError:  # this process has no thread left
             self._unsent.put(None)
             raise
 
     def call(self, kind: IpcKind, payload: bytes) -> Future[bytes]:
-        """Returns a future of the answer, `LinkEnded` or `NoAnswer`. Raises `LinkEnded` if nothing was sent."""
+        """Begins a call, and returns the future of its answer, which may fail with `LinkEnded` or `NoAnswer`.
+
+        Raises `LinkEnded` itself only if nothing was sent.
+        """
         answer: Future[bytes] = Future()
         number = self._calls.begin(partial(_settle, answer))  # on a link that has ended, it is settled at once
         is_sent = False
@@ -161,31 +178,36 @@ class ServerLink:
         return answer
 
     def exchange(self, kind: IpcKind, payload: bytes, timeout_s: float) -> bytes | None:
-        """Like `Servers.exchange`, on a connection that the calling thread has to itself. The connection is used again
-        only after a whole answer was read, so an interrupt leaves no half frame for the next call."""
-        if not self._takes_exchanges:
+        """Makes a call, and blocks for its answer. None: the call failed or `timeout_s` passed, and it may have run.
+
+        Raises `NotSent` if the call has certainly not run.
+
+        The calling thread has a connection to itself. The connection is used again only after a whole answer was read,
+        so an interrupt leaves no half frame for the next call.
+        """
+        if not self._can_exchange:
             raise NotSent
         try:
-            connection = self._spare.pop()
+            connection = self._idle_connections.pop()
         except IndexError:
             connection = _DirectConnection(self.address)
         try:
             frame = connection.exchange(encode_frame(kind, 0, payload), timeout_s)
         except NotSent:
-            self._takes_exchanges = False  # the server has exited, or accepts no more connections
+            self._can_exchange = False  # the server has exited, or accepts no more connections
             raise
         except (LinkEnded, Malformed):
-            self._takes_exchanges = False
+            self._can_exchange = False
             return None
         if frame is None or frame.kind is not IpcKind.ANSWER:
             return None
-        self._spare.append(connection)
+        self._idle_connections.append(connection)
         return frame.payload
 
     def close(self) -> None:
         """Shut the connection down. The calls in flight fail soon after."""
-        self._takes_exchanges = False
-        self._spare.clear()
+        self._can_exchange = False
+        self._idle_connections.clear()
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
 
@@ -208,7 +230,7 @@ class ServerLink:
 
     # -- the reader and writer threads --------------------------------------------------------------------------------
 
-    def _write(self) -> None:
+    def _run_writer(self) -> None:
         try:
             while (rest := self._unsent.get()) is not None:
                 self._socket.sendall(rest, socket.MSG_NOSIGNAL)  # SIGPIPE could kill the user's program
@@ -216,18 +238,18 @@ class ServerLink:
         except OSError:  # the reader thread fails the calls in flight
             self.close()
 
-    def _read(self) -> None:
+    def _run_reader(self) -> None:
         reader = FrameReader()
         try:
             while data := self._socket.recv(READ_BYTES):
                 for frame in reader.feed(data):
-                    self._take(frame)
+                    self._end_call(frame)
         except (OSError, Malformed):
             pass  # the connection is unusable, whatever the cause
         finally:
             self._end()
 
-    def _take(self, frame: IpcFrame) -> None:
+    def _end_call(self, frame: IpcFrame) -> None:
         if frame.kind not in (IpcKind.ANSWER, IpcKind.NO_ANSWER) or not self._calls.end(frame.number, frame):
             raise Malformed(
                 f"the server sent the frame {frame.kind.name} {frame.number}, which answers no open call: reconnect"
@@ -241,6 +263,7 @@ class ServerLink:
 
 
 def _settle(answer: Future[bytes], frame: IpcFrame | None) -> None:
+    """Completes a call's future with the frame that answers it. None: the connection ended first."""
     if frame is None:
         answer.set_exception(LinkEnded("the connection to the server closed before the answer arrived: retry the call"))
     elif frame.kind is IpcKind.ANSWER:
