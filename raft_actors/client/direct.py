@@ -12,6 +12,10 @@ the session's next sequence number:
        |                    |
        +------recall--------+--> no further state
 
+The states form a chain, in which each state's successor can be set only once (`FastPathState.propose`). If a caller and
+the engine race for the same state, the one that sets the successor wins. "Free" is a plain `FastPathState`, and a query
+gives the fast path back with the same `s`.
+
 This module has no retries, error handling, threads, clocks or locks.
 """
 
@@ -38,6 +42,8 @@ class FastPathState:
         self.sequence: Final = sequence
         """The session's next sequence number. The group has answered all batches with lower numbers."""
         self._successor: dict[None, FastPathState] = {}
+        """Empty, or the next state under the key None. It is a dict because `setdefault` is an atomic
+        compare-and-set."""
 
     def propose(self, successor: FastPathState) -> FastPathState:
         """Atomically sets the next state, unless one is already set. Returns the state that was proposed first."""
@@ -45,6 +51,7 @@ class FastPathState:
 
 
 _RECALLED: Final = FastPathState(-1)
+"""The successor that ends a chain."""
 
 
 class DirectAttempt(FastPathState):
@@ -67,8 +74,9 @@ class DirectAttempt(FastPathState):
     def try_acquire(self) -> bool:
         """Returns True for the first call only.
 
-        The caller acquires the attempt before it sends. If the engine acquires it first, the caller sends nothing, and
-        the engine queues the operation ahead of later operations.
+        The caller acquires the attempt before it sends, and the engine when it recalls the fast path. If the engine is
+        first, the caller sends nothing, and the engine queues the operation ahead of later operations. If the caller is
+        first, the engine treats the attempt as sent.
         """
         return next(self._acquisitions) == 0
 
@@ -106,7 +114,7 @@ class FastPath:
         member_id = next(self._readers, None) if kind is OperationKind.STALE else self._leader
         if isinstance(free, DirectAttempt) or member_id is None or len(operation.request) > REQUEST_BYTES_MAX:
             return None
-        if kind is OperationKind.FLUSH:  # only the engine knows which generations it depends on
+        if kind is OperationKind.FLUSH:  # only the engine knows which writes it must cover (generations.py)
             return None
         attempt = DirectAttempt(free.sequence, operation, member_id)
         if kind.is_command and attempt.began_ms >= self._commands_until_ms:
@@ -117,6 +125,7 @@ class FastPath:
         """Encodes the call exactly as the engine would. The server may take up to `listen_ms` to answer."""
         batch, sequence = attempt.batch, attempt.sequence
         if batch.kind.is_command:
+            # All earlier batches were answered, so `acked_below` is the sequence too. An open session needs no `opens`.
             batch.data = encode_batch(Batch(self._client_id, sequence, sequence, None, [attempt.operation.request]))
         return outcomes.encode_call(batch.kind, batch, listen_ms)
 
@@ -136,7 +145,8 @@ class FastPath:
         term = answer.term if isinstance(answer, Done) else None
         report = OperationReport(attempts=1, server=attempt.member_id, leader=self._leader, term=term)
         attempt.ended = EndedOperations({attempt.operation: results[0]}, report)
-        return attempt.ended if self._advance(attempt, FastPathState(attempt.sequence + kind.is_command)) else None
+        next_sequence = attempt.sequence + 1 if kind.is_command else attempt.sequence
+        return attempt.ended if self._advance(attempt, FastPathState(next_sequence)) else None
 
     def recall(self) -> FastPathState:
         """Closes the fast path, and returns its last state."""

@@ -90,6 +90,7 @@ def group_options(group: str, timeout_s: float, *, may_be_old: bool = False) -> 
 
 
 def _remember(keeper: Any, options: RunningOptions) -> None:
+    """Caches the options, unless they are incomplete: the settings are unknown, or a recorder is still expected."""
     if options["settings"] is not None and (options.get("recorded") or not options["record_dir"]):
         if len(_answers) >= KEEPERS_MAX:
             _answers.clear()
@@ -126,6 +127,7 @@ def recorder_of(name: str, running: RunningOptions, timeout_s: float) -> RemoteR
     """
     deadline_s = time.monotonic() + min(timeout_s, RECORDER_WAIT_S)
     while running.get("record_dir", True):  # True: the keeper could not be asked
+        # Waiting is pointless if the keeper expects no recorder any more, or could not be asked.
         is_late = running.get("recorded", True) or time.monotonic() > deadline_s
         try:
             recorder = find_recorder(name, timeout_s)

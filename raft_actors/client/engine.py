@@ -17,6 +17,11 @@ deadline of its batch, the command's outcome is "unknown", because the batch is 
 Barrier writes. After the engine gives a batch up, a duplicate of the batch may still be in flight. The group ignores
 such duplicates once it has applied a later batch with a higher `acked_below` (operation.py). If the client has nothing
 else to send, it sends an empty batch for this purpose: the barrier write.
+
+The sender thread's loop calls `begin` for new operations, `answered` for answers, `tick` for the time, then
+`next_calls`, and `take_ended` for the outcomes. An open call has three times (`ServerCall`). Once it is *late*, the
+next batch no longer waits for it. Once it has timed out, it is *silent*: its server is suspected, and its batch is
+retried. Once all calls to a server are *overdue*, a further call may probe that server (network/slots.py).
 """
 
 from __future__ import annotations
@@ -85,7 +90,8 @@ SENDING_ORDER: Final = (
     OperationKind.FLUSH,
 )
 STALE_DEADLINES_MAX: Final = 50
-"""The heap may hold this many deadlines of ended operations, plus one per unfinished operation."""
+"""The heap of deadlines is rebuilt once it has this many items more than two for each unfinished operation. The surplus
+belongs to operations that have ended."""
 RETURN_SHARE: Final = 2
 """After several callers were answered together, the next batch waits for them for half the mean response time."""
 GATHERED_MAX: Final = 512
@@ -102,6 +108,8 @@ class ClientEngine:
         self._draw_client_id = draw_client_id
         self._session = ClientSession(draw_client_id())
         self._session_used_ms: int | None = None
+        """When a batch of commands was last sent; None if none was sent since the start, or since the session was
+        reset."""
         self._barrier_write: PendingBatch | None = None
         """The barrier write in flight: an empty batch that only tells the group which batches were given up."""
         self._barrier_from_ms = 0
@@ -112,21 +120,25 @@ class ClientEngine:
         self._route = Route(limits, rng)
         self._timeouts = TimeoutEstimator(limits)
         self._pending = {kind: PendingOperations(kind, limits, rng) for kind in OperationKind}
+        """The send queue of each kind of operation."""
         self._operations: dict[int, Operation] = {}
+        """The unfinished operations, by number."""
         self._deadlines: list[tuple[int, int, int]] = []
         """Heap of (earliest deadline, first operation number, last operation number). Operations that began together
         share one item until the earliest deadline passes, because most operations finish long before their
         deadlines."""
         self._calls: dict[int, ServerCall] = {}
+        """The open calls, by number."""
         self._numbers = count(1)
+        """Numbers operations, batches and calls alike."""
         self._ended: list[EndedOperations] = []
         self._polled_ms = -1
         """When `next_calls` was last called."""
         self._seeks_leader = False
         """Whether any work was waiting for a leader when `next_calls` was last called."""
         self._uploading: Uploading | None = None
-        """The latest answer to a flush, if it was `Uploading`. Explains the timeout of any flush, even an unsent
-        one."""
+        """The latest answer to a flush, if it was `Uploading`. If a flush times out, even an unsent one, its error
+        names the cause from this answer."""
         self._awaiting_first_snapshot: dict[MemberId, str] = {}
         """For each server whose latest answer was `AwaitingFirstSnapshot`, the reason that it gave."""
 
@@ -176,7 +188,7 @@ class ClientEngine:
             for operation in filter(None, map(self._operations.get, range(first, last + 1))):
                 if first == last:
                     self._deadline_passed(operation, now_ms)
-                else:
+                else:  # the item was shared: give each unfinished operation an item with its own deadline
                     heapq.heappush(self._deadlines, (operation.deadline_ms, operation.number, operation.number))
         if len(self._deadlines) > 2 * len(self._operations) + STALE_DEADLINES_MAX:
             self._deadlines = sorted((each.deadline_ms, number, number) for number, each in self._operations.items())
@@ -211,6 +223,7 @@ class ClientEngine:
         return min(times, default=None)
 
     def _deadline_passed(self, operation: Operation, now_ms: int) -> None:
+        """End the operation with an error. If no operation of its batch has time left, end them all and give it up."""
         batch = operation.batch
         if batch is None:
             self._pending[operation.kind].waiting.remove(operation)
@@ -221,8 +234,8 @@ class ClientEngine:
             late = [each for each in batch.operations if each.number in self._operations]
         knows_leader = self._route.leader is not None
         # The longest reason is the leader's, which includes the error from the archive's bucket.
-        pending = max(self._awaiting_first_snapshot.values(), key=len, default=None)
-        error_of = partial(outcomes.deadline_passed, now_ms=now_ms, leader_known=knows_leader, pending=pending)
+        reason = max(self._awaiting_first_snapshot.values(), key=len, default=None)
+        error_of = partial(outcomes.deadline_passed, now_ms=now_ms, leader_known=knows_leader, pending=reason)
         if operation.kind is OperationKind.FLUSH and knows_leader and self._uploading is not None:
             error_of = partial(outcomes.not_flushed, cause=self._uploading.cause)
         self._end([(each, error_of(each)) for each in late], batch)
@@ -245,6 +258,7 @@ class ClientEngine:
             return None
         readers = () if route.has_suspects else route.round_robin(now_ms)
         used_ms = self._session_used_ms
+        # Commands may use the fast path only in a session that is open, and not yet idle for too long.
         commands_until_ms = used_ms + self._trusted_ms if session.is_open and used_ms is not None else now_ms
         return FastPath(
             leader=route.leader,
@@ -326,7 +340,8 @@ class ClientEngine:
         return self._barrier_from_ms <= now_ms < self._barrier_until_ms and self._session.owes_barrier_write
 
     def _ask_who_leads(self, now_ms: int, least_ms: int) -> list[ServerCall]:
-        """Ask all members at once, except those whose answer is still awaited; then back off for `least_ms` or more.
+        """Returns the reads that look for the leader: one for each member whose answer is not still awaited. The next
+        such reads wait for a backoff of at least `least_ms`.
 
         If the group is slow, or has never answered and so may be slow, ask one member at a time to limit the load.
         """
@@ -371,12 +386,15 @@ class ClientEngine:
         operations as the call in flight. After an answer to several operations, the next call waits briefly for their
         callers to submit more. Both waits stop once `GATHERED_MAX` operations are queued.
         """
+        # How many operations a batch may have. Commands are limited by the free part of the session's window.
         capacity = self._limits.batch_count_max
         if pending.kind.is_command:
             capacity = self._limits.window_commands_max - self._session.unacknowledged_count
         if pending.kind is OperationKind.COMMAND:
             capacity -= self._limits.window_commands_max // URGENT_SHARE
             if (
+                # Only a new batch carries the new `acked_below`, and none is next if a retry waits or nothing is
+                # queued.
                 self._barrier_write is None
                 and self._owes_barrier_write(now_ms)
                 and (pending.again or not pending.waiting)
@@ -386,15 +404,18 @@ class ClientEngine:
                 )
                 return self._barrier_write
         for batch in pending.again:
+            # A batch of commands without a session has yet to enter the window, and so needs capacity.
             if not pending.kind.is_command or batch.session is not None or len(batch.operations) <= capacity:
                 pending.again.remove(batch)
                 return batch
         expected_count = pending.expected_count if now_ms < pending.expected_until_ms else 0
-        if len(pending.waiting) < min(max(expected_count, pending.last_count(member_id, now_ms)), GATHERED_MAX):
+        in_flight_count = pending.last_count(member_id, now_ms)
+        wanted_count = min(max(expected_count, in_flight_count), GATHERED_MAX)
+        if len(pending.waiting) < wanted_count:
             return None
         while operations := pending.cut(capacity):
             leaving = [operation for operation in operations if operation.try_acquire()]
-            if len(leaving) < len(operations):
+            if len(leaving) < len(operations):  # the others' callers have cancelled them
                 self.withdraw(set(operations).difference(leaving))
             if leaving:
                 return self._new_batch(pending.kind, leaving)
@@ -408,11 +429,13 @@ class ClientEngine:
         return batch
 
     def _call(self, kind: OperationKind, member_id: MemberId, batch: PendingBatch | None, now_ms: int) -> ServerCall:
-        listen_ms = self._limits.call_ms
+        """Returns a new call that carries the batch, and records it as open. Without a batch, it looks for the
+        leader."""
+        listen_ms = self._limits.call_ms  # how long the server may take to answer
         if batch is not None:
             listen_ms = max(1, min(listen_ms, batch.last_deadline_ms - now_ms))
             if kind.is_command:
-                self._number(batch, now_ms)
+                self._number_attempt(batch, now_ms)
         call = ServerCall(
             number=next(self._numbers),
             kind=kind,
@@ -434,7 +457,7 @@ class ClientEngine:
         self._route.was_asked(member_id)
         return call
 
-    def _number(self, batch: PendingBatch, now_ms: int) -> None:
+    def _number_attempt(self, batch: PendingBatch, now_ms: int) -> None:
         """Number the next attempt at a batch of commands. The first attempt also assigns the batch's sequence."""
         if batch.session is None:
             cut = self._session.cut([operation.request for operation in batch.operations])
@@ -448,7 +471,7 @@ class ClientEngine:
 
     def not_sent(self, call_number: int, now_ms: int) -> None:
         """Record that the call could not begin, so its attempt was never sent."""
-        call = self._over(call_number)
+        call = self._close_call(call_number)
         if call is not None:
             self._route.silent(call.member_id, now_ms)
             self._pending[call.kind].backoff.grow(now_ms, self._timeouts.usual_ms)
@@ -462,7 +485,7 @@ class ClientEngine:
 
         Malformed bytes count as a failed call. A second answer to the same call is ignored.
         """
-        call = self._over(call_number)
+        call = self._close_call(call_number)
         if call is None:
             return
         batch = call.batch
@@ -470,11 +493,10 @@ class ClientEngine:
         if isinstance(answer, Done | QueryDone):
             self._note_generation(answer.cluster_id)
         if self._awaiting_first_snapshot or isinstance(answer, AwaitingFirstSnapshot):
-            self._note_pending(call.member_id, answer)
-        if (answer is None or isinstance(answer, Unknown | AwaitingFirstSnapshot)) and call.kind in (
-            OperationKind.CONTACT,
-            OperationKind.STALE,
-        ):
+            self._note_awaiting_first_snapshot(call.member_id, answer)
+        # These two kinds do not wait for a known leader, so only a backoff keeps them from being repeated at once.
+        is_unserved = answer is None or isinstance(answer, Unknown | AwaitingFirstSnapshot)
+        if is_unserved and call.kind in (OperationKind.CONTACT, OperationKind.STALE):
             self._pending[call.kind].backoff.grow(now_ms, self._timeouts.usual_ms)
         if answer is None:
             self._route.silent(call.member_id, now_ms)
@@ -485,7 +507,7 @@ class ClientEngine:
             elif not isinstance(answer, Unknown):
                 self._timeouts.answered(now_ms - call.began_ms, in_time=not call.silent)
         if batch is None:
-            self._take_contact(call, answer, now_ms)
+            self._contact_answered(call, answer, now_ms)
         elif isinstance(answer, Done | QueryDone):
             self._succeeded(call, batch, answer, results, now_ms)
         else:
@@ -499,7 +521,7 @@ class ClientEngine:
                 operation.generation.accepts(cluster_id)
         self.generations.latest = cluster_id
 
-    def _note_pending(self, member_id: MemberId, answer: Answer | QueryAnswer | None) -> None:
+    def _note_awaiting_first_snapshot(self, member_id: MemberId, answer: Answer | QueryAnswer | None) -> None:
         if isinstance(answer, AwaitingFirstSnapshot):
             self._awaiting_first_snapshot[member_id] = answer.why
         elif isinstance(answer, Done | QueryDone):  # the others will serve soon, and may not be asked again
@@ -507,7 +529,8 @@ class ClientEngine:
         else:
             self._awaiting_first_snapshot.pop(member_id, None)
 
-    def _take_contact(self, call: ServerCall, answer: Answer | QueryAnswer | None, now_ms: int) -> None:
+    def _contact_answered(self, call: ServerCall, answer: Answer | QueryAnswer | None, now_ms: int) -> None:
+        """Handle the answer to a read that looks for the leader. Only the leader answers it with `QueryDone`."""
         match answer:
             case QueryDone(applied_index=applied_index):
                 self._route.leads(call.member_id)
@@ -550,7 +573,7 @@ class ClientEngine:
             return  # the batch may have ended long ago, and the group may have dropped the session since
         if batch.session is not None:
             batch.session.answered()
-        rest = batch.operations[len(results) :]
+        rest = batch.operations[len(results) :]  # a server may answer only the first queries of a batch
         ended = self._check_generations(batch, results, answer.cluster_id)
         self._end(ended, batch, server=call.member_id, term=answer.term if isinstance(answer, Done) else None)
         self._finish(batch)
@@ -646,7 +669,8 @@ class ClientEngine:
             self._end(((operation, batch.final(operation)) for operation in batch.operations), batch)
             self._give_up(batch, now_ms)
 
-    def _over(self, call_number: int) -> ServerCall | None:
+    def _close_call(self, call_number: int) -> ServerCall | None:
+        """Returns the open call with this number, and frees its slot. None: the call was closed before."""
         call = self._calls.pop(call_number, None)
         if call is not None:
             self._pending[call.kind].slots[call.member_id].free(call_number)
@@ -683,6 +707,8 @@ class ClientEngine:
         self._finish(batch, needs_barrier_write=batch.can_still_happen)
 
     def _finish(self, batch: PendingBatch, *, needs_barrier_write: bool = False) -> None:
+        """Take the batch out of the retry queue and out of its session. Its operations get their outcomes from
+        `_end`."""
         batch.ended = True
         self._pending[batch.kind].forget(batch)
         if batch.session is not None:

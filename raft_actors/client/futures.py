@@ -4,7 +4,8 @@ Decoding may be slow, and may run code from a pickled value. So a result is deco
 never in the sender thread, which all clients of the process share. Callbacks also run in a separate thread, so user
 code can neither block nor kill the sender thread.
 
-The decoders themselves are passed in by the caller.
+`Callbacks` is that thread. `DecodedFuture` is the future that a thread gets, with a decoder that the caller has passed
+in. A coroutine waits on a plain asyncio future instead, and `Deliveries` wakes its event loop.
 """
 
 from __future__ import annotations
@@ -47,7 +48,8 @@ class Callbacks:
         """Guards the start of the thread, and `_closed`."""
         self._thread: threading.Thread | None = None
         self._closed = False
-        self._present: Callback | None = None
+        self._running: Callback | None = None
+        """The callback that runs now, if any."""
         self._process = os.getpid()
 
     @property
@@ -59,7 +61,7 @@ class Callbacks:
         """Call this before attaching a callback: it starts the thread if needed. Raises `TooManyCallbacks`."""
         if self._waiting.qsize() >= self._waiting_max:
             raise TooManyCallbacks(
-                f"{self._waiting_max} callbacks wait for {_name_of(self._present)} to return, so add_done_callback "
+                f"{self._waiting_max} callbacks wait for {_name_of(self._running)} to return, so add_done_callback "
                 "did not attach this callback, although the future's operation continues: move slow work from "
                 "callbacks to a thread of your own"
             )
@@ -90,22 +92,22 @@ class Callbacks:
 
     def _run(self) -> None:
         while (waiting := self._waiting.get()) is not None:
-            self._present, future = waiting
+            self._running, future = waiting
             began_s = time.monotonic()
             with contextlib.suppress(BaseException):  # a log handler is user code too, and may raise
                 try:
-                    self._present(future)
+                    self._running(future)
                 except BaseException:  # sys.exit() would silently stop this thread
-                    log.exception("the callback %s raised; other operations are not affected", _name_of(self._present))
+                    log.exception("the callback %s raised; other operations are not affected", _name_of(self._running))
                 took_s = time.monotonic() - began_s
                 if took_s > SLOW_S and not self._waiting.empty():
                     log.warning(
                         "the callback %s took %.1f s, and other futures' callbacks had to wait: move slow work from "
                         "callbacks to a thread of your own",
-                        _name_of(self._present),
+                        _name_of(self._running),
                         took_s,
                     )
-            self._present = None  # release the callback's references now, not when the next callback arrives
+            self._running = None  # release the callback's references now, not when the next callback arrives
             del waiting, future
 
 
@@ -129,8 +131,9 @@ user callback can delay a coroutine or a task."""
 
 
 _needs_lock: Final[dict[Future[Any], bool]] = {}
-"""For each unfinished future: True if `concurrent.futures` has asked for the future's lock, and False if `deliver` is
-finishing the future without the lock."""
+"""Decides a race between `DecodedFuture.deliver` and a thread that asks for the same future's `_condition`. Both call
+`setdefault`, and the first one wins. True: the lock was asked for first, so `deliver` must take it. False: `deliver`
+came first, and finishes the future without the lock. A finished future is removed."""
 
 
 class DecodedFuture(Future[T], Generic[T]):
@@ -143,8 +146,11 @@ class DecodedFuture(Future[T], Generic[T]):
 
     _state: str = RUNNING  # never cancellable, because a command that was sent may still be applied
     _result: Any = None
+    """The undecoded bytes of a success."""
     _exception: BaseException | None = None
     _decoded: tuple[T] | OperationError | None = None
+    """What the decoder raised, or the value that it returned. The value is in a tuple, because it may itself be None or
+    an exception. None: not decoded yet."""
     _has_callbacks = False
     """Whether callbacks may still be queued, even after the future has ended. Later callbacks queue behind them."""
 
@@ -154,7 +160,9 @@ class DecodedFuture(Future[T], Generic[T]):
     _wakeups: list[threading.Lock] | None = None
     """One lock per waiting thread; `deliver` releases it to wake the thread."""
     _waiting: list[Any] | None = None
+    """The list behind `_waiters`, in which `concurrent.futures.wait` and `as_completed` register; None until used."""
     _attached: list[Callable[[Future[T]], object]] | None = None
+    """The list behind `_done_callbacks`; None until used."""
 
     def __init__(self, decode: Callable[[bytes], T], callbacks: Callbacks) -> None:
         """`decode` may raise `OperationError`, which is then the future's exception."""
@@ -255,7 +263,7 @@ class DecodedFuture(Future[T], Generic[T]):
         return True, False, None if failure is not None else self.result(), failure
 
     def _outcome(self, timeout_s: float | None) -> tuple[T] | BaseException:
-        """The decoded result, or the exception."""
+        """Waits for the operation. Returns the decoded result in a tuple, or the exception."""
         if self._state != FINISHED:
             self._wait(timeout_s)
         if self._exception is not None:
@@ -280,6 +288,7 @@ class DecodedFuture(Future[T], Generic[T]):
         # No lock here: a signal handler may interrupt any line and wait for the sender, which needs that lock.
         wakeups: list[threading.Lock] = self.__dict__.setdefault("_wakeups", [])
         wakeups.append(wakeup)  # before the check: `deliver` sets the state first, then releases these locks
+        # The lock is held, so this second `acquire` waits until `deliver` releases it. A timeout of -1 has no limit.
         if self._state != FINISHED and not wakeup.acquire(timeout=-1 if timeout_s is None else max(0.0, timeout_s)):
             wakeups.remove(wakeup)
             if self._state != FINISHED:
@@ -330,8 +339,10 @@ def _arrive(loop: asyncio.AbstractEventLoop, operations: deque[Operation]) -> No
         waiter, outcome = operation.waiter, operation.outcome
         if not waiter.done():  # else it was cancelled
             waiter.set_result(None)  # also for a failure: asyncio would log an unretrieved exception
-            if type(outcome) is bytes and (size_bytes := size_bytes + len(outcome)) >= ITERATION_BYTES_MAX:
-                break
+            if type(outcome) is bytes:
+                size_bytes += len(outcome)
+                if size_bytes >= ITERATION_BYTES_MAX:
+                    break
     if operations:
         # Skip one iteration. The resumed coroutines run in the next iteration, and the sender thread is woken in the
         # one after that. The sender can then take the GIL while the loop polls, and send before more coroutines run.

@@ -8,6 +8,10 @@ generation that answered. Two kinds of calls depend on earlier answers, and rais
 
 - A call of several requests, such as a paged scan. Its result would mix two states.
 - A flush. The writes that it should cover may have been lost with the earlier generation.
+
+For example, a client's put is acknowledged by generation A. The store is then restored from its archive, without that
+put, as generation B. B would answer the client's flush with a success, although the put is lost. So `Generations`
+remembers A until a flush has ended, and the flush raises because its answer comes from B.
 """
 
 from __future__ import annotations
@@ -39,8 +43,10 @@ class Generations:
         self.latest: bytes | None = None
         """The cluster id in the latest successful answer."""
         self._unflushed: dict[bytes, int] = {}
-        """For each generation with unflushed writes: the number of the last flush that began before the last write."""
+        """The cluster ids of the generations with unflushed writes. Each maps to the value of `_flush_number` at its
+        last write, so only a flush with a higher number covers that write."""
         self._flush_number = 0
+        """The number of the latest flush that has begun; 0 before the first."""
 
     def inherit(self, closed: Generations) -> None:
         """Takes over the unflushed writes of a client that was closed. Call it before this client's first operation."""
@@ -64,4 +70,6 @@ class Generations:
 
     def end_flush(self, number: int) -> None:
         """Forgets the writes from before this flush: the archive has them, or the flush has reported their loss."""
-        self._unflushed = {each: after for each, after in self._unflushed.items() if after >= number}
+        self._unflushed = {
+            cluster_id: after_flush for cluster_id, after_flush in self._unflushed.items() if after_flush >= number
+        }

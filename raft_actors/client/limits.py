@@ -14,7 +14,8 @@ from raft_actors.errors import ConfigError
 from raft_actors.protocol.codec import FRAGMENT_OVERHEAD_BYTES, ITEMS_MAX
 
 BATCH_FRAMING_BYTES: Final = 4096
-"""Bytes that a batch adds to its log entry, rounded up. Includes the preface that a new store writes."""
+"""Bytes that a batch adds to its log entry, rounded up. Includes the command that a new store's server puts before the
+first batch (`ApplicationActor.preface`)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,7 +62,7 @@ class ClientLimits:
     session_idle_ms: int = 1_800_000
     """The client reopens a session that was unused for this long. The group drops an unused session after an hour."""
     session_doubt_ms: int = 10_000
-    """The client reopens a session that has had no answer for this long. The group may have been restored from a
+    """The same for a session of which no batch has succeeded yet. The group may meanwhile have been restored from a
     backup, so its log may now end before the index that the session opens with."""
 
     def __post_init__(self) -> None:

@@ -4,8 +4,11 @@ An *operation* is one command or query of a user. engine.py packs operations int
 
 The session ensures that each batch is applied at most once (Raft §8, dissertation §6.3). Each batch has a sequence
 number, and two more fields. `opens` is an applied index, with which the batch may open the session. `acked_below` tells
-the group that the client has finished with all lower sequence numbers. application/sessions.py has the server's rules.
-These are the client's rules, with what would go wrong without each:
+the group that the client has finished with all lower sequence numbers, so that the group can forget their results. The
+*window* is the limit on the commands whose results the group keeps. The group drops idle sessions, and remembers in
+`dropped_to` the highest log index at which a dropped session was used.
+
+application/sessions.py has the server's rules. These are the client's rules, with what would go wrong without each:
 
 1. The client learns `opens` before it first sends a batch, and all duplicates of the batch carry the same value. The
    group opens the session at an index above `opens`. So once the group has dropped the session, its `dropped_to` is
@@ -18,7 +21,7 @@ These are the client's rules, with what would go wrong without each:
 3. If the group reports that a session has expired, the client never uses that id again, because unfinished batches may
    have been applied under it. If a session was merely idle, the client keeps the id and its `acked_below`: a new
    session would not stop the late duplicates of batches that were given up.
-4. The window counts all commands from `acked_below` onward, answered or not, just as `apply` counts them.
+4. The window counts all commands from `acked_below` onward, answered or not, just as the server counts them.
 """
 
 from __future__ import annotations
@@ -39,7 +42,13 @@ T = TypeVar("T")
 
 
 class ClientSession:
-    """Tracks the sequence numbers of one `client_id`. Used by one thread at a time."""
+    """Tracks the sequence numbers of one `client_id`. Used by one thread at a time.
+
+    For example, batches 4, 5 and 6 are unfinished, so `acked_below` is 4. Batch 5 is answered, and `acked_below` stays.
+    Batch 4 is given up as unknown, and `acked_below` becomes 6. But a duplicate of batch 4 can still be applied until
+    the group learns an `acked_below` of at least 5, and batch 6 carries the old value. So the session *owes a barrier
+    write*, until a new batch is cut.
+    """
 
     def __init__(self, client_id: ClientId, opens: int | None = None) -> None:
         """`opens`: an applied index, if already known. Nothing can be sent without it."""
@@ -58,9 +67,10 @@ class ClientSession:
         self._confirmed_below = 0
         """The highest `acked_below` that the group is known to have applied."""
         self._barrier_below = 0
-        """The `acked_below` that the group still has to reach; never above the current `acked_below`."""
-        self._to_retire: list[int] = []
-        """Sequences that were given up but may still be applied, until the group applies a higher `acked_below`."""
+        """The `acked_below` that the group has to learn, if need be by a barrier write. Never above `_acked_below`."""
+        self._given_up: list[int] = []
+        """Sequences that were given up but may still be applied, and that `_acked_below` has not passed yet. Once it
+        has, `_barrier_below` covers them."""
 
     @property
     def unfinished_count(self) -> int:
@@ -112,20 +122,21 @@ class ClientSession:
         """
         del self._unfinished[sequence]
         if needs_barrier_write:
-            self._to_retire.append(sequence)
-        ended_count = min(self._unfinished, default=self.next_sequence) - self._acked_below
+            self._given_up.append(sequence)
+        oldest_unfinished = min(self._unfinished, default=self.next_sequence)
+        ended_count = oldest_unfinished - self._acked_below
         self.unacknowledged_count -= sum(self._command_counts[:ended_count])
         del self._command_counts[:ended_count]
         self._acked_below += ended_count
-        if passed := [each for each in self._to_retire if each < self._acked_below]:
+        if passed := [each for each in self._given_up if each < self._acked_below]:
             self._barrier_below = max(passed) + 1
-            self._to_retire = [each for each in self._to_retire if each >= self._acked_below]
+            self._given_up = [each for each in self._given_up if each >= self._acked_below]
 
     # -- the barrier write --------------------------------------------------------------------------------------------
 
     @property
     def owes_barrier_write(self) -> bool:
-        """Whether the group needs the current `acked_below`, and no batch in flight carries it."""
+        """Whether the group has yet to learn `_barrier_below`, and no unfinished batch carries so high a value."""
         return self._confirmed_below < self._barrier_below and all(
             carried < self._barrier_below for carried in self._unfinished.values()
         )
@@ -184,11 +195,15 @@ _KINDS: Final = {
 
 
 class Request(Generic[T]):
-    """One operation, ready to be sent."""
+    """One operation as its caller describes it: the encoded bytes, how to send them, and how to decode the result.
+
+    Subclasses supply the attributes. sender.py makes an `Operation` of a request.
+    """
 
     __slots__ = ()
 
     op: str
+    """The operation's name in a recorded run, such as "put"."""
     data: bytes
     read: Consistency | None
     """The consistency of a read; None for a write."""
@@ -323,6 +338,7 @@ class PendingBatch:
     open: dict[int, ServerCall] = field(default_factory=dict)
     """Unanswered calls that carry this batch."""
     tried: set[MemberId] = field(default_factory=set)
+    """The servers that were called, for error messages."""
     unknown: bool = False
     """Whether some attempt ended without a definite answer."""
     overloaded: bool = False
@@ -353,7 +369,7 @@ class PendingBatch:
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class ServerCall:
-    """One Ray call: an attempt at a batch, or a read to find the leader."""
+    """One call to a server: an attempt at a batch, or a read to find the leader."""
 
     number: int
     kind: OperationKind
@@ -363,12 +379,13 @@ class ServerCall:
     data: bytes
     began_ms: int
     late_from_ms: int
-    """When this call becomes slower than nearly all others."""
+    """When this call becomes slower than nearly all others. From then on the next batch does not wait for it."""
     patient_until_ms: int
     """When this call times out and is marked `silent`. A later answer is still accepted."""
     overdue_at_ms: int
-    """When the server is late even by its own deadline."""
+    """When the server has clearly missed the timeout that the call gave it. Probes wait for this (network/slots.py)."""
     silent: bool = False
+    """Whether `patient_until_ms` has passed without an answer."""
     is_direct: bool = False
     """Whether the caller makes this call on the fast path (direct.py). Such a call never gets a late answer."""
 

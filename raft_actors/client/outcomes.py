@@ -125,7 +125,9 @@ def deadline_passed(operation: Operation, *, now_ms: int, leader_known: bool, pe
             else ": try the call again, or check with `raft-kv status` that a majority runs"
         )
         return _failed(Timeout, operation, f"the store gave no answer {within}{advice}", "unknown")
-    if leader_known if batch is None else batch.overloaded:
+    # If the operation was never sent although the leader is known, then it has waited behind other operations.
+    is_overloaded = leader_known if batch is None else batch.overloaded
+    if is_overloaded:
         return _failed(
             Overloaded,
             operation,

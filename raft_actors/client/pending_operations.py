@@ -38,6 +38,7 @@ class PendingOperations:
                 open_max=limits.calls_in_flight_max, pending_max=limits.calls_overdue_max, probe_ms=limits.probe_ms
             )
         )
+        """The open calls to each server."""
         self.waiting: deque[Operation] = deque()
         """Unsent operations, in order of arrival."""
         self.again: list[PendingBatch] = []
@@ -45,7 +46,8 @@ class PendingOperations:
         self._limits = limits
         self.expected_count = 0
         self.expected_until_ms = 0
-        """The next batch waits until this time for `expected_count` operations: those queued plus those answered."""
+        """Until this time, the next batch waits for `expected_count` operations: those that were queued at the last
+        answer, and a new one from each caller that was answered (`expect`)."""
 
     def __bool__(self) -> bool:
         return bool(self.waiting or self.again)
@@ -91,37 +93,44 @@ class PendingOperations:
     def cut(self, count_max: int) -> list[Operation]:
         """Dequeue the next batch from among the first `count_max` operations. The list is empty if none are waiting.
 
-        These operations are skipped, and keep their position in the queue: operations whose deadline is too far from
-        the others' deadlines, operations of another write class than the first (a full disk rejects a batch by its
-        class), and later writes to the keys of the latter. An operation that exceeds `batch_bytes_max` or
-        `batch_keys_max` is sent alone.
+        These operations are skipped, and keep their position in the queue:
+
+        - An operation of another write class than the first operation, because a full disk rejects a batch by its
+          class.
+        - A later write to a key of such an operation, which it must not overtake.
+        - An operation whose deadline is too far from the deadlines in the batch (`SPREAD_MS`).
+
+        The batch ends before the operation that would exceed `batch_bytes_max` or `batch_keys_max`. An operation that
+        exceeds them by itself is sent alone.
         """
         waiting, bytes_left, keys_left = self.waiting, self._limits.batch_bytes_max, self._limits.batch_keys_max
         if not waiting:
             return []
         taken: list[Operation] = []
-        left: list[Operation] = []
-        passed_keys: set[str] = set()
+        skipped: list[Operation] = []
+        skipped_keys: set[str] = set()
         is_exempt, shortest_ms = waiting[0].is_exempt, waiting[0].timeout_ms
         earliest_ms = latest_ms = waiting[0].deadline_ms
         for _ in range(min(len(waiting), count_max, self._limits.batch_count_max)):
             operation = waiting.popleft()
-            if operation.is_exempt != is_exempt or (passed_keys and not passed_keys.isdisjoint(operation.keys)):
-                passed_keys.update(operation.keys)
-                left.append(operation)
+            if operation.is_exempt != is_exempt or (skipped_keys and not skipped_keys.isdisjoint(operation.keys)):
+                skipped_keys.update(operation.keys)
+                skipped.append(operation)
                 continue
+            # If the operation widens the batch's range of deadlines, or shortens its shortest timeout, check the
+            # spread.
             if not earliest_ms <= operation.deadline_ms <= latest_ms or operation.timeout_ms < shortest_ms:
                 from_ms, until_ms = min(earliest_ms, operation.deadline_ms), max(latest_ms, operation.deadline_ms)
                 timeout_ms = min(shortest_ms, operation.timeout_ms)
                 if until_ms - from_ms > max(SPREAD_MS, timeout_ms // SPREAD_SHARE):
-                    left.append(operation)
+                    skipped.append(operation)
                     continue
                 earliest_ms, latest_ms, shortest_ms = from_ms, until_ms, timeout_ms
             bytes_left -= len(operation.request)
             keys_left -= operation.count
             if (bytes_left < 0 or keys_left < 0) and taken:
-                left.append(operation)
+                skipped.append(operation)
                 break
             taken.append(operation)
-        waiting.extendleft(reversed(left))
+        waiting.extendleft(reversed(skipped))
         return taken

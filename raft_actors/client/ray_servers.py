@@ -1,14 +1,21 @@
-"""Finds a group's servers by their Ray actor names, and calls them through Ray or a local socket.
+"""Finds a group's servers by their Ray actor names, and calls them. The sender thread (sender.py) uses this module as
+its transport.
 
-A server on the same node is called through its Unix socket. The lookup thread (network/lookups.py) periodically asks
-each server, through Ray, for the socket's address. While this process is busy, the lookup thread also maintains the
-connection to the node's relay (relay/route.py).
+A *server* is the actor with a member's state machine. A call takes the first of these routes that is available:
+
+1. The server's Unix socket, if the server is on this node (sockets/server_link.py).
+2. The node's *relay*, an actor that forwards the calls of many busy processes in bulk (relay/route.py).
+3. A Ray call.
+
+The lookup thread (network/lookups.py) keeps the routes up to date, so that no call waits for that. It finds the actors
+(`_look_up`). Between look-ups it asks each server, through Ray, for its socket's address, and maintains the connection
+to the relay (`_poll`).
+
+A *connection* in the code below is this process's connection to Ray, which changes with `ray.shutdown()` and
+`ray.init()`. An actor handle may be used only on the connection on which it was found.
 
 The sender thread and the threads that deliver answers never wait for a lock in this module. The thread that holds the
 lock may have to run a user's `__del__`, which may in turn wait for the sender thread.
-
-The client's sender thread (sender.py) uses this as its transport. A *server* is the actor with a member's state
-machine. A *relay* is an actor that forwards the calls of one node's clients in bulk.
 """
 
 from __future__ import annotations
@@ -73,6 +80,7 @@ class _Server:
     def __init__(self, handle: Any, its_connection: str, rng: random.Random, relay: RelayRoute) -> None:
         self.handle: Final = handle
         self.connection: Final = its_connection
+        """The Ray connection that `handle` belongs to."""
         self.relay: Final = relay
         self.is_dead = False
         self.address = ""
@@ -89,6 +97,7 @@ class _Server:
         """Call through the server's socket if possible, else through the relay, else through Ray. Fault injection may
         delay the call of this method. Raises `_ConnectionOver`."""
         kind, is_over = IpcKind[method.upper()], connection() != self.connection
+        # An exiting worker has lost Ray, but its exit handlers may still use the socket.
         if self.link is not None and len(data) <= PAYLOAD_BYTES_MAX and (not is_over or has_left_ray()):
             with contextlib.suppress(LinkEnded):  # nothing was sent
                 return self.link.call(kind, data)
@@ -145,12 +154,15 @@ class RayServers:
         self._changed = threading.Condition()
         """Wakes threads that wait for handles. Guards the fields below, which other threads read without it."""
         self._servers: dict[MemberId, _Server] = {}
+        """The servers that were found. A dead one stays until the next look-up."""
         self._members: tuple[MemberId, ...] = ()
         self._connection = connection()
         self._rng = random.Random()
         self._has_refreshed = False
+        """Whether the latest published look-up asked for all servers, and not only for the likely leader."""
         self._likely_leader = None if likely_leader is None else MemberId(likely_leader)
         self._absent_since_s: dict[MemberId, float] = {}
+        """For each member whose actor is missing, since when."""
         self._under_way: dict[Done, None] = {}
         """Callbacks of the calls in flight. The thread that removes a callback is the one to call it."""
         self._notify_changed: Callable[[], None] | None = None
@@ -173,7 +185,7 @@ class RayServers:
         return [server.handle for server in tuple(self._servers.values()) if not server.is_dead]
 
     def handles(self, timeout_s: float) -> list[Any]:
-        """The actor handles, like `Servers.handles`. Those that were not found in time are left out.
+        """Returns the members' actor handles in order. Those that are not found within `timeout_s` are left out.
 
         Each handle is looked up again: a replaced member has a new actor, and only a call reveals a stale handle.
         """
@@ -194,6 +206,8 @@ class RayServers:
             return None if server is None else server.handle
 
     def begin(self, member_id: MemberId, method: str, data: bytes, done: Done, operations: int = 0) -> bool:
+        """Begins a call, whose answer goes to `done`; None if the call failed. Returns False if the call was certainly
+        not sent, and `done` is then never called (`Servers.begin` in sender.py)."""
         server = self._servers.get(member_id)
         if server is None or server.is_dead:
             return False
@@ -208,10 +222,10 @@ class RayServers:
                 self._records.watch(member_id, method, len(data), ended, operations=operations),
             )
         except PendingCallsLimitExceeded:
-            return not self._is_over(done)
+            return not self._take_callback(done)
         except _ConnectionOver:
             self.request_refresh()
-            return not self._is_over(done)
+            return not self._take_callback(done)
         except Exception as failure:  # any error from Ray fails only this call; the sender continues
             log.debug("store %s: calling server %s failed: %s", self._group, member_id, failure)
             self._lose(server)
@@ -219,6 +233,8 @@ class RayServers:
         return True
 
     def exchange(self, member_id: MemberId, method: str, data: bytes, timeout_s: float) -> bytes | None:
+        """Makes a call on a socket, and blocks for the answer; None if the call failed or timed out. Raises `NotSent`
+        if only `begin` can make the call (`Servers.exchange` in sender.py)."""
         server = self._servers.get(member_id)
         # Fault injection has to see every call, and takes locks, which the fast path must not do.
         if server is None or self._wire is not DIRECT or connection() != server.connection:
@@ -247,11 +263,12 @@ class RayServers:
         self._end(done, answer if type(answer) is bytes else None)
 
     def _end(self, done: Done, answer: bytes | None) -> None:
-        if self._is_over(done):
+        if self._take_callback(done):
             done(answer)
 
-    def _is_over(self, done: Done) -> bool:
-        """Returns True for the first caller only, which then reports the call's end."""
+    def _take_callback(self, done: Done) -> bool:
+        """Removes a call from those in flight. Returns True for the first caller only, which must report the call's
+        end."""
         try:
             del self._under_way[done]
         except KeyError:
@@ -274,11 +291,11 @@ class RayServers:
     def _follow_connection(self) -> None:
         """Drop all servers and fail all calls if the Ray connection has changed. Ray never ends the calls that were in
         flight on the old connection, so those calls would occupy their slots forever."""
-        present = connection()
-        if present == self._connection:
+        ray_connection = connection()
+        if ray_connection == self._connection:
             return
         servers, self._servers = self._servers, {}
-        self._connection, self._members = present, ()
+        self._connection, self._members = ray_connection, ()
         for server in servers.values():
             server.forget()
         for done in tuple(self._under_way):
@@ -288,38 +305,41 @@ class RayServers:
     @head_timeout(silence_s=math.inf)  # the head node is probed meanwhile, so that errors can blame it
     def _look_up(self) -> bool:
         """Returns whether all servers are known now."""
-        present = connection()
-        if present is None:
+        ray_connection = connection()
+        if ray_connection is None:
             return False
         with self._changed:
             self._follow_connection()
         likely_leader, self._likely_leader = self._likely_leader, None
-        if likely_leader is not None and (server := self._find(likely_leader, present)) is not None:
-            self._publish({likely_leader: server}, {likely_leader}, present, is_complete=False)
+        if likely_leader is not None and (server := self._find(likely_leader, ray_connection)) is not None:
+            self._publish({likely_leader: server}, {likely_leader}, ray_connection, is_complete=False)
         found = members_with(self._group, "server")
         servers = {member_id: server for member_id, server in self._servers.items() if not server.is_dead}
         for member_id in sorted(found - servers.keys()):
-            if (server := self._find(member_id, present)) is not None:
+            if (server := self._find(member_id, ray_connection)) is not None:
                 servers[member_id] = server
-        return self._publish(servers, found, present, is_complete=True) and self._has_all()
+        return self._publish(servers, found, ray_connection, is_complete=True) and self._has_all()
 
-    def _find(self, member_id: MemberId, present: str) -> _Server | None:
+    def _find(self, member_id: MemberId, ray_connection: str) -> _Server | None:
         """Returns the member's server; None if the lookup fails or the actor has exited."""
         try:
             handle = find_actor(server_name(self._group, member_id))
         except RayError:
             return None
-        return None if handle is None else _Server(handle, present, self._rng, RelayRoute(self._lookups.wake))
+        return None if handle is None else _Server(handle, ray_connection, self._rng, RelayRoute(self._lookups.wake))
 
     def _publish(
-        self, servers: dict[MemberId, _Server], found: set[MemberId], present: str, *, is_complete: bool
+        self, servers: dict[MemberId, _Server], found: set[MemberId], ray_connection: str, *, is_complete: bool
     ) -> bool:
-        """Publish the servers found on the Ray connection `present`. Returns False if that connection has ended."""
+        """Make these servers the known ones. Returns False, and does nothing, if `ray_connection` has ended.
+
+        found: the members whose actor exists. is_complete: whether the look-up asked for all members.
+        """
         with self._changed:
-            if present != self._connection:
+            if ray_connection != self._connection:
                 return False
             self._has_refreshed = is_complete
-            before, self._members = self._members, tuple(sorted(found | self._still_away(found)))
+            before, self._members = self._members, tuple(sorted(found | self._recently_missing(found)))
             for member_id in servers.keys() - set(self._members):
                 servers.pop(member_id).forget()
             self._servers = servers
@@ -328,7 +348,7 @@ class RayServers:
             self._notify_changed()
         return True
 
-    def _still_away(self, found: set[MemberId]) -> set[MemberId]:
+    def _recently_missing(self, found: set[MemberId]) -> set[MemberId]:
         """Returns the known members that have been missing for less than `ABSENT_S`."""
         now_s = time.monotonic()
         away = {member_id: self._absent_since_s.get(member_id, now_s) for member_id in set(self._members) - found}
@@ -344,7 +364,7 @@ class RayServers:
             for member_id, server in self._servers.items()
             if not server.is_dead
         ]
-        return min([self._ask_where(now_s), *relays_due_s])
+        return min([self._ask_for_addresses(now_s), *relays_due_s])
 
     def _on_relay_missing(self, member_id: MemberId, server: _Server) -> None:
         """Ask the keeper to start a relay. To limit the requests, only the processes counted by `BusyProcesses` ask."""
@@ -356,7 +376,7 @@ class RayServers:
         except Exception as failure:  # calls go through Ray meanwhile
             log.debug("store %s: asking for a relay failed: %s", self._group, failure)
 
-    def _ask_where(self, now_s: float) -> float:
+    def _ask_for_addresses(self, now_s: float) -> float:
         """Ask each server that is due for its socket address. Returns when the next server is due."""
         asked = [server for server in self._servers.values() if not server.is_dead]
         for server in asked:

@@ -3,6 +3,9 @@
 A group that was started with `record_dir` logs every client operation as a table row, for later analysis; the whole
 recording is a *run*. Each process buffers its rows here, and a thread sends them to the actor that writes the files
 (cluster/recorder.py). Times are converted to that actor's clock.
+
+The thread sends one message per *round*, every `SEND_INTERVAL_S` or when it is woken, if there is anything to say. Each
+message also says whether more rows may come. So if this process is killed, the recorder knows that rows may be missing.
 """
 
 from __future__ import annotations
@@ -43,7 +46,8 @@ ROWS_WAITING_MAX: Final = 50_000
 
 
 class OpenWork(Protocol):
-    """Has work in progress, which should have a row even if it never ends."""
+    """An object with work in progress. Before each round, `record_open` lets it write rows for that work, which would
+    otherwise have no row if it never ended."""
 
     def record_open(self) -> None: ...
 
@@ -62,15 +66,18 @@ class RemoteRecorder:
         self._bound_ns = 0
         """The clock's error bound."""
         self._compare_at_s = math.inf
+        """When to compare the clocks again; never if the recorder is on this machine."""
         if clock.boot_id != boot_id():
             self._compare(first=True)
         self._rows = RowBuffer(ROWS_WAITING_MAX)
         self._dropped: Counter[str] = Counter()
         """Counts of dropped rows already reported to the recorder actor."""
         self._name = secrets.token_hex(6)
+        """Identifies this process in its messages."""
         self._more_may_come = False
         """Whether the last message to the recorder actor announced more rows."""
         self._heartbeat_at_s = math.inf
+        """When a message is due even without rows; never until `begin_heartbeats`."""
         self._open_work: list[ref[OpenWork]] = []
         self._next_sent = threading.Event()
         """Set when the thread has ended its next round."""
@@ -131,14 +138,16 @@ class RemoteRecorder:
         with self._sending, contextlib.suppress(RayError):
             written, dropped = self._rows.take(), Counter(self._rows.dropped())
             had_more, self._more_may_come = self._more_may_come, bool(written) and not is_last
-            news, self._dropped = dropped - self._dropped, dropped
+            newly_dropped, self._dropped = dropped - self._dropped, dropped
             if connection() != self._connection:
                 return  # the run belonged to an earlier Ray connection
             if time.monotonic() >= self._compare_at_s:
                 with contextlib.suppress(RayError):  # send the rows anyway; the next round compares again
                     self._compare()
-            if written or news or had_more != self._more_may_come or time.monotonic() >= self._heartbeat_at_s:
-                batch = written, dict(news), boot_id(), self._bound_ns, self._name, self._more_may_come
+            has_news = written or newly_dropped or had_more != self._more_may_come
+            if has_news or time.monotonic() >= self._heartbeat_at_s:
+                # The arguments of `append` in cluster/recorder.py.
+                batch = written, dict(newly_dropped), boot_id(), self._bound_ns, self._name, self._more_may_come
                 if self._heartbeat_at_s < math.inf:
                     self._heartbeat_at_s = time.monotonic() + HEARTBEAT_S
                     sent = self._actor.append_with_heartbeat.remote(*batch)

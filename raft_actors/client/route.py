@@ -31,7 +31,10 @@ class Route:
         self.members: tuple[MemberId, ...] = ()
         """All servers that may be asked."""
         self._next = 0
+        """The position in `members` at which the round-robin order begins."""
         self._suspected_until_ms: dict[MemberId, int] = {}
+        """The members that have not answered since their last timeout or failure, each with the time until which it is
+        asked last."""
         self._unknown_leader: MemberId | None = None
         """A leader outside `members` that a hint has named since the last call of `know`."""
         self.leader: MemberId | None = None
@@ -95,7 +98,8 @@ DEVIATION_SHARE: Final = 4
 
 
 class TimeoutEstimator:
-    """Estimates the timeout from response times. All answers are used, except those that the server had to wait for."""
+    """Estimates the timeout from response times. The engine leaves out flushes and `Unknown` answers, whose times say
+    how long the server has waited for something else."""
 
     def __init__(self, limits: ClientLimits) -> None:
         self._attempt_ms = limits.attempt_ms
@@ -125,7 +129,9 @@ class TimeoutEstimator:
     @property
     def ms(self) -> int:
         """The timeout for a call that begins now."""
-        return min(max(self._attempt_ms, self.expected_ms) << min(self._silent_count, 2), self._ms_max)
+        base_ms = max(self._attempt_ms, self.expected_ms)
+        doublings = min(self._silent_count, 2)
+        return min(base_ms << doublings, self._ms_max)
 
     def answered(self, took_ms: int, *, in_time: bool) -> None:
         """Record a server's response time."""

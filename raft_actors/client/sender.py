@@ -9,6 +9,13 @@ corrupt the engine's state. While the sender thread sleeps, a blocking caller ma
 attempt itself (direct.py).
 
 The *engine* (engine.py) decides what to batch, where to send it and when to retry; ray_servers.py makes the calls.
+An operation that does not take the fast path passes through these steps:
+
+1. The calling thread counts the operation against the limits of its `_Pool`, and appends it to the *inbox*, the queue
+   of all messages for the sender thread (`_enqueue`).
+2. The sender thread wakes up, passes the inbox to the engine, and begins the calls that the engine returns (`_step`).
+3. The thread that receives an answer puts the answer into the inbox too (`_answered`).
+4. The sender thread passes the answer to the engine, and completes the operation's future (`_deliver_ended`).
 """
 
 from __future__ import annotations
@@ -150,6 +157,7 @@ class _HandedOver:
 
     attempt: DirectAttempt
     answer: bytes | NotSent | None
+    """The server's answer; `NotSent` if nothing was sent; None if the caller has no answer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +177,10 @@ _Message: TypeAlias = Operation | _Answered | _Call | _HandedOver | _Withdrawn |
 
 @dataclass(slots=True)
 class _Pool:
-    """Operations that count against one limit. Each counter has one writer, so the sender needs no lock."""
+    """Operations that count against one limit: `begun_count - over_count` of them are unfinished.
+
+    There are two counters so that each has one writer, and the sender thread needs no lock.
+    """
 
     name: str
     """What error messages call the operations of this pool."""
@@ -177,9 +188,9 @@ class _Pool:
     waiting_bytes_max: float
     """The pool rejects an operation if the bytes of all pools together would then exceed this limit."""
     begun_count: int = 0
-    """Written under the group client's lock."""
+    """Operations that were queued and not withdrawn. Written by calling threads, under the group client's lock."""
     over_count: int = 0
-    """Written by the sender thread."""
+    """Operations that have ended. Written by the sender thread."""
 
 
 def _pools(limits: ClientLimits) -> dict[OperationKind, _Pool]:
@@ -219,7 +230,7 @@ class GroupClient:
         self._lock = threading.RLock()
         self._pools = _pools(self._limits)
         self._begun_bytes = self._over_bytes = 0
-        """Byte counters for all pools together. Each has the same writer as the corresponding count in `_Pool`."""
+        """Like the two counters of a `_Pool`, with the same writers, but for the bytes of all pools together."""
         self._arrived: list[Operation] = []
         """Operations on their way from the inbox to the engine."""
         self._delivering: list[EndedOperations] = []
@@ -267,7 +278,8 @@ class GroupClient:
         return future
 
     def begin_direct(self, request: Request[T], timeout_s: float, observe: Observe | None = None) -> DecodedFuture[T]:
-        """Like `begin`, for a thread that will block for the result. It must call the future's `attempt` next."""
+        """Like `begin`, for a thread that will block for the result, and so may take the fast path. The thread must
+        call the future's `attempt` next."""
         future = DecodedFuture(request.decode, self._callbacks)
         operation = self._new_operation(request, timeout_s, future, observe)
         fast_path = self._fast_path
@@ -310,6 +322,7 @@ class GroupClient:
     def _new_operation(
         self, request: Request[Any], timeout_s: float, waiter: Waiter, observe: Observe | None
     ) -> Operation:
+        """Raises `ConfigError` for an invalid timeout. The usual timeout, a float in range, skips the full check."""
         if type(timeout_s) is not float or not 0.0 < timeout_s <= TIMEOUT_S_MAX:
             check_timeout(timeout_s)
             timeout_s = finite_s(timeout_s)
@@ -394,8 +407,8 @@ class GroupClient:
     # -- inside -------------------------------------------------------------------------------------------------------
 
     def _rejection(self, full: _Pool | None) -> OperationError:
-        """Returns the error for an operation that exceeds a limit: the count of the pool `full`, or the bytes if
-        None."""
+        """Returns the error for an operation that exceeds a limit. `full`: the pool that has too many operations; None
+        if the limit on bytes is exceeded."""
         if self.closed:
             return outcomes.closed(None)
         if full is None:
@@ -430,16 +443,16 @@ class GroupClient:
 
     def _put(self, message: _Message) -> None:
         self._inbox.append(message)
-        self._wake_sender()
+        self._wake_if_inbox_waits()
 
-    def _wake_sender(self) -> None:
+    def _wake_if_inbox_waits(self) -> None:
         """Wake the sender thread, unless it has already emptied the inbox."""
         if self._inbox:
             self._wake()
 
     def _iteration_ended(self, loop: asyncio.AbstractEventLoop) -> None:
         self._waking_loops.discard(loop)
-        self._wake_sender()
+        self._wake_if_inbox_waits()
 
     def _wake(self) -> None:
         if self._wakeup.empty():
@@ -503,11 +516,13 @@ class GroupClient:
         try:
             while True:
                 self._wakeup.get(timeout=max(0, until_ms - self._clock.now_ms()) / 1000)
+                # A `_Call` bypasses the engine, so it is begun here and the fast path stays open. A fast-path caller
+                # without a socket sends its attempt in this way. Every other wake-up ends the sleep.
                 if self._fast_path is None or not self._inbox or not isinstance(call := self._inbox[0], _Call):
                     return
                 self._inbox.popleft()
                 self._begin_call(call)
-                self._wake_sender()
+                self._wake_if_inbox_waits()
         except queue.Empty:
             pass
         finally:
@@ -525,6 +540,11 @@ class GroupClient:
             call.not_sent()
 
     def _take_over(self, attempt: DirectAttempt, answer: bytes | NotSent | None) -> None:
+        """Finish a fast-path attempt that its caller has handed over. The fast path was recalled before this.
+
+        An attempt without a call number is not an open call of the engine. Either the recall has queued its operation
+        as unsent, and nothing is left to do, or the attempt had succeeded.
+        """
         if attempt.call_number is None:
             if attempt.ended is not None:  # the caller was interrupted after it had freed the fast path
                 self._deliver(attempt.ended.results, attempt.ended.report)
@@ -570,11 +590,12 @@ class GroupClient:
         self._delivering = []
 
     def _count_over(self, operations: Collection[Operation], sign: int = 1) -> None:
-        """Free the capacity that these operations use. They must all be of the same kind."""
+        """Free the capacity that these operations use, or take it with `sign=-1`. They must all be of the same kind."""
         self._over_bytes += sign * sum([len(operation.request) for operation in operations])
         self._pools[next(iter(operations)).kind].over_count += sign * len(operations)
 
     def _deliver(self, results: Mapping[Operation, Result], report: OperationReport = NO_REPORT) -> None:
+        """Record each outcome, and pass it to its waiter. A coroutine is woken only by `Deliveries.hand_over`."""
         for operation, ended in results.items():
             result = self.explained(ended) if type(ended) is NoQuorum else ended
             if operation.observe is not None:

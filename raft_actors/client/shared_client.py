@@ -54,9 +54,10 @@ class _Process:
         self.lock = threading.RLock()
         """Reentrant, for the same reason as the lock of a `GroupClient`."""
         self.entries: dict[tuple[str, str | None], _Entry] = {}
+        """The callers, by group and sharing key."""
         self.unflushed: dict[tuple[str, str | None], Generations] = {}
-        """The archive generations in which a closed caller has unflushed writes. Its replacement inherits them, so that
-        the next flush covers those writes (`keep_unflushed` in `end_clients`)."""
+        """For each caller that `end_clients` closed with `keep_unflushed`: its record of unflushed writes
+        (generations.py). The caller's replacement inherits the record, so that the next flush covers those writes."""
 
 
 _process = _Process()
@@ -75,6 +76,8 @@ class SharedClient:
         self._key = group, sharing_key
         self._make = make
         self._held: tuple[_Process, GroupClient] | None = None
+        """The caller that counts this client as a user, and the `_Process` that the caller belongs to. None before the
+        first `get`, and after `close`."""
         self._closed = False
         self.require_usable: Callable[[], None] = lambda: None
         """Called each time that this client needs another caller, and may raise to prevent that."""
@@ -101,28 +104,37 @@ class SharedClient:
             return entry.caller
 
     def explained(self, failure: OperationError) -> OperationError:
-        """Like `GroupClient.explained`, for a wait that ends before its operations do."""
+        """Returns `HeadUnreachable` if a lost head node explains `failure`, and else `failure`. For a wait that ends
+        before its operations do, so that the sender thread has not made this check."""
         present = self._present()
         return failure if present is None else present.explained(failure)
 
     def _present(self) -> GroupClient | None:
+        """Returns the caller that this client holds; None if there is none, it is closed, or it is from before a
+        fork."""
         held = self._held
-        return held[1] if held is not None and held[0] is _process and not held[1].closed else None
+        if held is None:
+            return None
+        process, caller = held
+        return caller if process is _process and not caller.closed else None
 
     def close(self) -> None:
         """Release the caller. Its last user closes it, which ends all operations in flight."""
         with _process.lock:
             held, self._held, self._closed = self._held, None, True
-            if held is None or held[0] is not _process:
+            if held is None:
+                return
+            process, caller = held
+            if process is not _process:
                 return
             entry = _process.entries.get(self._key)
-            if entry is None or entry.caller is not held[1]:
+            if entry is None or entry.caller is not caller:
                 return
             entry.users -= 1
             if entry.users > 0:
                 return
             del _process.entries[self._key]
-        held[1].close()
+        caller.close()
 
 
 def shared_caller(group: str, *, faults: bool, records: Records, likely_leader: int | None) -> SharedClient:

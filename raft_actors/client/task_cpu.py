@@ -8,6 +8,10 @@ server, although the server plays no part in waking the thread:
 - The *gate* is a call that takes the anchor as its argument, so Ray keeps the gate queued in this process. Another
   thread wakes the main thread by cancelling the gate, which Ray does locally in less than a millisecond.
 
+So a wait goes like this. The main thread begins a gate, and enters `ray.wait`, where Ray releases the CPU. The store's
+answer arrives in another thread, which calls `wake` and so cancels the gate. A cancelled call counts as ready, and
+`ray.wait` returns. If the anchor ends first, the main thread begins a new anchor and a new gate.
+
 A waiting process thus sends one call to one server every `HOLD_S`. If no server accepts the anchor, the task keeps its
 CPU.
 """
@@ -65,7 +69,9 @@ def release_until(source: object, is_ready: Callable[[], bool], until_s: float, 
         try:
             _state.gate, _state.source = gate, source
             # From here on, no `wake` is missed.
-            if not is_ready() and not _wait([gate, _state.anchor], min(until_s, alarm_s - ALARM_MARGIN_S)):
+            leave_s = min(until_s, alarm_s - ALARM_MARGIN_S)
+            if not is_ready() and not _wait([gate, _state.anchor], leave_s):
+                # The time is up, or an alarm is about to go off: let the alarm arrive outside `ray.wait`.
                 time.sleep(min(ALARM_MARGIN_S, max(0.0, until_s - time.monotonic())))
         finally:
             _state.gate = _state.source = None
@@ -102,8 +108,10 @@ class _State:
 
     def __init__(self) -> None:
         self.source: object = None
+        """What the main thread waits for, as given to `release_until`; None while it does not wait."""
         self.gate: Any = None
         self.anchor: Any = None
+        """The `ObjectRef` of the latest anchor, which later waits reuse. `gate` is that of the current wait's gate."""
         self.waking: Final[WeakSet[Future[Any]]] = WeakSet()
         """Futures that will call `wake`."""
         self._server: Any = None

@@ -441,7 +441,7 @@ class TestInACoroutine:
 
         async def main() -> None:
             lease = await store.aio.lease()
-            with mock.patch.object(GroupClient, "_wake_sender"):  # the sender sleeps on
+            with mock.patch.object(GroupClient, "_wake_if_inbox_waits"):  # the sender sleeps on
                 ending = asyncio.create_task(lease.end())
                 await asyncio.sleep(0)
                 ending.cancel()
