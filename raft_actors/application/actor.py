@@ -5,6 +5,17 @@ application *attaches* to the peer over a Unix socket, under a random *epoch* th
 forwards clients' commands to the peer, and applies the committed entries that come back. `ApplicationHost` (host.py)
 makes the decisions; this file does the I/O and the timers.
 
+A write passes through the methods below like this:
+
+1. `_submit` registers the client's callback under a number, the *ticket*, and gives the batch to the host.
+2. `_propose_and_deliver` sends the host's next proposal, a log entry with the waiting batches, to the peer.
+3. `peer_applies` passes the committed entry to the host, which applies it.
+4. `_deliver` takes the host's answers, and calls each ticket's callback.
+
+A linearizable read (`_query`) first asks the peer for the read index, and then gets a ticket in `_read`. Beside that,
+`_attach_for_ever` keeps the application attached, and restores a snapshot if the peer asks for that. A timer runs
+`_check`, which answers the callers whose deadline has passed.
+
 One event loop owns the host, so nothing here needs a lock, and a thousand waiting clients cost no thread. Ray runs the
 constructor without a loop, also after a restart, so the actor calls itself to begin (`run`).
 """
@@ -162,17 +173,24 @@ class ApplicationActor:
         self._machine = machine
         self._host_limits = limits or HostLimits()
         self._ended = EndedAttempts(self._host_limits.attempts_remembered_max)
+        """The attempts that were answered. Kept here, so that they are remembered when the host is replaced."""
         self._host: ApplicationHost | None = None
+        """The state machine with its sessions. None before the first attach or restore, and during a restore."""
         self._cluster_id: ClusterId | None = None
+        """The cluster that the state belongs to."""
         self._link: PeerLink | None = None
+        """The socket to the peer; None while there is none."""
         self._peer_end = PeerEnd(group, member_id)
         self._attach_answer: asyncio.Future[application_messages.AttachAnswer] | None = None
         self._epoch: Epoch | None = None
+        """The epoch of the latest request to attach. `_attach_answer` gets the peer's answer to that request."""
         self._waits: Waits[Any] = Waits()
+        """The callbacks of the callers that wait for the host, by ticket."""
         self._tasks: set[asyncio.Task[Any]] = set()
         self._reads = ReadRounds(self._ask_read_index)
         self._flushes = Flushes()
         self._error: str | None = None
+        """What `status` shows as the present reason why this application does not work."""
         self._failures = Failures(f"store={group} member={member_id}")
         self._malformed_count = 0
         self._hold_count = 0
@@ -182,9 +200,11 @@ class ApplicationActor:
         """Whether applying failed, leaving the state unknown. The peer runs again only after the machine is fixed; this
         process then exits, and its successor starts without state and with the new code."""
         self._peer_has_failed = False
-        """Whether the peer has failed. This state may be the cause, and receives no more entries."""
+        """Whether the peer has failed. The application's state may be the cause, and gets no more entries, so it is not
+        read."""
         self._snapshots = SnapshotTransfer(group, member_id)
         self._backups = SnapshotTransfer(group, member_id)
+        """Reads the state for a backup (`read_state`), independently of the peer's snapshots."""
         self._restore_backoff = Backoff(*RESTORE_RETRY_S)
         self._stalls = StallGauge()
         self._times = {"submit": RequestTimes(), "query": RequestTimes(), "lease_read": RequestTimes()}
@@ -194,6 +214,7 @@ class ApplicationActor:
         self._clients = ClientListener(methods)
         self._relayed = RelayedCalls(methods, self._together)
         self._is_gathering = False
+        """True within `_together`, which holds proposals back until its end."""
         context = ray.get_runtime_context()
         self._listener_address = listener_address(context.get_session_name(), group, member_id)
         me = context.current_actor  # Ray sometimes loses an actor's call to itself during a restart
@@ -252,7 +273,9 @@ class ApplicationActor:
         """Before a shutdown: commit an entry without commands, if this member leads and anything is due. The next start
         knows log time only from the log (core/log_time.py)."""
         if self._host is not None and self._host.next_due_ms() is not None:
-            attempt = time.monotonic_ns()  # all batches without a session have one key, apart from this number
+            # Batches without a session all have the same client id and sequence. With a repeated attempt number too,
+            # this batch would be taken for a duplicate.
+            attempt = time.monotonic_ns()
             await self.submit(
                 encode_submit(raw_batch([]), timeout_ms=timeout_ms, attempt=attempt, write_class=WriteClass.URGENT)
             )
@@ -282,7 +305,7 @@ class ApplicationActor:
 
     async def _attach(self, link: PeerLink) -> bool:
         """Retry attaching until the peer is ready. Returns False if the peer is gone or silent."""
-        backoff, hurries_until_s = Backoff(*ATTACH_RETRY_S), time.monotonic() + PEER_STARTING_S
+        backoff, short_pauses_until_s = Backoff(*ATTACH_RETRY_S), time.monotonic() + PEER_STARTING_S
         while not link.gone.is_set():
             self._epoch = Epoch(os.urandom(16))
             self._link = link
@@ -307,10 +330,10 @@ class ApplicationActor:
             if isinstance(answer, Restore):
                 if await self._restore(answer):
                     continue
-            else:
+            else:  # NotReady
                 self._error = answer.why
                 self._peer_has_failed = self._peer_has_failed or answer.has_failed
-                if not answer.has_failed and time.monotonic() < hurries_until_s:
+                if not answer.has_failed and time.monotonic() < short_pauses_until_s:
                     backoff.reset()
             await asyncio.sleep(backoff.next_pause())
         link.close()
@@ -381,30 +404,33 @@ class ApplicationActor:
                 trim_memory()
 
     async def _leads(self) -> bool:
-        known = asyncio.get_running_loop().create_future()
-        self._reads.ask(partial(settle, known), monotonic_ms() + int(PEER_TIMEOUT_S * 1000))
-        return isinstance(await known, application_messages.ReadAt)
+        """Whether this member is the leader: only a leader's peer answers with a read index."""
+        verdict = asyncio.get_running_loop().create_future()
+        self._reads.ask(partial(settle, verdict), monotonic_ms() + int(PEER_TIMEOUT_S * 1000))
+        return isinstance(await verdict, application_messages.ReadAt)
 
     # -- the peer (peer_link.Application) -----------------------------------------------------------------------------
 
     def peer_attached(self, answer: application_messages.AttachAnswer) -> None:
         """Adopt the new epoch at once: entries may directly follow this answer."""
         if self._apply_failed and not isinstance(answer, application_messages.NotReady):
-            end_process()
+            end_process()  # the peer runs again; Ray restarts this actor without the broken state
         if isinstance(answer, Attached):
             try:
-                self._take_up(answer)
+                self._adopt_attachment(answer)
             except Exception as failure:  # creating the machine failed, for example on a version mismatch
                 answer = application_messages.NotReady(why=self._record(ATTACHING, failure))
         if self._attach_answer is not None and not self._attach_answer.done():
             self._attach_answer.set_result(answer)
 
-    def _take_up(self, attached: Attached) -> None:
+    def _adopt_attachment(self, attached: Attached) -> None:
+        """Attach the host under the new epoch. Unless the peer continues right after the host's state, a new and empty
+        host takes over."""
         assert self._epoch is not None, "attached without having asked"
         assert self._link is not None, "attached through nothing"
         self._peer_end.watch(self._link.pid, attached, self._link.gone)
-        goes_on = self._host is not None and attached.first_index == self._host.applied_index + 1
-        if self._host is None or not goes_on:
+        keeps_state = self._host is not None and attached.first_index == self._host.applied_index + 1
+        if self._host is None or not keeps_state:
             if self._host is not None:
                 self._host.detach()
                 self._deliver()
@@ -468,16 +494,18 @@ class ApplicationActor:
             self._host.detach()
             self._deliver()
 
-    # -- clients; through Ray, their bytes arrive in fragments (network/actors.py) ------------------------------------
+    # -- clients; a Ray call's bytes arrive cut into several arguments (network/actors.py) ----------------------------
 
     async def client_address(self) -> str:
         """Returns the socket address for clients on this node (client_listener.py), or "" if there is none."""
         return await self._clients.address()
 
     async def hold(self, seconds: float) -> float:
-        """Answers after `seconds`, so that a waiting task has a call to wait for (client/task_cpu.py); at once if
-        `HOLDS_MAX` calls are held. Returns 0, so that a second `hold` with this call's `ObjectRef` as its argument ends
-        right after this call."""
+        """Answers after `seconds`, so that a waiting task has a call to wait for (client/task_cpu.py).
+
+        Answers at once if `HOLDS_MAX` calls are held. Returns 0, so that a second `hold` with this call's `ObjectRef`
+        as its argument ends right after this call.
+        """
         if self._hold_count < HOLDS_MAX:
             self._hold_count += 1
             try:
@@ -572,7 +600,7 @@ class ApplicationActor:
         times = self._times["query" if leased_index is None else "lease_read"]
         answer = self._answerer(reply, QUERY_ANSWER, times, len(request.requests))
 
-        def known(verdict: application_messages.ReadAnswer | None) -> None:
+        def on_read_index(verdict: application_messages.ReadAnswer | None) -> None:
             if isinstance(verdict, application_messages.ReadAt):
                 self._read(request.requests, verdict.index, deadline_ms, answer)
             else:
@@ -584,26 +612,33 @@ class ApplicationActor:
             self._read(request.requests, LogIndex(0), deadline_ms, answer)
         else:
             self._schedule_check(EXPIRE_S)
-            self._reads.ask(known, deadline_ms)
+            self._reads.ask(on_read_index, deadline_ms)
 
     def _flush(self, request: Query, answer: Callable[[QueryAnswer], object]) -> None:
-        """Wait for the archive to hold the read index. The commit index of a deposed leader would be too low."""
+        """Answer a flush once the archive holds the read index, which covers every acknowledged write. The peer's own
+        commit index would not do: it is too low in a leader that was replaced without knowing."""
         now_ms = monotonic_ms()
-        until_ms = now_ms + min(HOLD_MS, request.timeout_ms // 2)  # a short flush also learns the cause in time
+        # Answer `Uploading` well before the client's timeout, so that its error can say why the upload is slow.
+        until_ms = now_ms + min(HOLD_MS, request.timeout_ms // 2)
 
-        def known(verdict: application_messages.ReadAnswer | None) -> None:
+        def on_read_index(verdict: application_messages.ReadAnswer | None) -> None:
             if not isinstance(verdict, application_messages.ReadAt):
                 answer(verdict or NO_READ_INDEX)
                 return
+            # A retry names the index of its first attempt, and need not wait for later writes. A first attempt has 0.
             index = min(request.flush_index or verdict.index, verdict.index)
             if self._flushes.wait(index, len(request.requests), until_ms, answer) and self._link is not None:
                 self._link.want_upload(index)
 
         self._schedule_check(EXPIRE_S)
-        self._reads.ask(known, now_ms + request.timeout_ms)
+        self._reads.ask(on_read_index, now_ms + request.timeout_ms)
 
     def _leased_index(self) -> LogIndex | None:
-        """Returns the index for a lease read that has just arrived, or None if it has to take the read index."""
+        """Returns the index that a lease read must see, or None without a valid read lease: the read then asks the
+        peer.
+
+        No lease is used if the clock stops while the machine sleeps, because the lease could outlive its time.
+        """
         if self._host is None or not COUNTS_SLEEP:
             return None
         now_ms = lease_clock_ms()
@@ -657,11 +692,11 @@ class ApplicationActor:
                 malformed,
             )
 
-    def _ask_read_index(self, known: Known) -> None:
+    def _ask_read_index(self, on_read_index: Known) -> None:
         if self._link is None or self._host is None or self._host.epoch is None:
-            known(application_messages.NotLeader(leader=None))  # not attached: no peer would answer
+            on_read_index(application_messages.NotLeader(leader=None))  # not attached: no peer would answer
         else:
-            self._link.read(application_messages.Read(), known)
+            self._link.read(application_messages.Read(), on_read_index)
 
     async def status(self) -> ServerRow:
         """Returns this application's progress, for `kv.status` and `doctor`."""
@@ -689,6 +724,7 @@ class ApplicationActor:
     # -- inside -------------------------------------------------------------------------------------------------------
 
     def _ticket(self, answer: Callable[[Any], None]) -> Ticket:
+        """Registers a caller's callback, and returns the ticket by which the host names that caller."""
         self._schedule_check(EXPIRE_S)
         return Ticket(self._waits.begin(answer))
 

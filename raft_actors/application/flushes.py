@@ -41,7 +41,8 @@ class Flushes:
         """
         self._waiting: list[_Waiting] = []
         self.rejection: Superseded | AwaitingFirstSnapshot | None = None
-        """The reply to every client while the generation awaits its first snapshot, or once the group is superseded."""
+        """The reply to every query while the archive lacks this cluster's first snapshot, or once another cluster has
+        taken the archive over. Otherwise None."""
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -80,6 +81,7 @@ class Flushes:
         return None
 
     def _end(self, outcome_of: Callable[[_Waiting], QueryAnswer | None]) -> None:
+        """Answer each waiting call for which `outcome_of` returns an answer. The others keep waiting."""
         waited, self._waiting = self._waiting, []
         for waiting in waited:
             if (outcome := outcome_of(waiting)) is None:

@@ -91,16 +91,15 @@ class SortedKeys:
 class Frozen(Generic[V]):
     """Keys and their values at one moment, read in order while they keep changing. Copy on write, key by key.
 
-    Freezing copies nothing, whatever the number of keys. From then on the live collection announces each key before it
-    changes it, and the value that the key holds is kept unless it was read already. So at most the keys that change
-    while a snapshot is read are kept twice, and those of one block. Reading goes from block to block of the
-    collection's own order:
+    Freezing copies nothing, whatever the number of keys. From then on the live collection calls `before_change` before
+    it changes a key, and this view keeps the old value unless it has read the key already. So the extra memory is at
+    most the old values of the changed keys, and one block. Reading walks the live keys, block by block:
 
-    - a key that is there and was not changed is read from the live collection;
-    - a key that was changed, or removed, is read as it is kept (`_kept`), at its position in the order (`_changed`);
-    - a key that was not there when it was frozen is kept as None, and passed over.
+    - A key that was not changed is read from the live collection.
+    - A key that was changed or removed is read from `_kept`. `_changed` gives its position in the order.
+    - A key that was added after freezing is kept as None, and skipped.
 
-    Read once, by the thread that changes them.
+    A view is read once, by the thread that changes the collection.
     """
 
     def __init__(self, keys: SortedKeys, find: Callable[[bytes], V | None], until: bytes | None = None) -> None:
@@ -112,6 +111,7 @@ class Frozen(Generic[V]):
         self._passed: bytes | None = None
         """The last key read. All lower keys have been read too."""
         self._kept: dict[bytes, V | None] = {}
+        """The old values of the unread keys that have changed. None: the key did not exist when the view was frozen."""
         self._changed: list[bytes] = []
         """A heap of the keys in `_kept` that existed when the view was frozen."""
 
@@ -135,7 +135,7 @@ class Frozen(Generic[V]):
         while keys:
             self._passed = keys[-1]
             yield self._read(keys)
-            keys = self._block_from(keys[-1] + b"\0")
+            keys = self._block_from(keys[-1] + b"\0")  # the lowest possible key after the last one
         yield self._changed_until(None)
 
     def _block_from(self, key: bytes) -> list[bytes]:

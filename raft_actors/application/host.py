@@ -58,9 +58,10 @@ _KINDS: Final[dict[type[Payload], int]] = {Command: 0, Noop: 1, Configuration: 2
 
 
 class StateHash:
-    """h = XXH3(h, index, term, stamp, kind, payload, encoded results), 16 bytes, entry by entry.
+    """The running hash of all applied entries: h = XXH3(h, index, term, stamp, kind, payload, encoded results).
 
-    The hash finds accidents, not enemies: a client could choose commands that collide.
+    A *checkpoint* is the hash at a multiple of `CHECKPOINT_INTERVAL`. The latest checkpoints are kept for the
+    comparison with other members. The hash finds accidents, not enemies: a client could choose commands that collide.
     """
 
     def __init__(self, checkpoints_max: int) -> None:
@@ -141,7 +142,7 @@ class ApplicationHost:
         self.epoch: Epoch | None = None
         """The epoch of the current attachment; None while detached."""
         self.read_lease = ReadLease()
-        """Replaced with the epoch, so that no grant outlives its attachment."""
+        """The read lease of the current epoch. Each epoch gets a new one, so that no lease outlives its attachment."""
         self.applied_index = LogIndex(0)
         """The last entry applied; 0 before the first."""
         self._applied_term = Term(0)
@@ -217,8 +218,8 @@ class ApplicationHost:
             return WrongEpoch()
         if request.first_index > self.applied_index + 1:
             return Gap(applied_index=self.applied_index)
-        known_count = self.applied_index + 1 - request.first_index
-        for entry in request.entries[known_count:]:
+        already_applied_count = self.applied_index + 1 - request.first_index
+        for entry in request.entries[already_applied_count:]:
             self._apply_entry(entry, request.proposals.get(entry.index))
             if is_time_up():
                 return None
@@ -241,18 +242,20 @@ class ApplicationHost:
     # -- snapshots ----------------------------------------------------------------------------------------------------
 
     def snapshot(self, provenance: Provenance) -> Iterator[bytes]:
-        """Returns the current state, up to `applied`, in fragments. Entries applied after this call do not affect them.
+        """Returns the current state, up to `applied`, as a stream of byte strings. Entries that are applied after this
+        call do not affect the stream.
 
-        Provenance, sessions, state hash and the machine's own snapshot: docs/internals/formats.md. Raises
-        `ApplicationStopped`.
+        The stream has the state hash, the provenance, the sessions, and then the machine's own snapshot
+        (docs/internals/formats.md). Raises `ApplicationStopped`.
         """
         self._raise_if_stopped()
         agreed = provenance.agreed
-        if agreed is None or agreed.index > self.applied_index:  # agreed for a previous state that was further ahead
+        # `agreed` is the last checkpoint on which a majority agreed. This state may not have reached it yet.
+        if agreed is None or agreed.index > self.applied_index:
             agreed = NOTHING_AGREED
         fields: list[int | bytes | str] = [STATE_FORMAT, self.applied_index, self._applied_term, self._state_hash.value]
         fields += [provenance.computed_by, agreed.index, agreed.state_hash]
-        machine = self._fragments()
+        machine = self._machine_snapshot()
         # A generator reads the machine's state only when its first fragment is requested, so request that now.
         first = itertools.islice(machine, 1)
         return itertools.chain(pack_fields(itertools.chain(fields, self._sessions.fields())), tuple(first), machine)
@@ -294,10 +297,11 @@ class ApplicationHost:
         self._proposals.submit(ticket, attempt, deadline_ms)
 
     def next_proposal(self, preface: bytes | None = None, *, now_ms: int = 0) -> Proposal | None:
-        """Returns the next proposal for the peer, or None. Call it whenever one may have ended, and after `expire`.
+        """Returns the next proposal for the peer, or None. Call it after `submit` and `expire`, and whenever a proposal
+        may have ended.
 
-        `preface`: a command for the machine that has to be applied right before those of the callers. `now_ms`
-        times the rounds; without it they count as fast.
+        `preface`: a command for the machine that has to be applied right before those of the callers. `now_ms` measures
+        how long proposals take (pipeline.py); without it they count as fast.
         """
         return self._proposals.next_proposal(preface, now_ms)
 
@@ -320,6 +324,7 @@ class ApplicationHost:
     # -- inside -------------------------------------------------------------------------------------------------------
 
     def _apply_entry(self, entry: Entry, proposal: int | None) -> None:
+        """Apply one entry. `proposal`: this host's number for the entry, if callers here may be waiting for it."""
         index = entry.index
         assert index == self.applied_index + 1, (
             f"entry {index} after {self.applied_index}: they come in the log's order"
@@ -336,7 +341,7 @@ class ApplicationHost:
         if proposal is not None:
             self._proposals.applied(proposal, index, entry.term, outcomes)
 
-    def _fragments(self) -> Iterator[bytes]:
+    def _machine_snapshot(self) -> Iterator[bytes]:
         with contained():
             yield from map(_bytes, self._machine.snapshot())
 

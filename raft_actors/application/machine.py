@@ -157,7 +157,8 @@ def create_machine(source: MachineSource, settings: bytes) -> StateMachine:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Succession:
-    """What a new generation of a group needs to know about the earlier generations."""
+    """What a new generation of a group needs to know about the earlier generations. A restore, for example, begins a
+    new generation. `ApplicationActor.first_commands` gets this."""
 
     floor_us: int
     """The number above which the new generation's versions begin, in microseconds since 1970. It is at least the

@@ -3,9 +3,12 @@
 `PeerLink` sends proposals and reads, and passes the peer's messages to actor.py. `PeerEnd` notices that the peer's
 process has died and tells the other members, so that they can elect a new leader without waiting for a timeout.
 
-Ray reports an actor's death after 1.3 to 1.9 s; the kernel reports it at once. A closed socket proves nothing, because
-a live peer disconnects a lagging application. But a process that ends always closes its socket, so from then on we poll
-the process itself. Nothing is reported for a peer in another pid namespace.
+`PeerLink` handles the peer's frames in order. An apply call may hold many entries, so it runs in steps of
+`ITERATION_S`, between which the event loop serves clients. Later frames wait until the apply call is answered.
+
+`PeerEnd` asks the kernel, which knows of a death at once, whereas Ray takes 1.3 to 1.9 s. A closed socket alone proves
+nothing, because a live peer disconnects a lagging application. But a process that ends always closes its socket, so
+`PeerEnd` polls the process from then on. Nothing is reported for a peer in another pid namespace.
 """
 
 from __future__ import annotations
@@ -70,7 +73,7 @@ class PeerLink(asyncio.Protocol):
     """One connection to the peer."""
 
     def __init__(self, application: Application, pid: int) -> None:
-        """`pid` identifies the peer's process."""
+        """`pid` identifies the peer's process; 0 if the peer is in another pid namespace."""
         self._application = application
         self.pid = pid
         self._reader = FrameReader()
@@ -82,6 +85,7 @@ class PeerLink(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._reads: Waits[application_messages.ReadAnswer] = Waits()
         self.gone = asyncio.Event()
+        """Set when the connection has ended."""
 
     @classmethod
     async def connect(cls, address: str, application: Application) -> PeerLink:
@@ -169,7 +173,7 @@ class PeerLink(asyncio.Protocol):
         try:
             while self._applying is not None or self._frames:
                 if self._applying is None:
-                    self._take(self._frames.popleft())
+                    self._handle_frame(self._frames.popleft())
                 elif self._apply(*self._applying):
                     self._applying = None
                 else:
@@ -194,7 +198,7 @@ class PeerLink(asyncio.Protocol):
             self.close()  # the two sides disagree on the epoch: reconnect
         return True
 
-    def _take(self, frame: IpcFrame) -> None:
+    def _handle_frame(self, frame: IpcFrame) -> None:
         match frame.kind:
             case IpcKind.ATTACH_ANSWER:
                 self._application.peer_attached(application_messages.ATTACH_ANSWER.decode(frame.payload))
@@ -250,6 +254,7 @@ class PeerEnd:
             self._watching = asyncio.create_task(self._notify_when_ended(pid, closed, encode_ended(ended)))
 
     async def know_others_for_ever(self) -> None:
+        """Keeps the handles of the other members' peers up to date."""
         while True:
             with contextlib.suppress(RayError):  # Ray's head is down: keep the cached handles
                 self._others = await asyncio.to_thread(self._find_others)

@@ -6,7 +6,8 @@ should wait and share the next entry. If a slow network or disk is the bottlenec
 
 I/O latency delays every round alike, while a busy CPU delays some rounds much more than others. So the fastest recent
 round estimates the I/O wait, and the median minus the fastest estimates the CPU work. The number of entries in flight
-is about the wait divided by the work.
+is about the wait divided by the work, and is called the *depth*. For example, with a fastest round of 40 ms and a
+median of 50 ms, the depth is 40 / 10 = 4. With 3 ms and 20 ms, it is the minimum of 1.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ ROUNDS_REMEMBERED: Final = 64
 WORK_MS_MIN: Final = 5
 """The CPU work of one round on idle members, in milliseconds."""
 LATE_MS: Final = 200
-"""No batch waits for a round that is older. It may be stuck, as when no majority has free space for its entry, and only
-the peer can reject the later batches with that reason."""
+"""A round that is older than this no longer holds small proposals back. The round may be stuck, as when no majority has
+free space for its entry, and only the peer can reject the later batches with that reason."""
 LARGE_COMMANDS: Final = 128
 LARGE_BYTES: Final = 128 * 1024
 """A proposal of this size costs more than the round's overhead, so waiting for more commands gains little."""
@@ -38,8 +39,10 @@ class Pipeline:
     def __init__(self, depth_max: int) -> None:
         self._depth_max = depth_max
         self._depth = depth_max
-        """Slots for small proposals."""
+        """How many proposals of one write class may be in flight, if the next one is small. A large one may exceed
+        this, up to `_depth_max`."""
         self._rounds: dict[int, _Round] = {}
+        """The proposals in flight, by number."""
         self._applied: list[_Round] = []
         """Rounds that have ended since the last `measure`."""
         self._took_ms: deque[int] = deque(maxlen=ROUNDS_REMEMBERED)
@@ -50,6 +53,7 @@ class Pipeline:
         if len(ages_ms) >= self._depth_max:
             return False
         is_large = command_count >= LARGE_COMMANDS or size_bytes >= LARGE_BYTES
+        # Late rounds do not count against the depth.
         return is_large or sum(age_ms < LATE_MS for age_ms in ages_ms) < self._depth
 
     def begin(self, number: int, write_class: WriteClass, now_ms: int) -> None:

@@ -4,14 +4,19 @@ An *attempt* is one try of a client to submit a batch of commands. A *proposal* 
 which the server hands to its *peer*, the process that runs Raft. A *ticket* names a waiting caller. host.py drives this
 class and passes in the time.
 
-An attempt is queued, until `next_proposal` puts it into a numbered proposal with others. The peer answers a proposal
-only to reject it. Otherwise the number comes back when the entry is applied here, and the attempt ends with the outcome
-of this submission of its batch. It ends as unknown when the peer loses leadership, when the peer changes, or when the
-deadline passes. A client id and sequence could not replace the number: they name a batch and not its copies, so the
-rejection of one copy would be reported for another copy that is then applied.
+An attempt is queued, until `next_proposal` puts it into a numbered proposal with others. It then ends in one of three
+ways:
 
-Each attempt is proposed at most once, whatever the network does to the request: after "definitely not", a late
-duplicate of it must not prove that answer wrong.
+- The peer rejects the proposal, and the attempt gets that rejection.
+- The proposal's number comes back when the entry is applied here. The attempt gets the outcome of its batch in that
+  entry.
+- The peer loses leadership, the peer changes, or the deadline passes. The attempt's outcome is unknown.
+
+A client id and sequence could not replace the number: they name a batch and not its copies, so the rejection of one
+copy would be reported for another copy that is then applied.
+
+Each attempt is proposed at most once, even if the network duplicates the request. Otherwise the client could be told
+that an attempt had no effect, and a late duplicate could then prove that answer wrong (`EndedAttempts`).
 """
 
 from __future__ import annotations
@@ -50,7 +55,7 @@ URGENT_SHARE: Final = 16
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Proposal:
-    """One entry for the log. The shell passes its number and data to the peer."""
+    """One entry for the log. actor.py passes its number and data to the peer."""
 
     number: int
     """Rises with every proposal of one `Proposals`."""
@@ -103,7 +108,9 @@ class Proposals:
         self._ended = ended
         self._answers: list[tuple[Ticket, Answer]] = []
         self._waiting: dict[AttemptKey, _Waiting] = {}
+        """All attempts that have not ended: queued, or in a proposal in flight."""
         self._queue: OrderedDict[AttemptKey, _Waiting] = OrderedDict()
+        """The attempts that are not in a proposal yet, in the order in which they will be proposed."""
         self._handed: dict[int, _Entry] = {}
         """Proposals in flight, by number. An entry stays even if all its callers give up: the peer still holds it."""
         self._pipeline = Pipeline(limits.proposals_in_flight_max)
@@ -112,9 +119,11 @@ class Proposals:
         """Tickets without an answer."""
         self._waiting_commands = 0
         self._waiting_bytes = 0
+        """This and `_waiting_commands` are totals over `_waiting`. The next two are totals over `_queue`."""
         self._queued_commands = 0
         self._queued_bytes = 0
         self._earliest_deadline_ms: int | None = None
+        """No ticket has an earlier deadline, so `expire` has nothing to do before it."""
         self._attached = False
 
     def take_answers(self) -> list[tuple[Ticket, Answer]]:
@@ -197,10 +206,10 @@ class Proposals:
             return None
         if not self._pipeline.has_space(self._first_class, self._queued_commands, self._queued_bytes, now_ms):
             return None
-        before = [] if preface is None else [raw_batch([preface])]
+        preface_batches = [] if preface is None else [raw_batch([preface])]
         entry: list[_Waiting] = []
-        command_count, size_bytes = 0, sum(FRAME_BYTES + len(batch) for batch in before)
-        if before and self._reject_above(self._limits.proposal_bytes_max - size_bytes):
+        command_count, size_bytes = 0, sum(FRAME_BYTES + len(batch) for batch in preface_batches)
+        if preface_batches and self._reject_above(self._limits.proposal_bytes_max - size_bytes):
             return self.next_proposal(preface, now_ms)
         key_count = 0
         for waiting in self._of_first_class():
@@ -222,7 +231,7 @@ class Proposals:
         return Proposal(
             number=self._proposal_count,
             write_class=entry[0].attempt.write_class,
-            data=join_batches([*before, *(waiting.attempt.batch for waiting in entry)]),
+            data=join_batches([*preface_batches, *(waiting.attempt.batch for waiting in entry)]),
         )
 
     @property
@@ -232,16 +241,16 @@ class Proposals:
     def _of_first_class(self) -> Iterator[_Waiting]:
         """Yields the queued attempts of the first attempt's class. None overtakes an attempt of its own client."""
         write_class = self._first_class
-        passed: set[ClientId] = set()
+        skipped_clients: set[ClientId] = set()
         for (client_id, _, _), waiting in islice(self._queue.items(), self._limits.proposal_commands_max):
-            if waiting.attempt.write_class is write_class and client_id not in passed:
+            if waiting.attempt.write_class is write_class and client_id not in skipped_clients:
                 yield waiting
             else:
-                passed.add(client_id)
+                skipped_clients.add(client_id)
 
     def _reject_above(self, free_bytes: int) -> bool:
-        """Reject the queued attempts that need more free space, and return whether there were any. The peer would say
-        `Overloaded`, which clients retry."""
+        """Reject as `TooLarge` the queued attempts that exceed `free_bytes`, the space in an entry beside the preface.
+        Returns whether there were any. The peer would reject them as `Overloaded`, which clients retry."""
         too_large = [waiting for waiting in self._queue.values() if waiting.attempt.size_bytes > free_bytes]
         for waiting in too_large:
             self._dequeue(waiting)
@@ -301,7 +310,9 @@ class Proposals:
         if self._earliest_deadline_ms is None or now_ms < self._earliest_deadline_ms:
             return
         for waiting in self._waiting.values():
-            answer = Overloaded() if waiting.attempt.key in self._queue and len(waiting.tickets) == 1 else DEADLINE
+            # A queued attempt is dropped with its last ticket. While a duplicate waits, it may still be proposed.
+            is_never_proposed = waiting.attempt.key in self._queue and len(waiting.tickets) == 1
+            answer = Overloaded() if is_never_proposed else DEADLINE
             for ticket in [ticket for ticket, deadline_ms in waiting.tickets.items() if deadline_ms <= now_ms]:
                 del waiting.tickets[ticket]
                 self._end_ticket(ticket, answer)

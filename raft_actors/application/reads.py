@@ -103,14 +103,18 @@ Known: TypeAlias = Callable[[ReadAnswer | None], None]
 
 
 class ReadRounds:
-    """Shares read index requests among reads. A read may only use a request that was sent after the read arrived
-    (dissertation §6.4)."""
+    """Shares read index requests among reads, with one request in flight at a time.
+
+    A read may only use a request that was sent after the read arrived (dissertation §6.4). For example, read A arrives,
+    and a request is sent. Reads B and C arrive before its answer, so they wait, and share the next request.
+    """
 
     def __init__(self, request: Callable[[Known], None]) -> None:
         self._request = request
         self._under_way: list[tuple[int, Known]] | None = None
         """The deadline and the callback of each read that the request in flight serves; None without a request."""
         self._next: list[tuple[int, Known]] = []
+        """The same for the reads that wait for the next request."""
 
     def __len__(self) -> int:
         return len(self._under_way or ()) + len(self._next)
@@ -126,12 +130,12 @@ class ReadRounds:
         """The reads that arrive within this block share one request."""
         is_idle = self._under_way is None
         if is_idle:
-            self._under_way = []
+            self._under_way = []  # pretend that a request is in flight, so that `ask` only queues
         try:
             yield
         finally:
             if is_idle:
-                self._ended(None)
+                self._ended(None)  # ends the pretended request, and sends a real one for the queued reads
 
     def expire(self, now_ms: int) -> None:
         late: list[Known] = []
@@ -163,14 +167,19 @@ WANTED_MS: Final = 5_000
 class ReadLease:
     """The server's read lease, which is valid for one connection to its peer.
 
+    While the lease lasts, no other leader can acknowledge a write, so a read needs no request to the peer. The lease is
+    renewed only while lease reads keep arriving.
+
     `now_ms` is read for each call, from a clock that runs while the machine sleeps.
     """
 
     def __init__(self) -> None:
         self._index: LogIndex | None = None
+        """The index that reads under the lease must see. It is valid until `_ends_ms`."""
         self._ends_ms = 0
         self._wanted_until_ms = 0
         self._asked_ms = -RENEWAL_MS
+        """When the latest request for a lease was sent. The initial value allows a request at once."""
         self._is_asking = False
 
     def index_at(self, now_ms: int) -> LogIndex | None:
@@ -193,7 +202,8 @@ class ReadLease:
         return True
 
     def end_renewal(self, answer: ReadAnswer | None) -> None:
-        """A lease is timed from before its request: the other members time it from the arrival of its entry."""
+        """Handle the peer's answer. The lease is timed from before its request, so it ends here no later than at the
+        other members, which time it from the arrival of its log entry."""
         self._is_asking = False
         if isinstance(answer, ReadAt):
             self._index, self._ends_ms = answer.index, self._asked_ms + READ_LEASE_MS

@@ -11,15 +11,16 @@ The rules, and what goes wrong without each:
 2. A sequence below the highest `acked_below` applied is never applied, whatever it carries. Its results are gone, so a
    late duplicate could not be distinguished from a new batch; this also retires the batches that the client gave up as
    unknown.
-3. An unknown session is opened only by a batch that says so with an index above `dropped_to`: a late duplicate of a
-   dropped session's opening batch names an index at or below its last use, and so never opens it again.
+3. An unknown session is opened only by a batch whose `opens`, a log index, is above `dropped_to`. A late duplicate of a
+   dropped session's opening batch names an index at or below the session's last use, and so never opens it again.
 4. Sessions are dropped at each entry, lowest (last used index, client_id) first, an order that does not depend on how
    a replica came to its state. Iteration over a set would (PYTHONHASHSEED).
-5. The window bounds what a session keeps: its commands, or a batch of 1,024 would count as one, and the bytes of its
-   results. A batch's own `acked_below` takes effect before this check, because it may free capacity.
-   A client that counts the commands from `acked_below` on when it cuts a batch never meets the first bound: of the
-   batches applied and the one judged, let `z` be the one cut last. All of them that count towards the bound are between
-   the `acked_below` that `z` brought and `z`, and the client counted these when it cut `z`.
+5. The window has two bounds on what a session keeps: the number of commands, and the bytes of their results. (A bound
+   on batches would count 1,024 commands as one.) A batch's own `acked_below` takes effect before this check, because it
+   may free capacity.
+   A client never exceeds the bound on commands if it counts them from `acked_below` on whenever it builds a batch. To
+   see why, take the applied batches and the batch being checked, and let `z` be the one that was built last. All of
+   them that count towards the bound lie between `z`'s `acked_below` and `z`, and the client counted these for `z`.
    The client cannot foresee the bytes, and does not know of smaller bounds in the genesis. So its oldest unfinished
    batch is applied even if the window is full: no other batch lets `acked_below` rise, and the session would stall.
 6. A batch without commands only acknowledges. It needs no capacity, keeps nothing, and reaches no machine.
@@ -159,7 +160,8 @@ class Sessions:
 
     @classmethod
     def read(cls, limits: SessionLimits, reader: FieldReader, applied_index: int) -> Sessions:
-        """The reverse of `fields`. Raises `Malformed` for sessions that contradict `limits` or `applied_index`."""
+        """The reverse of `fields`; `_fields` shows the layout. Raises `Malformed` for sessions that contradict `limits`
+        or `applied_index`."""
         sessions = cls(limits)
         sessions.dropped_to = reader.read(int)
         if not NOTHING_DROPPED <= sessions.dropped_to <= applied_index:
@@ -234,8 +236,8 @@ class Sessions:
                 return SessionExpired(applied_index=index)
             session = Session(index=index, stamp_ms=stamp_ms)
             self._put(batch.client_id, session)
-        elif session.index != index:
-            self._take(batch.client_id, session)
+        elif session.index != index:  # the session's first batch in this entry: move it to the end of the drop order
+            self._remove_from_order(batch.client_id, session)
             if self._frozen and session.index <= self._frozen_index:
                 session = replace(session, applied=session.applied.copy())
             session.index, session.stamp_ms = index, stamp_ms
@@ -266,7 +268,7 @@ class Sessions:
         self._order.add(_key(session.index, client_id))
         self._counts[session.index] = self._counts.get(session.index, 0) + 1
 
-    def _take(self, client_id: ClientId, session: Session) -> None:
+    def _remove_from_order(self, client_id: ClientId, session: Session) -> None:
         """Remove the session from the drop order. Snapshots that are being read keep its current state."""
         key = _key(session.index, client_id)
         if self._frozen:
@@ -288,7 +290,7 @@ class Sessions:
             is_idle = stamp_ms - session.stamp_ms >= self.limits.idle_ms_max
             if not is_idle and len(self._sessions) <= self.limits.sessions_max:
                 return
-            self._take(client_id, session)
+            self._remove_from_order(client_id, session)
             del self._sessions[client_id]
             self.dropped_to = max(self.dropped_to, session.index)
 
@@ -306,7 +308,15 @@ def _client_in(key: bytes) -> ClientId:
 
 
 def _fields(frozen: Frozen[Session], dropped_to: int, use_count: int) -> Iterator[int | bytes]:
-    """Yields the fields. Each step reads at most one session's results, or finds the sessions of one entry."""
+    """Yields the sessions, grouped by the entry in which they were last used. `use_count` is the number of groups.
+
+        dropped_to, number of groups
+          for each group:    index, stamp_ms, number of sessions
+            for each session:  client id, acked_below, number of kept batches
+              for each batch:    sequence, checksum, results
+
+    Each step reads at most one session's results, or finds the sessions of one entry.
+    """
     yield dropped_to
     yield use_count
     for _, group in groupby(frozen.items(), lambda item: item[1].index):

@@ -99,7 +99,7 @@ def _decode_any_version(data: bytes) -> ApplicationSettings:
 
 
 Ticket = NewType("Ticket", int)
-"""Number that the shell gives to one waiting caller and never reuses. Each ends with exactly one answer."""
+"""The number that actor.py gives to one waiting caller, and never reuses. Each ticket gets exactly one answer."""
 
 CHECKPOINT_INTERVAL: Final = 1_024
 """Members compare their state hashes at each multiple of this index; a constant, as all must use the same."""

@@ -3,6 +3,10 @@
 Only the peer has files. To take a snapshot, it requests the state in *slices* (byte ranges with checksums), which
 `give` produces in short steps so that clients are still served. `restore` reads the slices back. They travel through
 Ray's object store, or inline if that is full. actor.py calls both.
+
+The peer numbers each snapshot as a *job*. A request for offset 0 of a new job fixes the state, and replaces any earlier
+job. The peer then asks for the following offsets, and asks again if a slice is lost. `export` serves a backup in the
+same way, but returns each slice to its caller.
 """
 
 from __future__ import annotations
@@ -42,12 +46,12 @@ RESTORE_SLICE_BYTES: Final = 8 * 1024 * 1024
 
 
 def read_snapshot(peer: Any, restore: Restore) -> Iterator[memoryview]:
-    """Yields the state in a peer's snapshot, in fragments of at most 4 MiB. Blocks, so do not call it on an event loop.
+    """Yields the state in a peer's snapshot, in chunks of at most 4 MiB. Blocks, so do not call it on an event loop.
 
     Raises `SnapshotGone`, or `SnapshotFailed` if nothing arrives for `STALL_TIMEOUT_S`.
     """
     asker = DirectoryId(os.urandom(16))
-    offset, ends, way = 0, False, SliceTransferMode()
+    offset, ends, mode = 0, False, SliceTransferMode()
     progress_s = time.monotonic()
     while not ends:
         request = SliceRequest(
@@ -56,8 +60,8 @@ def read_snapshot(peer: Any, restore: Restore) -> Iterator[memoryview]:
             term=restore.term,
             index=restore.index,
             offset=offset,
-            bytes_max=way.bytes_max(RESTORE_SLICE_BYTES),
-            by_reference=way.by_reference,
+            bytes_max=mode.bytes_max(RESTORE_SLICE_BYTES),
+            by_reference=mode.by_reference,
         )
         found = _fetch(peer, request)
         if found is None:
@@ -66,11 +70,11 @@ def read_snapshot(peer: Any, restore: Restore) -> Iterator[memoryview]:
                     f"this member's server received no byte of its snapshot for {STALL_TIMEOUT_S:.0f} s: it retries "
                     "automatically; if the error repeats, check the disk of this member's node"
                 )
-            way.lost()
+            mode.lost()
             time.sleep(RETRY_S)
             continue
         slice_, data = found
-        way.arrived()
+        mode.arrived()
         if slice_.offset != offset:
             raise SnapshotFailed(
                 f"this member's server asked for its snapshot at offset {offset}, but received offset {slice_.offset}: "
@@ -115,6 +119,7 @@ class _OutgoingSnapshot:
     asked: AskSlice
     """The latest request. A retry after a timeout may ask for fewer bytes, or for an inline slice."""
     gathering: bool = False
+    """Whether a call of `give` is gathering a slice, which will answer the latest request."""
 
 
 class SliceReceiver(Protocol):
@@ -146,7 +151,9 @@ class SnapshotTransfer:
         self._peer: Any = None
         self._lookup: asyncio.Future[Any] | None = None
         self._giving: _OutgoingSnapshot | None = None
+        """The snapshot that is being sent, if any. It may be replaced or dropped during any `await`."""
         self._asked_s = 0.0
+        """When a slice was last requested."""
 
     def peer_gone(self) -> None:
         """Drop the transfer and the handle: the next peer is a new process, and starts over."""
@@ -210,7 +217,10 @@ class SnapshotTransfer:
         link.reject_slice(SliceRejected(job=job, why=f"the state cannot be read: {type(failure).__name__}"))
 
     async def _slice(self, giving: _OutgoingSnapshot) -> tuple[Slice, bytes] | None:
-        """Returns the requested slice, shortened if gathering is slow so that the peer does not time out."""
+        """Returns the requested slice, shortened if gathering is slow so that the peer does not time out.
+
+        None: the offset is neither in the latest slice nor right after it, or the snapshot was dropped meanwhile.
+        """
         slicer = giving.slicer
         found = slicer.again(giving.asked.offset, giving.asked.bytes_max)
         if found is None and giving.asked.offset == slicer.offset:
