@@ -11,6 +11,8 @@ Terms
 -----
 - start: one launch of the group on one Ray cluster, until its shutdown or crash. Each start has a random `start_id`.
   Raft leaders may change many times during one start. The keeper is the actor that supervises the members.
+- cluster id: identifies one Raft cluster's log. Every restore creates a new id, and a start that resumes the members'
+  local data keeps the id. A clone of the members' disks has the same cluster id, but gets another start id.
 - flush: a client call that returns only when every write committed before the call is in the archive, and will be part
   of every later restore. Without a flush, the leader uploads every `upload_every_s` seconds.
 - owner: the start that may write to the archive. A start acquires ownership by creating the ownership marker with the
@@ -22,7 +24,8 @@ Terms
   newest restore point of an earlier generation. Until then the generation awaits its first snapshot, its members serve
   no caller, and a restore uses the highest earlier generation that is restorable.
 - restore point ("point" in the code): a snapshot, plus the log segments that follow it without a gap.
-- survey: a listing of the archive, with the conclusions drawn from that listing.
+- survey (`found` in the code): a listing of the archive, with the conclusions drawn from that listing. `found.own` is
+  the generation that the survey is about, by default the highest restorable one.
 - clean shutdown (`ended` in the code): the owner has flushed everything and has recorded that in its last heartbeat.
 
 Objects in the bucket
@@ -32,6 +35,7 @@ Objects in the bucket
     owners/<owner number>             ownership marker: created once, with create-if-absent
     owners/<gen>-<cluster id>.life    generation record: created once; names the restore point that came before
     owners/<gen>.sign                 heartbeat: rewritten every 8 s; says how far the generation has uploaded
+    owners/<gen>.settings-<revision>  the retention and upload settings, after a change while the generation ran
     lives/<gen>/log-...               segment: a range of committed log entries
     lives/<gen>/snapshot-...part-N    one chunk of a snapshot
     lives/<gen>/snapshot-...manifest  manifest: written after all parts, and makes the snapshot complete

@@ -53,6 +53,7 @@ The only S3 URL that obstore redacts is that of the service that issues credenti
 """
 
 _first_process: Final = os.getpid()
+"""The process that imported this file. Any other process that runs this code is a fork."""
 
 
 class _Failure(NamedTuple):
@@ -160,7 +161,8 @@ class Cloud:
 
     def delete(self, names: Sequence[str]) -> None:
         # Except on S3, deleting a missing object is an error that would abort the rest of the batch.
-        for batch in [[*names]] if self._scheme == "s3" else [[name] for name in names]:
+        batches = [[*names]] if self._scheme == "s3" else [[name] for name in names]
+        for batch in batches:
             result = self._repeated(partial(self._store.delete, batch))
             if isinstance(result, _Failure):
                 is_absent = self._scheme != "s3" and result.kind is FileNotFoundError and not result.lacks_bucket
@@ -186,6 +188,7 @@ class Cloud:
         return result
 
     def _unless_absent(self, read: Callable[[], T]) -> T | None:
+        """Returns the result of `read`, or None if the server confirms that the object does not exist."""
         result = _attempt(read)
         if not isinstance(result, _Failure):
             return result
@@ -194,6 +197,7 @@ class Cloud:
         raise self._named(result, "read")
 
     def _named(self, failure: _Failure, action: str) -> BucketError:
+        """Returns our own error for a failure, with advice for the operator."""
         where = f"{self.uri} at {self._endpoint}" if self._endpoint else self.uri
         answer = f"{failure.status or ''} {failure.code}".strip() or "no usable answer"
         failed = f"cannot {action} {where} ({answer})"

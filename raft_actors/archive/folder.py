@@ -2,6 +2,12 @@
 
 A file is written under a temporary name. It then gets its final name by `rename`, or by `link` for create-if-absent.
 Both operations are atomic on NFS, so a reader never sees a partial file.
+
+An NFS client caches listings and missing names, but the archive needs current answers (bucket.py). So a listing first
+makes the client drop its cache (`_revalidate`, `_refresh`), and a read of a missing file is tried a second time.
+
+If the file system has been unmounted, the folder's absence must not look like an empty bucket. So with `must_exist`,
+a call that writes, lists, deletes or finds nothing also checks that the folder exists (`_check_root`).
 """
 
 from __future__ import annotations
@@ -41,7 +47,7 @@ class Folder:
             )
         self._root = Path(self.uri)
         self._must_exist, self._is_read_only = must_exist, is_read_only
-        self._made: set[Path] = set()
+        self._made: set[Path] = set()  # the root and its parents, if this object created them
 
     def create(self, name: str, data: bytes) -> bool:
         path = self._root / name
@@ -120,7 +126,9 @@ class Folder:
         return _open_exclusively(path)
 
     def _make(self, folder: Path) -> None:
-        for each in reversed([*takewhile(lambda each: not each.exists(), (folder, *folder.parents))]):
+        """Creates the folder and its missing parents, the outermost first, and syncs each new name."""
+        missing = [*takewhile(lambda each: not each.exists(), (folder, *folder.parents))]
+        for each in reversed(missing):
             with suppress(FileExistsError):
                 each.mkdir(0o700)
                 if self._root not in each.parents:
@@ -135,6 +143,7 @@ class Folder:
                 folder = folder.parent
 
     def _walk(self, folder: Path, start_after: str) -> Iterator[Listed]:
+        """Yields the objects below `folder`, and deletes the temporary files that crashed writers have left."""
         try:
             now_s = None if self._is_read_only else _refresh(folder)
             entries = [*os.scandir(folder)]
@@ -145,7 +154,7 @@ class Folder:
         for entry in entries:
             name = entry.path.removeprefix(f"{self._root}/")
             if name < start_after and not start_after.startswith(f"{name}/"):
-                continue
+                continue  # but the folder that contains `start_after` is entered: it may hold later names
             if entry.is_dir(follow_symlinks=False):
                 yield from self._walk(Path(entry.path), start_after)
                 continue

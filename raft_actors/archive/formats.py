@@ -99,7 +99,7 @@ def encode_owner(owner: Owner) -> bytes:
 def decode_owner(name: OwnerMarkerName, data: bytes | None) -> Owner:
     with _opened(name, data) as (fields, _):
         generation = Generation(name.number, _typed(fields["id"], str))
-        _name(str(HeartbeatName(generation)), HeartbeatName)
+        _name(str(HeartbeatName(generation)), HeartbeatName)  # raises unless the id is valid in an object's name
         return Owner(
             generation=generation,
             start_id=_typed(fields["maker"], str),
@@ -172,9 +172,10 @@ def _rollbacks(fields: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 class Horizon(NamedTuple):
-    """Uploads from before `time_us` of owner `number` may have been deleted, so earlier times cannot be restored.
+    """The earliest moment that can still be restored by time: `time_us`, in the generation of owner `number`.
 
-    A clean-up publishes the horizon in a heartbeat before it deletes anything.
+    Earlier uploads may have been deleted. The clean-up (retention.py) publishes the horizon in a heartbeat before it
+    deletes anything.
     """
 
     number: int
@@ -333,6 +334,7 @@ def decode_object(name: Name, data: bytes | None) -> object:
 
 
 def _seal(name: Name, fields: Mapping[str, object], body: Iterable[bytes] = ()) -> bytes:
+    """Returns an object's bytes, in the layout at the top of this file. `_opened` reverses this."""
     text = json.dumps({"name": str(name), "written_by": __version__, **fields}, separators=(",", ":")).encode()
     parts = [_HEAD.pack(MAGIC, ARCHIVE_FORMAT, len(text)), text, *body]
     checksum = xxh3_64()
@@ -382,4 +384,5 @@ def _typed(value: object, kind: type[T]) -> T:
 
 
 def _name(text: object, kind: type[T]) -> T:
+    """Parses an object's name. Raises `TypeError` unless it is a name of this kind."""
     return _typed(parse(_typed(text, str)), kind)

@@ -168,6 +168,7 @@ def log_from(generation: Generation, first: int) -> str:
 
 
 def _suffix(number: int) -> str:
+    """Returns an optional number of a name, which is left out if it is 0."""
     return f"-{number:016d}" if number else ""
 
 
@@ -176,6 +177,14 @@ def end_of(stretch: SegmentName | Upload) -> EntryId:
     return EntryId(stretch.term, stretch.index)
 
 
+# The names that `parse` reads. Each digit stands for the regular expression's group of that number. In all of them,
+# 1 is the owner number and 2 is the generation's id.
+#
+#   owners/1-2-3.life                          3: cluster id
+#   owners/1-2.settings-3                      3: revision
+#   lives/1-2/log-3-4-5[-6]                    3: first index, 4: last index, 5: term, 6: time
+#   lives/1-2/snapshot-3-4-5[-6].7-8[-9]       3: index, 4: term, 5: upload's id, 6: time, 7: "part" or "manifest",
+#                                              8: part's number or count of parts, 9: `ManifestName.first`
 _NUMBER: Final = r"(\d{1,19})"
 _GENERATION: Final = rf"{_NUMBER}-([0-9a-f]{{16}})"
 _OWNER_MARKER: Final = re.compile(rf"{OWNERS}/{_NUMBER}")

@@ -23,8 +23,8 @@ class ArchiveLimits:
     snapshot_segments: int = 1000
     """A snapshot is also due when the log after the newest snapshot has this many segments."""
     ending_log_share: float = 1 / 16
-    """At a clean shutdown the log is compared with only this fraction of the snapshot's size, because the next start
-    replays a log much more slowly than it loads a snapshot."""
+    """At a clean shutdown a snapshot is due sooner: when the log exceeds this fraction of the last snapshot's size, and
+    `snapshot_log_bytes`. The reason is that the next start replays a log much more slowly than it loads a snapshot."""
     snapshot_age_s_max: float = 24 * 3600.0
     """A snapshot is also due when the newest one is this old, so that a bucket's expiry rule never deletes it."""
     snapshot_poll_s: float = 0.05
@@ -33,6 +33,7 @@ class ArchiveLimits:
     """A snapshot upload that stalls this long is abandoned, because its open file occupies the member's disk."""
 
     snapshots_kept: int = 3
+    """This many of the newest snapshots are kept, whatever their age and size."""
     hour_s: float = 3600.0
     """Beyond the size limits (retention.py), one snapshot is kept for each period of this length."""
     retained_segments_max: int = 20_000

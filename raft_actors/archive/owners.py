@@ -106,8 +106,8 @@ FLOOR_GAP_US: Final = 2**33
 """The minimum distance between the floors (`Owner.floor_us`) of two consecutive generations. With this distance, the
 floors of a million generations stay below 2**53."""
 _LATER_GENERATIONS_MAX: Final = 32
-"""How many generation records with its cluster id a leader reads to find its own. The later ones belong to clusters
-that run on clones of the same disks."""
+"""The most records that `find_generation` reads, from the newest back. A start's own record is usually the newest with
+its cluster id. Any later record with that id belongs to a start on a clone of the same disks."""
 
 
 async def read_owner(bucket: Bucket, number: int) -> Owner:
@@ -194,7 +194,7 @@ async def find_generation(bucket: Bucket, cluster_id: bytes, options: ArchiveOpt
             start_id = decode_record(name, await bucket.get(str(name))).start_id
             if start_id == options.start_id:
                 return name
-            if start_id in (options.earlier_starts or ()):
+            if start_id in (options.earlier_starts or ()):  # this record, and all below it, predate this start
                 break
     return None
 
@@ -218,7 +218,7 @@ class Ownership:
         self.owner: Final = owner
         self._bucket, self._clock, self._rng, self._limits = bucket, clock, rng, limits
         self._heartbeat_s = clock()  # the ownership marker serves as the first heartbeat
-        self._record: RecordName | None = None
+        self._record: RecordName | None = None  # set at the first attempt to write the generation's record
 
     async def keep_alive(self) -> None:
         """Writes a heartbeat if one is due."""
@@ -262,13 +262,18 @@ class Waiting:
 class OwnerWatch:
     """Watches the current owner's heartbeat to decide whether that owner is still running.
 
+    The owner is dead once it has been silent for `dead_after_s` (30 s). The owner is running if it still writes a
+    heartbeat after the watch has lasted that long. An earlier heartbeat only restarts the wait, so a start succeeds if
+    the owner stops within the first 30 s.
+
     The decision takes at most twice `dead_after_s`, plus one poll. A wrong decision never loses a flushed write.
     """
 
     def __init__(self, bucket: Bucket, clock: Callable[[], float], limits: ArchiveLimits) -> None:
         self._bucket, self._clock, self._limits = bucket, clock, limits
-        self._began_s = self._seen_s = self._dead_at_s = inf
-        self._seen: tuple[Generation, Heartbeat | None] | None = None
+        self._first_poll_s = self._last_poll_s = inf
+        self._dead_at_s = inf  # when the owner is considered dead, unless its heartbeat changes
+        self._seen: tuple[Generation, Heartbeat | None] | None = None  # what the last poll read
 
     async def poll(self, owner: Owner) -> Waiting | None:
         """Returns None if `owner` has shut down or is considered dead, and `Waiting` while that is undecided.
@@ -280,16 +285,16 @@ class OwnerWatch:
         if heartbeat is not None and heartbeat.ended:
             return None
         dead_after_s = self._limits.dead_after_s
-        if self._seen is None:
+        if self._seen is None:  # the first poll: the owner's silence so far shortens the wait
             age_s = await self._age_s(owner.generation)
             if age_s >= dead_after_s:
                 return None
-            self._began_s, self._dead_at_s = asked_s, self._clock() + dead_after_s - age_s
-        elif self._seen != (owner.generation, heartbeat):
-            if self._seen_s - self._began_s >= dead_after_s:  # the heartbeat was written after a full waiting period
+            self._first_poll_s, self._dead_at_s = asked_s, self._clock() + dead_after_s - age_s
+        elif self._seen != (owner.generation, heartbeat):  # a new heartbeat or a new owner, since the last poll
+            if self._last_poll_s - self._first_poll_s >= dead_after_s:  # written after a full waiting period
                 raise path_owned(self._bucket.uri, owner)
             self._dead_at_s = self._clock() + dead_after_s
-        self._seen, self._seen_s = (owner.generation, heartbeat), asked_s
+        self._seen, self._last_poll_s = (owner.generation, heartbeat), asked_s
         return None if asked_s >= self._dead_at_s else Waiting(owner, max(0.0, self._dead_at_s - self._clock()))
 
     async def _read_heartbeat(self, generation: Generation) -> Heartbeat | None:
@@ -304,7 +309,10 @@ class OwnerWatch:
             return None
 
     async def _age_s(self, generation: Generation) -> float:
-        """Returns the seconds since the owner last wrote its marker, record or heartbeat, by the bucket's clock."""
+        """Returns the seconds since the owner last wrote its marker, record or heartbeat; 0 if that is not known.
+
+        The clusters share no clock, so the present time is taken from the bucket: it is the timestamp of a new object.
+        """
         probe = f"{PROBES}/clock"  # a fixed name, so that failed attempts leave at most one object
         try:
             await self._bucket.put(probe, b"")

@@ -58,7 +58,9 @@ class Point:
     def extended(self, segments: Iterable[SegmentName]) -> Point:
         """Returns this restore point, extended as far as `segments` reach without a gap.
 
-        `segments` must be sorted by their first index. They may overlap.
+        `segments` must be sorted by their first index. They may overlap, because two leaders may upload the same
+        entries. For example, a snapshot at 100 and the segments 101-120, 101-150, 151-170 and 180-190 give the snapshot
+        with 101-150 and 151-170.
         """
         chosen: list[SegmentName] = []
         before = index = self.last.index  # `before`: where the chosen segments end without the last one
@@ -66,7 +68,7 @@ class Point:
             if segment.first > index + 1:
                 break
             if segment.index > index:
-                if chosen and segment.first <= before + 1:
+                if chosen and segment.first <= before + 1:  # this segment makes the last chosen one unnecessary
                     chosen.pop()
                 else:
                     before = index
@@ -99,7 +101,9 @@ class GenerationObjects:
     @property
     def start_id(self) -> str | None:
         """The start whose members wrote this generation, or None if it is not known."""
-        return self.record.start_id if self.record is not None else (self.heartbeat and self.heartbeat.start_id) or None
+        if self.record is not None:
+            return self.record.start_id
+        return (self.heartbeat and self.heartbeat.start_id) or None  # a heartbeat's start id may be empty
 
     @property
     def settings(self) -> ArchiveSettings | None:
@@ -159,6 +163,6 @@ class GenerationObjects:
             return None
         # Stop before an excluded segment even if another segment holds the same entries, because a restore point's name
         # could not say which of the two segments to read.
-        ends = [segment.index for segment in self.segments if without and str(segment) in without]
-        before = min((index for index in ends if index > root.last.index), default=inf)
-        return root.extended(segment for segment in self.segments if segment.index < before)
+        excluded_ends = [segment.index for segment in self.segments if without and str(segment) in without]
+        stop_index = min((index for index in excluded_ends if index > root.last.index), default=inf)
+        return root.extended(segment for segment in self.segments if segment.index < stop_index)

@@ -75,7 +75,7 @@ async def remove_probes(bucket: Bucket, probe_id: str, node: str) -> None:
         with suppress(BucketError):  # the probe itself can be deleted without permission to list
             listed = await bucket.list(PROBES)
         own = _probe_name(probe_id)
-        now_s = max((modified_s for _, _, modified_s in listed), default=0.0)
+        now_s = max((modified_s for _, _, modified_s in listed), default=0.0)  # by the bucket's clock
         abandoned = {name for name, _, at_s in listed if now_s - at_s > ABANDONED_AFTER_S and _OURS.fullmatch(name)}
         names = abandoned | {name for name, _, _ in listed if name.startswith(f"{own}.")}
         await bucket.delete(sorted({own, *names}))

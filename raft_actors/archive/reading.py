@@ -76,11 +76,15 @@ class _Log:
     """Joins the segments that follow a snapshot, and checks that they belong to the same Raft history."""
 
     def __init__(self, last: EntryId) -> None:
-        self._last = last
-        self._recent: Sequence[Entry] = ()
+        self._last = last  # the last entry so far
+        self._recent: Sequence[Entry] = ()  # the previous segment's entries, which end with `_last`
 
     def extend(self, name: SegmentName, segment: ArchivedSegment) -> Sequence[Entry]:
-        """Returns the entries that are new. Raises `BadObject`."""
+        """Returns the entries that are new. Raises `BadObject`.
+
+        Segments may overlap. If the log ends at 150 and the segment holds 141-170, then 10 entries are `known`. Entry
+        150 must have the same term in both, and the known entries must equal those of the previous segment.
+        """
         known = self._last.index + 1 - name.first
         assert 0 <= known < len(segment.entries), f"{name} does not continue {self._last}"
         term = segment.entries[known - 1].term if known else segment.previous_term
@@ -180,7 +184,7 @@ async def _flaws_in(bucket: Bucket, fetcher: _Fetcher, names: Sequence[Name], be
                 decode_object(name, data)
         except BadObject as why:
             (vanished if data is None else flaws).append(Flaw(str(name), str(why)))
-            log = None if name in to_join else log
+            log = None if name in to_join else log  # after a bad segment, the later ones cannot be joined
     if vanished:  # the owner's clean-up may have removed them since the survey
         listed = {item.name for item in (await list_archive(bucket)).objects.values()}
         flaws += [flaw for flaw in vanished if flaw.name in listed]

@@ -7,6 +7,9 @@ A state is kept for `retain_s` after it stops being the newest, whichever genera
 nothing: restoring Monday's state on Tuesday only starts that period for Tuesday's last state. If the kept states exceed
 the size limits, the older ones are reduced: only one snapshot per hour and each generation's last state remain.
 
+A few of the newest states are always kept (`_essential`). `garbage` first collects the objects that all kept states
+need, and then returns the other segments and snapshots.
+
 The uploader deletes garbage only if it finds no higher owner *after* the survey. A delete request may still take effect
 at any later time, even after a new owner has started. That is harmless: all garbage is older than the survey's newest
 restore point, and no later newest restore point needs an object that old.
@@ -32,7 +35,7 @@ class _Kept:
     def __init__(self, listing: Listing) -> None:
         self.names: Final[set[Name]] = set()
         self._listing = listing
-        self._states: set[ArchivedState] = set()
+        self._states: set[ArchivedState] = set()  # with each state, also its chain of parents back to a snapshot
 
     def lacks(self, state: ArchivedState | None) -> tuple[list[ArchivedState], set[Name]]:
         """Returns the states and the objects that must be added in order to keep `state` restorable."""
@@ -101,7 +104,7 @@ def garbage(found: Survey, now_us: int, limits: ArchiveLimits) -> list[list[Name
     kept.add({*_hourly(over_limit, limits), *set(over_limit).intersection(found.timeline.ends())})
 
     def is_overtaken(upload: Upload) -> bool:
-        """An upload that sorts after this generation's newest snapshot may be another leader's upload in progress."""
+        """Whether a snapshot is older than the newest one. A later one may be another leader's upload in progress."""
         return upload.generation < own.generation or (
             upload.generation == own.generation and upload < newest.snapshot.upload
         )
@@ -109,10 +112,8 @@ def garbage(found: Survey, now_us: int, limits: ArchiveLimits) -> list[list[Name
     manifests: list[Name] = [name for name in listing.manifests if is_overtaken(name.upload)]
     others: list[Name] = [name for name in listing.parts if is_overtaken(name.upload)]
     others += [segment for segment in listing.segments if segment.generation <= own.generation]
-    unused, step = (
-        [[name for name in names if name not in kept.names] for names in (manifests, others)],
-        limits.deletes_max,
-    )
+    unused = [[name for name in names if name not in kept.names] for names in (manifests, others)]
+    step = limits.deletes_max
     return [names[at : at + step] for names in unused for at in range(0, len(names), step)]
 
 
@@ -140,4 +141,5 @@ def _hourly(states: Sequence[ArchivedState], limits: ArchiveLimits) -> list[Arch
 
 
 def _is_own_snapshot(state: ArchivedState) -> bool:
+    """Whether the state is a snapshot that its generation uploaded, rather than a segment or an inherited point."""
     return isinstance(state.source, Point) and state.source.snapshot.upload.generation == state.generation

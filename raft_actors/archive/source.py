@@ -62,15 +62,16 @@ async def joins(bucket: Bucket, found: Survey, source: Source, cluster_id: bytes
     """
     point, before = found.newest, found.own.predecessor
     own_generations = {record.generation for record in found.listing.records if record.cluster_id == cluster_id}
-    reached = max(
-        found.required_index, before.last.index if before is not None and before.generation in own_generations else 0
-    )
+    # The source must have everything that its cluster has archived, also in the generation before this one.
+    reached_before = before.last.index if before is not None and before.generation in own_generations else 0
+    reached = max(found.required_index, reached_before)
     if reached <= source.committed().index:
         if point is None or (log := source.read_log(point.last.index, 0)) is None:
             return False
         try:
+            own_term, _ = log  # of the source's entry at the restore point's last index
             is_proven = point.last.index <= proven_index
-            if log[0] == point.last.term and (is_proven or await _ends_alike(bucket, point, source)):
+            if own_term == point.last.term and (is_proven or await _ends_alike(bucket, point, source)):
                 return True
         except BadObject:
             return False
@@ -89,9 +90,10 @@ async def _ends_alike(bucket: Bucket, point: Point, source: Source) -> bool:
     Comparing terms is not enough, because two forks of one log may use the same terms.
     """
     log = source.read_log(LogIndex(point.last.index - 1), 0)
-    if log is None:
+    if log is None:  # the entry is compacted, so there is nothing to compare
         return True
-    own = log[1][0]
+    _, entries = log
+    own = entries[0]
     if not point.segments:
         return decode_manifest(point.snapshot, await bucket.get(str(point.snapshot))).meta.stamp_ms == own.stamp_ms
     archived = decode_segment(point.segments[-1], await bucket.get(str(point.segments[-1]))).entries[-1]

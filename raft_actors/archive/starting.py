@@ -9,8 +9,16 @@ A *survey* is an analysed listing of the bucket; __init__.py has the other terms
 3. Create the next ownership marker (step B1 in owners.py).
 4. Survey the archive again and make the final decision (step B2). Only this survey is sure to show every flushed write.
 
-The result is a `StartPlan`, which raft_actors/cluster/restore carries out.
-docs/internals/design/archive.md has the table of decisions.
+The result is a `StartPlan`, which raft_actors/cluster/restore carries out. Both decisions are made by `decide`, for
+which docs/internals/design/archive.md has a table. Its main question is whether the local data is outdated.
+
+Two subclasses take the same steps in other situations: `RecoveryStarter` after a running group has lost its majority,
+and `LeaderStarter` in a leader whose group runs without ownership. `read_other_archive` only reads, for a new store
+that begins from another store's archive.
+
+In this file, `found` is the survey, `found.generation` is the highest restorable generation, and `present` is the owner
+with the highest marker. A *rollback* is a start that goes back to a restore point that the user chose. The archive
+remembers its rollbacks, so that a job which is retried with the same arguments does not go back a second time.
 """
 
 from __future__ import annotations
@@ -56,6 +64,7 @@ READS_MAX: Final = 5
 ROLLBACKS_MAX: Final = 64
 """The number of restore points that an archive remembers having gone back to."""
 _NO_END: Final = EntryId(Term(2**63), LogIndex(2**63))
+"""Stands for the last log entry of a start that is still running. It is later than every real entry."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,7 +78,8 @@ class LocalData:
     starts: Mapping[str, EntryId] = field(default_factory=dict)
     """For the id of each start that ran on these directories: the last log entry when that start was over.
 
-    Starts may be missing if `last` is None, and up to the end that is listed for `UNNAMED_STARTS`.
+    The mapping may be incomplete in two cases. If `last` is None, any start may be missing. And if the mapping has the
+    key `UNNAMED_STARTS`, starts that ran up to that key's entry may be missing.
     """
     is_being_replaced: bool = False
     """Whether this cluster has lost its majority, and a recovery has begun to replace it."""
@@ -87,6 +97,7 @@ class Survivor:
     cluster_id: bytes
     last: EntryId
     starts: Mapping[str, EntryId]
+    """For the id of each start that ran on this directory: the last log entry when that start was over."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,11 +113,13 @@ class Action(Enum):
     """Where a start gets its state. Every action begins a new generation with the next owner number."""
 
     CREATE = "create"
+    """There is no local data and nothing to restore, so the group is new."""
     RESUME = "resume"
     """Continue with the local data, whose cluster the archive already knows."""
     ADOPT = "adopt"
-    """Begin the archive's next generation with a state that does not come from the archive."""
+    """Use a state that does not come from the archive: local data that the archive does not know, or an `Origin`."""
     RESTORE = "restore"
+    """Create a new cluster from a restore point, or from a `Survivor`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -131,7 +144,7 @@ class StartPlan:
     is_deferred: bool = False
     """Whether the members start without ownership. Their leader then acquires ownership before it uploads anything."""
     is_repetition: bool = False
-    """Whether the store has already gone back to the start's restore point, and so keeps the newest state."""
+    """Whether the requested restore point is ignored, because an earlier start has already gone back to that point."""
     warnings: tuple[str, ...] = ()
     ownership: Ownership | None = None
     record: Record | None = None
@@ -184,8 +197,9 @@ def decide(
             StartPlan(action=Action.CREATE, survey=found) if found.generation is None else _restore(found, None, None)
         )
 
+    # The disks may hold several clusters' data. Prefer a cluster with a majority, and then the latest owner.
     data = max(local, key=lambda data: (data.has_majority, _number_of(found, data.cluster_id)))
-    number = _number_of(found, data.cluster_id)
+    number = _number_of(found, data.cluster_id)  # 0: the archive does not know the local data's cluster
     # A running store may write a segment or a heartbeat after its path was emptied. Such objects alone do not make the
     # path another store's archive.
     is_taken = found.generation is not None and bool(found.listing.records or found.listing.manifests)
@@ -282,20 +296,23 @@ def _is_last_upload_unrecorded(found: Survey, data: LocalData) -> bool:
     It may then come from a clone of the disks. The entries cannot be compared directly, because the local log may have
     compacted that index. But each start runs on one set of disks. So the entry is local if the start that uploaded it
     ran on these disks, and was still running when the log reached that entry.
+
+    For example, start `a` runs to entry 10, and the disks are cloned. The original continues under `a`, and uploads
+    entry 20. The clone's `data.starts` says that `a` ended at entry 10, so entry 20 was not written on the clone.
     """
     if found.cluster_id != data.cluster_id or found.last_upload is None:
         return False
     writer, uploaded = found.last_upload
     start_id = found.generations[writer].start_id if writer in found.generations else None
-    clusters = {name.generation: name.cluster_id for name in found.listing.records} | {
-        found.generation: found.cluster_id
-    }
+    recorded_clusters = {name.generation: name.cluster_id for name in found.listing.records}
+    clusters = recorded_clusters | {found.generation: found.cluster_id}
     if start_id is None or clusters.get(writer) != data.cluster_id:
         return False
     return data.starts.get(start_id, GENESIS_ID) < uploaded
 
 
 def _restore(found: Survey, name: str | None, why_not_local: str | None) -> StartPlan:
+    """Returns the plan to restore the point with this name or time, or the newest point if `name` is None."""
     point = found.choose(name)
     warnings = [
         f"in the archive at {found.uri}, {flaw}; the restore continues, as restore point {point.name} does not need it"
@@ -366,11 +383,12 @@ class Starter:
         self._bucket, self._options, self._clock, self._rng, self._limits = bucket, options, clock, rng, limits
         self._local, self._take_over, self._point, self._replaces = local, take_over, point, replaces
         self._again = again
+        # This start's ownership marker, still without its number and its floor. `poll` fills them in.
         self._owner = Owner(generation=Generation(0, random_id(rng)), start_id=options.start_id, about=options.about)
         self._watch = OwnerWatch(bucket, clock, limits)
         self._wall_clock_us, self._on_progress = wall_clock_us, on_progress
-        self._preview: StartPlan | None = None
-        self._intact: Point | None = None
+        self._preview: StartPlan | None = None  # the latest preliminary decision
+        self._intact: Point | None = None  # the restore point that needs no further check for damage
 
     async def preview(self) -> StartPlan:
         """Makes the preliminary decision, and writes nothing. Raises `ArchiveRejected`, `BucketError`."""
@@ -403,7 +421,7 @@ class Starter:
         number = max(owners.highest_owner + 1, preview.survey.listing.next_number)
         floor_us = await next_floor_us(self._bucket, owners, number, self._wall_clock_us())
         owner = replace(self._owner, generation=Generation(number, self._owner.generation.id), floor_us=floor_us)
-        if not await create_owner_marker(self._bucket, owner):
+        if not await create_owner_marker(self._bucket, owner):  # another start was faster
             return Waiting(await read_owner(self._bucket, number), self._limits.dead_after_s)
         return await self._decide_as(owner)
 
@@ -467,8 +485,13 @@ class Starter:
         return replace(plan, ownership=ownership, record=record)
 
     def _rollbacks_after(self, found: Survey, plan: StartPlan) -> tuple[str, ...]:
-        """The resumed data may come from a start that went back, and died before its generation was restorable."""
-        cluster_id = (plan.survivor or self._replaces or plan).cluster_id
+        """Returns the rollbacks for the new generation's record, the latest last and without duplicates.
+
+        They are those of the restorable generation, this start's own, and those of the generation that the resumed data
+        belongs to. That generation may have made a rollback, and died before it became restorable.
+        """
+        data_source = plan.survivor or self._replaces or plan
+        cluster_id = data_source.cluster_id  # None unless the state comes from a directory or a backup
         record = None if cluster_id is None else found.listing.generation_of(cluster_id)
         resumed = found.own if record is None else found.generations.get(record.generation, found.own)
         points = [*resumed.rollbacks, *found.own.rollbacks, *filter(None, [self._point])]
@@ -488,10 +511,11 @@ class Starter:
         )
 
     async def _settings_after(self, found: Survey) -> ArchiveSettings:
-        """Applies the start's arguments only to the start's first generation.
+        """Returns the new generation's settings: the archive's, with the start's arguments applied at most once.
 
-        A restarted keeper, a recovery and a leader that has lost its record all begin a generation with the original
-        arguments, which must not undo a later change.
+        For example, a start passes `retain_s=60`, and an operator later changes that to 600. A restarted keeper, a
+        recovery or a leader that has lost its record then begins another generation with the original arguments, and
+        must keep 600. The arguments were applied already if an earlier generation's settings have the same `given_by`.
         """
         started = found.settings.started_with(self._options)
         earlier = [each.settings for each in found.generations.values() if each.settings is not None]
@@ -526,7 +550,10 @@ class RecoveryStarter(Starter):
         self._survivors = survivors
 
     async def poll(self) -> StartPlan | Waiting:
-        """Reads the restore point first, so that a damaged archive never costs the lost members their ownership."""
+        """Checks the restore point for damage, and then continues as `Starter.poll`.
+
+        A recovery that would fail on the damage must not supersede the lost members, which may yet come back.
+        """
         preview = self._preview or await self.preview()
         if preview.point is not None and preview.point != self._intact:
             await require_intact(self._bucket, *preview.restored(), self._on_progress, self._limits)
@@ -539,9 +566,12 @@ class RecoveryStarter(Starter):
 
     def _decide(self, found: Survey) -> StartPlan:
         _reject_a_deletion(found)
+        # `ahead`: single directories that are a better source than the archive.
+        # `current`: clusters that have a majority on the disks, and lack nothing that the archive has.
         ahead = [each for each in self._survivors if _holds_more(found, each)]
         current = [data for data in self._local if data.has_majority and not _is_behind(found, data)]
-        # A recovered cluster serves only once it is restorable, and from then on the replaced cluster is behind.
+        # If the lost majority has come back and is still current, resume it. Its replacement has served no caller: the
+        # replacement serves only once it is restorable, and from then on the old cluster is no longer current.
         if returned := [data for data in current if data.is_being_replaced]:
             return decide(found, returned)
         if ahead and not current:
@@ -590,8 +620,8 @@ class LeaderStarter(Starter):
         rng: Random,
         limits: ArchiveLimits = LIMITS,
     ) -> None:
-        # This start is still running, so it has no last entry. `joins` checks later whether this leader has everything
-        # that the start uploaded.
+        # This start is still running, so it has no last entry. `joins` in source.py checks later whether this leader
+        # has everything that the start uploaded.
         starts = {**(options.earlier_starts or {}), options.start_id: _NO_END}
         local = LocalData(cluster_id=cluster_id, has_majority=True, starts=starts)
         super().__init__(
@@ -599,7 +629,8 @@ class LeaderStarter(Starter):
         )
 
     def _is_own(self, present: Owner, owners: Listing) -> bool:
-        """The keeper or another leader of this start may have created the marker and died before writing the record."""
+        """Whether this leader may use the existing marker: it created the marker itself, or the keeper or another
+        leader of this start did, and died before writing the record."""
         has_record = any(name.generation == present.generation for name in owners.records)
         return present.generation.id == self._owner.generation.id or (
             present.start_id == self._owner.start_id and not has_record
@@ -608,13 +639,16 @@ class LeaderStarter(Starter):
     def _decide(self, found: Survey) -> StartPlan:
         (local,), owner = self._local, found.owner
         _reject_a_deletion(found)
+        # Whether the highest marker is that of the restorable generation, rather than of a later one.
         is_highest_owner = owner is not None and owner.generation == found.generation
         number = _number_of(found, local.cluster_id)
         # A start that restores the archive again keeps its id, so an outdated cluster may run under that id.
         is_replaced = number > 0 and found.cluster_id not in (None, local.cluster_id)
-        own_ids = found.own.start_id, owner.start_id if owner and is_highest_owner else None
-        if self._owner.start_id in own_ids and not (is_replaced and number < found.own.generation.number):
-            # This start uploaded that generation, and its record is lost. A generation cannot continue itself.
+        # Which start wrote the restorable generation? Its record or heartbeat says so, and so does its marker.
+        writer_ids = (found.own.start_id, owner.start_id if owner and is_highest_owner else None)
+        if self._owner.start_id in writer_ids and not (is_replaced and number < found.own.generation.number):
+            # This start uploaded that generation, and its record is lost. If the new record is written under the same
+            # marker, the generation cannot continue itself, and needs a new snapshot.
             continues = found.newest is not None and not is_highest_owner
             return StartPlan(action=Action.RESUME, survey=found, cluster_id=local.cluster_id, continues=continues)
         if (

@@ -51,6 +51,7 @@ from raft_actors.core.types import EntryId
 from raft_actors.errors import ArchiveDamaged, ArchiveRejected
 
 _LISTINGS_MAX: Final = 3
+"""The most listings that `survey` makes while it keeps finding flaws."""
 _NAMED_MAX: Final = 5
 """The maximum number of restore points that an error message lists."""
 MISSING: Final = "is missing"
@@ -123,7 +124,8 @@ class Survey:
 
         A complete restore may still be possible from an older snapshot.
         """
-        own, announced = self.own, 0 if self.heartbeat is None else self.heartbeat.snapshot_index
+        own = self.own
+        announced = 0 if self.heartbeat is None else self.heartbeat.snapshot_index  # a snapshot that must exist
         losses = [flaw for snapshot in own.snapshots[-1:] for flaw in self._missing_part(snapshot)]
         if announced > max((snapshot.upload.index for snapshot in own.snapshots), default=0):
             losses.append(Flaw(f"{GENERATIONS}/{self.generation}/snapshot-{announced:016d}-*.manifest-*", MISSING))
@@ -224,6 +226,7 @@ class Survey:
         return f"choose {', or '.join(choices) or 'a point by its name'}"
 
     def _history(self) -> list[GenerationObjects]:
+        """Returns the surveyed generation and those before it, the oldest first."""
         return [
             each
             for each in self.generations.values()
@@ -231,8 +234,11 @@ class Survey:
         ]
 
     def _named(self, name: str) -> Point | None:
-        index = name.partition("-")[2].partition("-")[0]
-        for each in self._history() if index.isascii() and index.isdigit() else ():
+        """Returns the restore point with this `Point.name`, such as "7-170-3fa9c1", or None."""
+        index = name.partition("-")[2].partition("-")[0]  # "170"
+        if not (index.isascii() and index.isdigit()):
+            return None
+        for each in self._history():
             segments = [segment for segment in each.segments if segment.index <= int(index)]
             for root in each.roots(self.listing):
                 if name.endswith(root.snapshot.upload.id[:6]) and (point := root.extended(segments)).name == name:
@@ -240,6 +246,7 @@ class Survey:
         return None
 
     def _missing_part(self, snapshot: ManifestName) -> list[Flaw]:
+        """Returns the snapshot's first missing part, or an empty list."""
         return [Flaw(str(part), MISSING) for part in snapshot.parts() if part not in self.listing][:1]
 
     def _hole(self) -> Flaw:
@@ -247,6 +254,7 @@ class Survey:
         own = self.own
         if (latest := own.latest(self.listing)) is not None:
             return Flaw(f"{log_from(own.generation, latest.last.index + 1)}-*", MISSING)
+        # There is no restore point at all: name an inherited object that is missing, or else the missing snapshot.
         inherited = [] if own.inherited is None or own.snapshots else own.inherited.objects()
         missing = (str(name) for name in inherited if name not in self.listing)
         return Flaw(next(missing, f"{GENERATIONS}/{self.generation}/snapshot-*.manifest-*"), MISSING)
@@ -279,6 +287,7 @@ async def survey(bucket: Bucket, of: Generation | None = None, *, known: Survey 
 
 def first_name(point: Point, generation: Generation) -> str:
     """Returns a name that sorts before all objects of `point`, and before everything `generation` uploads later."""
+    # A name without its last character sorts just before that name.
     return min(log_from(generation, point.last.index + 1), *(str(name)[:-1] for name in point.objects()))
 
 
@@ -314,7 +323,8 @@ async def _read_generations(
 ) -> tuple[dict[Generation, GenerationObjects], Generation | None]:
     """Returns the generations from the one with the oldest data onward, and the generation to survey.
 
-    `ended` holds earlier generations that have already been read.
+    The generation to survey is `of`, or else the highest restorable one. `ended` holds earlier generations that have
+    already been read.
 
     A generation is restorable once its `required_index` is above 0. A generation whose record is damaged is treated as
     restorable too, because the record may have said that it continues an earlier generation.
@@ -335,14 +345,13 @@ async def _read_generations(
         if of is not None and generation > of:
             continue
         if surveyed in generations and (oldest is None or generation < oldest):
-            break
+            break  # this generation and the earlier ones have no segment or snapshot left
         read = ended.get(generation) or await _read_generation(bucket, listing, generation, records.get(generation))
         generations[generation] = replace(
             read, snapshots=snapshots.get(generation, ()), segments=segments.get(generation, ())
         )
-        if surveyed is None and (
-            generations[generation].required_index or (read.record is None and generation in records)
-        ):
+        has_damaged_record = read.record is None and generation in records
+        if surveyed is None and (generations[generation].required_index or has_damaged_record):
             surveyed = generation
     return dict(reversed(generations.items())), surveyed
 
@@ -350,6 +359,7 @@ async def _read_generations(
 async def _read_generation(
     bucket: Bucket, listing: Listing, generation: Generation, name: RecordName | None
 ) -> GenerationObjects:
+    """Reads a generation's record (`name`, if one is listed), its heartbeat and its latest change of the settings."""
     heartbeat_name, record, heartbeat, flaws = HeartbeatName(generation), None, None, []
     change, changed = listing.last_change(generation), None
     wanted = [str(each) for each in (name, heartbeat_name, change) if each is not None and each in listing]

@@ -32,7 +32,7 @@ class Tail:
         self.log_bytes = listing.size_bytes(point.segments)
         self.segment_count = len(point.segments)
         self.sizes_bytes = {name: listing.objects[name].size_bytes for name in point.objects()}
-        self._first_name = first_name(point, record.generation)
+        self._first_name = first_name(point, record.generation)  # a listing from here on shows all these objects
         self._needed_record = None if point.snapshot.upload.generation == record.generation else record
         """The generation's record, if a restore needs it: only the record names the objects that were inherited."""
 

@@ -7,9 +7,15 @@ Uploads may have been deleted since: by age, by a size limit (retention.py), or 
 selects a state only if the next listed upload continues that state without a gap. Otherwise the time selects nothing,
 because a newer state may have existed at that time. The older state can still be chosen by its name.
 
-That test misses one case: two leaders upload overlapping segments, and a clean-up deletes only the earlier segment,
-which leaves no gap. So a clean-up also publishes a *horizon* in the heartbeat, and no time before the horizon can be
-restored.
+    upload             at         can its state be restored?       which times select its state?
+    snapshot at 100    12:00:00   yes                              12:00:00 until 12:00:05
+    segment 101-150    12:00:05   yes                              none: the next listed upload leaves a gap
+    (segment 151-170 has been deleted)
+    segment 171-180    12:00:15   no: it follows the gap           none
+
+The test for a gap misses one case: two leaders upload overlapping segments, and a clean-up deletes only the earlier
+segment, which leaves no gap. So a clean-up also publishes a *horizon* in the heartbeat, and no time before the horizon
+can be restored.
 
 survey.py and retention.py use the `Timeline`. It spans all *generations*: the uploads of each start of the group.
 """
@@ -45,6 +51,7 @@ class ArchivedState:
     is_continued: bool = False
     """Whether the next listed state follows this state with no upload missing in between."""
     parent: ArchivedState | None = None
+    """For a segment: the restorable state that the segment extends. None after a gap, and for a restore point."""
 
     @property
     def is_restorable(self) -> bool:
@@ -74,6 +81,7 @@ class Timeline:
     def __init__(self, listing: Listing, generations: Sequence[GenerationObjects]) -> None:
         """`generations` lists the oldest first, and ends with the newest restorable generation."""
         restorable = [each for each in generations if each.required_index]
+        # A later generation's record says how far an earlier generation reached, even if those uploads are gone.
         reached = {
             point.generation: point.last.index for each in generations if (point := each.predecessor) is not None
         }
@@ -87,6 +95,7 @@ class Timeline:
         self.horizon: Final = max(
             (each.heartbeat.horizon for each in generations if each.heartbeat is not None), default=NO_HORIZON
         )
+        # A generation's last state is the newest until the next generation begins.
         for generation, successor in itertools.pairwise(self._states):
             for last in self._states[generation][-1:]:
                 last.until_us = max(last.since_us, self._began_us[successor])
@@ -127,16 +136,16 @@ class Timeline:
         """Returns a restore point for each snapshot, and for each end of the log or gap in it, the newest first."""
         points: list[Point] = []
         for states in reversed(self._states.values()):
-            is_followed = False
+            is_next_restorable = False
             for state in reversed(states):
-                if state.is_restorable and (
-                    isinstance(state.source, Point) or not (state.is_continued and is_followed)
-                ):
+                ends_the_log = not (state.is_continued and is_next_restorable)
+                if state.is_restorable and (isinstance(state.source, Point) or ends_the_log):
                     points.append(state.point())
-                is_followed = state.is_restorable
+                is_next_restorable = state.is_restorable
         return list(dict.fromkeys(points))
 
     def _earliest_us(self, generation: Generation) -> float:
+        """Returns the earliest time of this generation that the horizon allows: 0 for all times, `inf` for none."""
         if generation.number == self.horizon.number:
             return self.horizon.time_us
         return inf if generation.number < self.horizon.number else 0
@@ -145,6 +154,7 @@ class Timeline:
 def _states_of(listing: Listing, objects: GenerationObjects, last_index: int) -> list[ArchivedState]:
     """Returns one generation's states. `last_index` is the highest index that it is known to have uploaded."""
     generation, inherited = objects.generation, objects.inherited
+    # 1. Make a state for each segment, each snapshot and the inherited restore point, in the order of their indexes.
     states = [
         ArchivedState(
             generation=generation,
@@ -164,23 +174,25 @@ def _states_of(listing: Listing, objects: GenerationObjects, last_index: int) ->
         )
     states.sort(key=attrgetter("index", "since_us"))
 
+    # 2. Going forward, link each segment to the latest restorable state, unless there is a gap between the two.
     latest = None
     for state in states:
         if isinstance(state.source, SegmentName) and latest is not None and state.first <= latest.index + 1:
             state.parent = latest
         latest = state if state.is_restorable else latest
 
+    # 3. Going backward, find when each state was replaced, and whether an upload is missing after it.
     for last in states[-1:]:
         last.is_continued = last.index >= last_index
-    first_after = inf
+    first_after = inf  # the lowest index in all segments that come after `state`
     for later, state in itertools.pairwise(reversed(states)):
         first_after = min(first_after, later.first if isinstance(later.source, SegmentName) else inf)
         # A snapshot, or a deposed leader's segment, may have a later timestamp than segments with higher indexes.
         state.since_us, state.until_us = min(state.since_us, later.since_us), later.since_us
         state.is_continued = (
-            (later.index == state.index and later.is_continued)
-            or later.first == state.index + 1
-            or first_after <= state.index + 1
+            (later.index == state.index and later.is_continued)  # the same state, uploaded again
+            or later.first == state.index + 1  # the next upload begins where this state ends
+            or first_after <= state.index + 1  # a later segment holds the next entry
         )
     return states
 
@@ -197,6 +209,7 @@ def _recorded_us(listing: Listing, objects: GenerationObjects) -> int:
 
 
 def _began_us(listing: Listing, objects: GenerationObjects, states: Sequence[ArchivedState]) -> int:
+    """Returns the earlier of the times of the generation's record and of its first state; 0 if neither is known."""
     times_us = [_recorded_us(listing, objects), *(state.since_us for state in states[:1])]
     return min(filter(None, times_us), default=0)
 
@@ -204,6 +217,7 @@ def _began_us(listing: Listing, objects: GenerationObjects, states: Sequence[Arc
 def _spans_of(
     generation: Generation, states: Sequence[ArchivedState], earliest_us: float, next_began_us: float
 ) -> Iterator[TimeSpan]:
+    """Yields the times that select one of these states, between the two limits. Adjacent spans are merged."""
     span = None
     for state in states:
         since_us, until_us = max(state.since_us, earliest_us), min(state.until_us, next_began_us)

@@ -7,6 +7,8 @@ The *archive* is the group's log and snapshots in a bucket. Its terms (__init__.
 - A *successor* is an owner with a higher number, such as the group restored on another cluster. It ends our uploads.
 - A *restore point* is a snapshot, plus the *segments* (ranges of log entries) that follow it without a gap.
 - A *flush* is a client's wait until its writes are certain to be part of every later restore.
+- A *survey* (`found`) is a listing of the archive, with the conclusions drawn from that listing.
+- The *tail* is the newest restore point, which the next segment extends.
 
 The caller runs `Uploader.step` repeatedly. Each step runs at most one short task, and never sleeps. Each task has
 a method `_<task>_due_s`, which returns when to run the task: `-inf` means now, and `inf` means not at all.
@@ -94,7 +96,7 @@ class Uploader:
         )
         self._term = term
         self._settings = ArchiveSettings().started_with(options)  # each survey replaces them with the archive's
-        self._change: ArchiveSettings | None = None
+        self._change: ArchiveSettings | None = None  # the latest change in the log, which the archive may still lack
         self.status = UploadStatus(current_at_s=clock())
         self._demand = Demand(committed=source.committed())
         self._ownership = LateOwnership(context)  # acquires ownership if the keeper has not done so at the start
@@ -114,10 +116,10 @@ class Uploader:
         self._scheduler = UploadScheduler(context, tasks)
 
     def _reset_generation_state(self) -> None:
-        self._record: RecordName | None = None
+        self._record: RecordName | None = None  # None until a survey has found this start's generation
         self._archived_index = 0  # the archive holds this member's log up to this index
         self._tail: Tail | None = None  # None: no segment can be uploaded until a snapshot is complete
-        self._checked_s = -inf
+        self._checked_s = -inf  # when the last check for a successor ended
         self._garbage: list[list[Name]] = []  # the batches that the clean-up has still to delete
         self._surveys = Surveyor(self._context)
         self._heartbeats = Heartbeats(self._context)
@@ -157,6 +159,7 @@ class Uploader:
         return self._demand.flush_index > self.status.flushed_index or self._demand.ending is not None
 
     def _publish(self, began_s: float) -> None:
+        """Updates `status` after the step that began at `began_s`."""
         self.status = replace(
             self.status,
             current_at_s=self._rounds.current_at_s(self.status, self._demand.committed.index, began_s),
@@ -240,6 +243,7 @@ class Uploader:
             self.status = replace(self.status, last_loss=what)
 
     def _archived(self, index: int, snapshot_index: int = 0) -> None:
+        """Notes that the archive holds the log up to `index`. Those entries are not flushed until the next check."""
         self._archived_index = max(self._archived_index, index)
         self._heartbeats.note_reached(index, snapshot_index)
 
@@ -257,6 +261,7 @@ class Uploader:
     def _log_due_s(self) -> float:
         if self._tail is None or self._tail.index >= self._demand.committed.index:
             return inf
+        # A snapshot in progress needs the log up to its own index, or else it would follow a gap.
         needed_index = max(self._demand.flush_index, self._snapshots.index)
         return self._rounds.due_s(self._tail.index, needed_index, self._settings.upload_every_s)
 
@@ -337,6 +342,7 @@ class Uploader:
     # -- settings -------------------------------------------------------------------------------------------------
 
     def _is_changing(self) -> bool:
+        """Whether the log holds a later revision of the settings than the last survey found in the archive."""
         return self._settings.updated_by(self._change) != self._settings
 
     def _settings_due_s(self) -> float:
@@ -367,7 +373,8 @@ class Uploader:
 
     async def _clean(self) -> None:
         assert self._record is not None, "a clean-up of no generation"
-        # A deposed leader does not find a later change in its log.
+        # The retention may have been raised since these objects were chosen. Ask the bucket as well as the log, because
+        # a deposed leader's log lacks a change that the next leader has made.
         revision = await settings_revision(self._context.bucket, self._record.generation)
         if self._is_changing() or revision > self._settings.revision:
             self._garbage = []

@@ -20,8 +20,9 @@ from raft_actors.archive.uploading.inputs import Context
 class Heartbeats:
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._next = Heartbeat(nonce="")
-        self._written: Heartbeat | None = None
+        # Both have an empty nonce, so they differ only if there is something new to report.
+        self._next = Heartbeat(nonce="")  # what the next heartbeat will say
+        self._written: Heartbeat | None = None  # what the last heartbeat said
         self._written_s = -inf
 
     @property
@@ -49,9 +50,15 @@ class Heartbeats:
         )
 
     def note_clean_up(self, found: Survey, batches: list[list[Name]]) -> None:
+        """Prepares to announce the earliest time that can still be restored once these objects are deleted."""
         self._next = replace(self._next, horizon=max(self._next.horizon, horizon_after(found, batches)))
 
     def due_s(self, *, ended: bool) -> float:
+        """Returns when to write the next heartbeat. `ended`: whether it would record a clean shutdown.
+
+        The first heartbeat, and any change that concerns a shutdown, is due at once. Other news is due after a short
+        pause. Without news, a heartbeat is due at the regular interval, or never once the shutdown is recorded.
+        """
         heartbeat, last = replace(self._next, ended=ended), self._written
         if last is None or heartbeat.ended != last.ended or (heartbeat.ended and heartbeat != last):
             return -inf

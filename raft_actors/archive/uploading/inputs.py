@@ -51,3 +51,4 @@ class Demand:
     ending: EndCheck | None = None
     """Set while a shutdown waits to be recorded as clean."""
     ending_since_s: float = inf
+    """When the upload loop first saw `ending`, by `Context.clock`. Infinite while no shutdown waits."""

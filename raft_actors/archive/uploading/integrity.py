@@ -32,6 +32,7 @@ class Integrity:
         return self._inspected_s + self._context.limits.inspect_every_s
 
     def is_inspected_for_shutdown(self, demand: Demand) -> bool:
+        """Whether a shutdown is waiting, and an inspection has begun and finished since the shutdown began."""
         return self._inspected_s >= demand.ending_since_s
 
     async def inspect(self, tail: Tail) -> bool:
@@ -43,6 +44,7 @@ class Integrity:
         return flaw is None
 
     def has_unverified(self, tail: Tail | None, demand: Demand) -> bool:
+        """Whether a shutdown asks for a verification, and an object of the newest restore point is still unread."""
         return demand.ending is EndCheck.VERIFIED and tail is not None and not self._intact.issuperset(tail.sizes_bytes)
 
     async def verify_batch(self, tail: Tail) -> bool:

@@ -21,9 +21,12 @@ class _Task:
     run: Callable[[], Awaitable[None]]
     backoff: Backoff
     last_run: int = 0
+    """The position of this task's last run among the runs of all tasks. 0 if the task has never run."""
     error: Exception | None = None
+    """Why the last run failed, if it did."""
     ended_s: float = -inf
     pause_s: float = 0.0
+    """How long after `ended_s` the task may run again. 0 after a success."""
 
 
 class UploadScheduler:

@@ -28,9 +28,11 @@ class _SnapshotUpload:
     """Encodes the objects of one snapshot, one at a time. A failed write is retried under the same name."""
 
     def __init__(self, snapshot: OpenSnapshot, upload: Upload, genesis: Genesis, now_s: float) -> None:
-        self.snapshot, self.upload, self.progress_s = snapshot, upload, now_s
-        self._genesis, self._chunks, self._count = genesis, snapshot.chunks(), 0
-        self._next: tuple[Name, bytes] | None = None
+        self.snapshot, self.upload = snapshot, upload
+        self.progress_s = now_s  # when the upload began, or last wrote an object
+        self._genesis, self._chunks = genesis, snapshot.chunks()
+        self._count = 0  # the objects written so far
+        self._next: tuple[Name, bytes] | None = None  # the object that is encoded but not yet written
         self.follows_a_gap = False
 
     def next_object(self, archived_index: int) -> tuple[Name, bytes]:
@@ -65,9 +67,9 @@ class SnapshotUploader:
         request_survey: Callable[[], None],
     ) -> None:
         self._context, self._timestamps, self._write, self._request_survey = context, timestamps, write, request_survey
-        self._upload: _SnapshotUpload | None = None
+        self._upload: _SnapshotUpload | None = None  # the upload in progress
         self.floor: LogIndex | None = None  # the index that a due snapshot must cover
-        self._polled_s = -inf
+        self._polled_s = -inf  # when the member was last asked for a snapshot that reaches `floor`
 
     @property
     def index(self) -> int:
@@ -126,7 +128,7 @@ class SnapshotUploader:
         """
         if self.floor is None:
             self.floor = demand.committed.index
-        if self.floor > demand.committed.index:
+        if self.floor > demand.committed.index:  # `upload_next` raised the floor past an unreadable snapshot
             raise StorageError(
                 f"the leader cannot read its snapshot file to upload it to {self._context.bucket.uri}: "
                 "check the leader's disk; a new snapshot is taken and uploaded after the next write"

@@ -31,6 +31,7 @@ class UploadStatus:
     ended: bool = False
     """Whether the heartbeat in the bucket records a clean shutdown."""
     snapshot_pending: bool = False
+    """Whether a snapshot is due, or is being uploaded."""
     snapshot_floor: int = 0
     """The index that the next snapshot must cover. It is beyond the log's end if the last snapshot was unreadable."""
     uploaded_bytes: int = 0

@@ -23,7 +23,8 @@ class Surveyor:
         """Whether the uploader has acted on a survey, and nothing has called for another since."""
         self._found: Survey | None = None  # the last survey, if the next survey may reuse it
         self._deleted: set[Name] = set()  # objects deleted since the last survey
-        self._surveyed_s = self._listed_all_s = -inf
+        self._surveyed_s = -inf  # when the last survey was completed; `-inf` makes a survey due at once
+        self._listed_all_s = -inf  # when the last full listing began
 
     def due_s(self) -> float:
         return self._surveyed_s + self._context.limits.survey_every_s
