@@ -40,6 +40,7 @@ def lazy_exports(
     """
     package = namespace["__name__"]
     source = ast.parse(namespace["__loader__"].get_data(namespace["__file__"]))
+    # Maps each Name to its module, for every `from module import Name as Name` at the top level or directly in an `if`.
     modules = {
         alias.name: statement.module
         for outer in source.body

@@ -1,8 +1,17 @@
 """The Raft and archive settings of a group, and their validation.
 
-`RaftConfig` has the timeouts and size limits that users may tune. The *archive* is the bucket or folder at
-`storage_path`, to which the leader uploads the log. `ArchiveOptions` is what one *start* (launch) of the group passes
-to its members about the archive. `ArchiveSettings` are the retention and upload settings, which can change at run time.
+`RaftConfig` has the timeouts and size limits that users may tune. The rest of the file is about the *archive*: the
+bucket or folder at `storage_path`, to which the leader uploads the log. Suppose that a stopped group is launched for
+the seventh time:
+
+- That launch, until its shutdown or crash, is one *start*. It has a random *start id*.
+- Only one start at a time, the *owner*, may write the archive. This start creates the *ownership marker*
+  `owners/00000007` there, so its *owner number* is 7.
+- Everything that owner 7 uploads is *generation* 7. The generation is *restorable* once the archive holds a snapshot
+  for it, either its own or one inherited from an earlier generation.
+
+`ArchiveOptions` is what the start passes to its members about the archive. `ArchiveSettings` are the retention and
+upload settings, which the archive itself stores, and which can change while the group runs.
 """
 
 from __future__ import annotations
@@ -25,7 +34,8 @@ RETAIN_S = 24 * 3600.0
 RETAIN_S_MAX = 366 * RETAIN_S
 RETAIN_BYTES_MAX = 10 * 1024 * MIB
 UNNAMED_STARTS = ""
-"""The start id that represents all starts of a data directory for which it has no STARTS file, or has lost it."""
+"""A placeholder for a start id. A data directory lists the starts that ran on it in its file STARTS
+(storage/starts.py). This id stands for all starts from before that file was created, or before the file was lost."""
 
 
 def require_positive(settings: Any, *, or_zero: tuple[str, ...] = ()) -> None:
@@ -196,22 +206,31 @@ class ArchiveOptions:
     """For these three fields, None means the value that the archive stores. A new archive uses `UPLOAD_EVERY_S`,
     `RETAIN_S` and `RETAIN_BYTES_MAX`."""
     start_id: str = field(default_factory=lambda: os.urandom(8).hex(), compare=False)
-    """Identifies one start of a stopped group. Only members with this id upload under the owner number that this start
-    acquires. Ray passes the id to a keeper or peer that it restarts, but a member started from a cloned disk does not
-    have it."""
+    """Identifies this start. Only members that were given this id upload to this start's generation.
+
+    The id is an argument of the actors. So a keeper or peer that Ray restarts keeps the id, whereas a group that is
+    started on a clone of the disks gets another id, and cannot write into the original's generation.
+    """
     recovers: str | None = field(default=None, compare=False)
-    """In a recovery by the keeper: the id of the start whose arguments these options repeat."""
+    """Set after the keeper has recovered the group from a lost majority. The recovered members get a new `start_id`,
+    and this field keeps the id of the user's original start, whose arguments still apply."""
     about: Mapping[str, str] = field(default_factory=dict, compare=False)
     """The description of this Ray cluster that is written into the ownership marker."""
     earlier_starts: Mapping[str, EntryId] | None = field(default=None, compare=False)
-    """For each earlier start of the local data, the last log entry when that start ended. None if the keeper does not
-    know these entries. Each peer adds what its own directory has recorded."""
+    """Maps the id of each earlier start that ran on the members' disks to the last log entry when that start ended.
+
+    It shows whether the archive's last entry was written on these disks or on a clone (archive/starting.py). None if
+    the keeper has not read the data directories. Each peer adds what its own directory has recorded.
+    """
     generation: str | None = field(default=None, compare=False)
-    """The generation that owned the archive for this group at the start; None if the start could not read the
-    archive."""
+    """The name of the generation that this start began, such as "00000007-<random id>". None if the keeper knows of
+    none, for example because the start could not read the archive."""
     pending_id: str | None = field(default=None, compare=False)
-    """Set if `generation` may still await its first snapshot. A member then serves no requests until it learns that the
-    generation is restorable. The id is random, so that a member can store that fact for this start only."""
+    """A random id if the generation may not be restorable yet, and None if the members may serve at once.
+
+    A member that is given an id serves no requests until it learns that the generation is restorable. The member then
+    writes the id to its disk, so that it need not wait again after a restart. An earlier start's id never matches.
+    """
 
     def __post_init__(self) -> None:
         check_archive_settings({name: getattr(self, name) for name in ARCHIVE_SETTINGS})
@@ -235,12 +254,17 @@ def check_archive_settings(values: Mapping[str, Any]) -> None:
 ARCHIVE_SETTINGS = ("retain_s", "retain_bytes_max", "upload_every_s")
 """The arguments of `start` that the archive stores."""
 ARCHIVE_ANNOTATION = "archive"
-"""The field of a configuration's annotations that holds the latest change."""
+"""The key of the latest changed `ArchiveSettings` in the *annotations*: the JSON object that a Raft configuration entry
+carries beside its members (cluster/annotations.py)."""
 
 
 @dataclass(frozen=True, slots=True)
 class ArchiveSettings:
     """The values of `ARCHIVE_SETTINGS`, and their place in the order of changes.
+
+    For example, start "a1" passes `retain_s=3600`, which gives `given_by="a1", revision=0`. An operator changes
+    `retain_s` while the group runs, which gives revision 1. The next start, "b2", passes no setting. It keeps the
+    operator's value, with `given_by="b2", revision=0`.
 
     The archive holds the settings in force. The group's log only carries a change from the caller to the leader.
     """

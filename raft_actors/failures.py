@@ -2,6 +2,9 @@
 
 A loop that survives every exception can hide one forever. So each such loop records its exceptions here, and the
 process reports those that repeat in its answer to `status`. From there they reach `start`, `status` and `doctor`.
+
+For example, a server fails three times in a row to attach to its peer. `Failures.repeated` then returns "its server
+cannot attach: <the exception>", until an attempt succeeds. The text before the colon is the loop's *activity*.
 """
 
 from __future__ import annotations
@@ -19,11 +22,12 @@ from raft_actors.errors import RaftActorsError
 LOG: Final = logging.getLogger("raft_actors")
 
 REPEATS_MIN: Final = 3
-"""An activity that has failed less often than this may only have met a restart."""
+"""How many failures in a row make an activity worth reporting. Fewer may only mean that another process restarted."""
 FORGET_S: Final = 90.0
 """Seconds without a further exception after which an activity is considered healthy. No loop pauses this long."""
 SUCCESSOR_S: Final = 5.0
-"""Grace for a lock or an address that an exiting process still holds, or that a starting one has yet to take."""
+"""The `grace_s` for failures that are normal while a process replaces another: the old process still holds a file lock
+or a socket address, or the new process is not listening yet."""
 
 
 def describe(failure: BaseException) -> str:
@@ -80,7 +84,7 @@ class Failures:
             )
         was_logged = before is not None and before.sentence == sentence and before.last_s - first_s >= grace_s
         if now_s - first_s >= grace_s and not was_logged:
-            is_foreseen = grace_s or isinstance(failure, RaftActorsError)
+            is_foreseen = grace_s or isinstance(failure, RaftActorsError)  # such a failure needs no traceback
             LOG.warning("%s %s", self._subject, sentence, exc_info=None if is_foreseen else failure)
 
     def clear(self, activity: str) -> None:

@@ -1,7 +1,8 @@
 """Process-level utilities for the actors of a member, mostly to keep their pauses short and their memory small.
 
-In order: thread switching and CPU priority, garbage collector tuning, returning freed memory to the system,
-checks of Unix socket peers, and two metrics (`StallGauge`, `RequestTimes`).
+The parts are independent. In order: thread switching and CPU priority; retries in the background (`call_until`);
+garbage collector tuning; returning freed memory to the system; who is at the other end of a Unix socket; closing
+sockets in forked children; and two metrics (`StallGauge`, `RequestTimes`).
 """
 
 from __future__ import annotations
@@ -23,25 +24,26 @@ from typing import Final
 import psutil
 
 SWITCH_INTERVAL_S: Final = 0.0001
-"""Switch threads often: an answer must not wait 5 ms for a thread that encodes."""
+"""How long a thread keeps the GIL while another waits. With Python's 5 ms, an answer would wait for a busy thread."""
 
 FREEZE_AFTER: Final = 4
-"""Middle-generation collections (about 7,000 objects each) before a freeze; at 10 Python begins a full collection."""
+"""After this many collections of the garbage collector's middle generation (about 7,000 objects each),
+`freeze_what_lasts` calls `gc.freeze`. After 10, Python would begin a full collection."""
 YOUNG_MAX: Final = 10_000
-"""Objects that no collection has seen yet; with more, one is run."""
+"""`freeze_what_lasts` runs a collection if the garbage collector's youngest generation has more objects than this."""
 
 GIVE_BACK_S: Final = 60.0
-
+"""The interval at which `give_memory_back` returns freed memory to the system."""
 GIVE_BACK_BYTES: Final = 64 * 1024 * 1024
 """Returning less memory than this is not worth pausing all threads."""
 GIVE_BACK_SHARE: Final = 4
-"""The freed memory must also be a quarter of the memory still held, because the pause grows with the latter."""
+"""The freed memory must also be a quarter of the memory still in use, because the pause grows with the memory used."""
 
 
 _CREDENTIALS: Final = struct.Struct("3i")
 """struct ucred of Linux: pid, uid, gid."""
 KEPT_S: Final = 60.0
-"""The longest stall is reported for this many seconds, and then the measurement restarts."""
+"""`StallGauge` reports the longest stall for this many seconds, and then restarts its measurement."""
 
 
 def prefer_this_process() -> None:
@@ -103,11 +105,12 @@ def freeze_what_lasts() -> None:
     Young collections need help too. Python counts new objects minus freed ones, so it collects nothing while a state is
     overwritten, and later scans all of it at once: 0.6 s for 500,000 queue items.
     """
-    # The list must be freed before any bytecode lets another thread run: it refers to that thread's unfinished tuples,
-    # and `tuple(generator)` raises SystemError if it cannot resize one.
+    # This is `len(gc.get_objects(0))`, written so that no bytecode runs, and so no other thread, while the list exists.
+    # The list refers to other threads' unfinished tuples, and `tuple(generator)` raises SystemError if it has to resize
+    # a tuple that something else refers to.
     if sum(map(len, map(gc.get_objects, [0]))) > YOUNG_MAX:
         gc.collect(1)
-    if gc.get_count()[2] >= FREEZE_AFTER:
+    if gc.get_count()[2] >= FREEZE_AFTER:  # the middle generation's collections since the last full one or freeze
         gc.collect(1)  # young garbage must not be frozen with the rest
         gc.freeze()
 

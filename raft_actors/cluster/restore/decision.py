@@ -28,8 +28,9 @@ class Decision:
     is_checked: bool
     """False if the archive could not be read."""
     generation: str | None
-    """None if the members start without ownership of the archive."""
+    """The name under which this start uploads to the archive. None if the start does not own the archive."""
     needs_flush: bool
+    """Whether the members must upload a first snapshot before they serve any caller."""
     warnings: tuple[str, ...]
     members: int
     """The number of member slots in a restored group."""
@@ -54,7 +55,8 @@ def summarize(plan: StartPlan, options: GroupOptions, *, is_recovery: bool) -> D
         members = plan.survivor.members
     source_cluster_id = loss = None
     if is_recovery and plan.action is Action.RESTORE and plan.survey is not None:
-        source_cluster_id, loss = (plan.survivor or plan.survey).cluster_id, _loss(plan)
+        restored_from = plan.survivor or plan.survey  # a member's directory, or else the archive
+        source_cluster_id, loss = restored_from.cluster_id, _loss(plan)
     return Decision(
         action=plan.action,
         cluster_id=plan.cluster_id,

@@ -69,7 +69,11 @@ class RestoredDirectory:
         return restoring.member_source(self.target, self._old)
 
     def stage(self, source: RestoreSource, succession: Succession | None) -> bytes:
-        """Writes the directory under its temporary name, and returns the new cluster's id."""
+        """Writes the directory under its temporary name, and returns the new cluster's id.
+
+        The application may add one last entry to the restored log, for example to skip the versions that earlier
+        clusters may have given out. `succession` tells the application about those clusters.
+        """
         commands: list[bytes] = self._options.application.first_commands(succession)
         first = Command(data=join_batches([raw_batch(commands)])) if commands else None
         with self._named_failures():
@@ -78,8 +82,9 @@ class RestoredDirectory:
     def rename_into_place(self) -> str | None:
         """Gives the staged directory its name. The directory there is empty, or is the source.
 
-        Quarantines the source, and returns its new path. A start never completes the keeper's interrupted rename, so
-        the keeper's source is quarantined permanently.
+        Quarantines the source, and returns its new path. If the keeper's restore (`RESTORING_SUFFIX`) is interrupted
+        here, no later start completes the rename, and some writes may exist only in the source. So that source is
+        quarantined *permanently*, which means that no later quarantine deletes it.
         """
         target, quarantined = self.target, None
         with self._named_failures():

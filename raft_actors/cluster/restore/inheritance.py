@@ -1,7 +1,11 @@
 """What a restored group inherits besides its data: its changeable settings and its origin.
 
-Both are annotations of the group's configuration (cluster/annotations.py). A restore drops the old configurations,
-because they name the old members. So these functions collect the values for the new group's first configuration.
+The changeable settings are those such as `replace_after_s`. The *origin* says from which other store and restore point
+the group was first created, if any (cluster/repetition.py).
+
+Both are stored as annotations of the group's Raft configuration (cluster/annotations.py). A restore drops the old
+configurations, because they name the old members. So these functions collect the values for the new group's first
+configuration.
 """
 
 from __future__ import annotations
@@ -27,6 +31,9 @@ def with_inheritance(
     source: RestoreSource, options: GroupOptions, later: Iterable[Configuration] = ()
 ) -> RestoreSource:
     """Returns the source with the new group's annotations. The settings in the `later` configurations take precedence.
+
+    `later` holds the configurations of the archive's newest state, if an older state is being restored. So going back
+    in the data does not undo a change of the settings.
 
     A setting for which `options` has another value is left out. The keeper then commits that value as a log entry,
     which reaches the archive even if the new generation continues an old snapshot.

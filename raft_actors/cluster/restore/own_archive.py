@@ -6,6 +6,9 @@ archive.
 
 The order is `preview`, `acquire_ownership`, `begin_generation`. archive/starting.py makes the decisions; this file adds
 the waiting, the retries and the heartbeat thread.
+
+The last methods build a `Succession`, which tells the restored state machine about the generations before it. The store
+uses that to skip the versions that they may have given out, and to delay new locks if old holders may still run.
 """
 
 from __future__ import annotations
@@ -43,6 +46,7 @@ class OwnArchive:
     ) -> None:
         self._options, self._archive, self._attempt, self._ports = options, archive, attempt, ports
         self._call_s = TIMEOUT_S
+        """The timeout of each call to the bucket. `probe` shortens it if the bucket does not answer."""
         self._starter: Starter | None = None
         """Set by `preview`."""
         self._plan: StartPlan | None = None
@@ -86,7 +90,7 @@ class OwnArchive:
     ) -> StartPlan:
         """Compares the local data with the archive, and changes neither. See `Restorer.preview` for the arguments."""
         point = None if self._has_restored(local) else self._options.own_point
-        if point == NEWEST:
+        if point == NEWEST:  # a start without local data restores the newest point, so hide the local data
             local, point = (), None
         kind = Starter if survivors is None else partial(RecoveryStarter, survivors=survivors)
         self._starter = starter = kind(
@@ -108,7 +112,10 @@ class OwnArchive:
             return starter.without_ownership(error)
 
     def _has_restored(self, local: Sequence[LocalData]) -> bool:
-        """Whether this keeper already restored its `restore_point` before Ray restarted it, and so must not again."""
+        """Whether this start has already restored its `restore_point`, before Ray restarted the keeper.
+
+        That is so if the local data belongs to a generation whose ownership marker has this start's id.
+        """
         if self._options.own_point is None or not local:
             return False
         listing = complete(survey(self.bucket)).listing
@@ -170,7 +177,7 @@ class OwnArchive:
     # -- what the restored application is told about the generations before it ----------------------------------------
 
     def succession_of_cluster(self, cluster_id: bytes) -> Succession | None:
-        """For a state that comes from a backup or a member of this cluster. None if the archive could not be read."""
+        """Returns the succession for a backup or a member of this cluster. None if the archive could not be read."""
         if self.plan.survey is None:
             return None
         record = self.plan.survey.listing.generation_of(cluster_id)
@@ -178,7 +185,7 @@ class OwnArchive:
         return Succession(floor_us=self.owner.floor_us, generations=generations, has_survivors=True)
 
     def succession_of_point(self) -> Succession:
-        """For a state that comes from the plan's restore point."""
+        """Returns the succession for the plan's restore point."""
         found, point = self.plan.restored()
         generations = self.owner.generation.number - point.generation.number
         return Succession(
@@ -186,7 +193,11 @@ class OwnArchive:
         )
 
     def _has_survivors(self, found: Survey) -> bool:
-        """Whether lock holders of the previous generation may still be running. They stop with their Ray cluster."""
+        """Whether clients of the previous generation may still be running, and holding locks.
+
+        These "survivors" are processes, unlike a `Survivor`, which is a directory. Clients stop with their Ray cluster,
+        so after an ordinary restore they can be running only if the previous owner ran in this Ray cluster.
+        """
         options = self._options
         goes_back = options.own_point is not None and not self.plan.is_repetition
         if self.is_recovery or options.take_over or goes_back or found.generation is None:

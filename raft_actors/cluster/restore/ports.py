@@ -20,8 +20,8 @@ from raft_actors.config import ArchiveOptions
 SESSION: Final = "Ray session"
 """The key under which an ownership marker names the owner's Ray cluster."""
 CLOCK_US_MAX: Final = 2**52
-"""Caps the wall clock at the year 2112. A generation's version floor comes from the clock and never decreases, so
-without a cap, one clock that is wrong by centuries could use up all version numbers."""
+"""Caps the wall clock at the year 2112. A restored store's versions begin above the clock's time in microseconds, and
+never decrease. Without a cap, one clock that is wrong by centuries could use up all version numbers."""
 
 
 class RestorerPorts:

@@ -59,7 +59,7 @@ def probe_from(here: RayNode, others: Sequence[RayNode], archive: ArchiveOptions
 def any_passes(nodes: Sequence[RayNode], archive: ArchiveOptions, group: str) -> bool:
     """Whether at least one of these nodes passes the probe on its own."""
     refs = {node.node_id: run_on(node, _probe, node, (), archive, group) for node in nodes}
-    return None in answers_of(refs, PROBE_S, "silent").values()
+    return None in answers_of(refs, PROBE_S, "silent").values()  # `_probe` returns None for a pass
 
 
 def begin_check(node: RayNode, witness: RayNode, archive: ArchiveOptions, group: str) -> Any:

@@ -1,4 +1,7 @@
-"""The restorer: the actor that begins a generation and writes its first data directory.
+"""The restorer: a short-lived actor that acquires a group's archive, and writes a restored group's first directory.
+
+For example, a job is retried on a new Ray cluster, whose disks are empty. The keeper creates a restorer on the node of
+member 0. The restorer downloads the archive into a data directory there, and the keeper then creates the members.
 
 The *archive* is the group's log and snapshots in a bucket. Only its current *owner*, one start of the group, may write
 there. A *generation* is all that one owner writes to the archive.
@@ -8,7 +11,7 @@ Every restore takes the same steps, and `Restorer` lists them in this order:
 1. Choose the source: an archive, a backup, or a member's old directory (sources.py).
 2. Acquire ownership of the group's archive, if it has one (own_archive.py).
 3. `stage` the new directory under a temporary name (directory.py).
-4. `begin` the generation in the archive.
+4. `begin` the generation: write its *record*, which names the new cluster, to the archive.
 5. `settle`: rename the directory into place.
 
 The restorer dies with its creator, which is the keeper or a caller. The next attempt removes or completes whatever the
@@ -65,11 +68,13 @@ class Restorer:
         self._attempt = attempt = RestoreAttempt(ports.clock)
         archive = options.archive and replace(options.archive, about=ports.about_this_cluster())
         self._own = None if archive is None else OwnArchive(options, archive, attempt, ports)
+        """The group's own archive, at its `storage_path`. None if the group has none."""
         self._other = OtherArchive(options, attempt, ports.wall_clock_us)
+        """Another store's archive. It is used only if a new group begins from `options.restore_from`."""
         self._chunks = BackupChunks(attempt)
         self._directory = RestoredDirectory(options, MemberId(0), RESTORING_SUFFIX)
         self._source: RestoreSource | None = None
-        """None for an archive, whose restore point is opened again for each retry."""
+        """The opened backup or member's directory. None for an archive, which is opened again for each retry."""
         self._previewed: Decision | None = None
 
     # -- a caller's restore: of a backup, or of a member's data -------------------------------------------------------
@@ -90,6 +95,7 @@ class Restorer:
             self._acquire_for(self._directory.open_old(self._ports.clock))
 
     def _acquire_for(self, source: RestoreSource) -> None:
+        """Takes the source that a caller has chosen, and acquires ownership of the archive if the group has one."""
         self._source = source
         if self._own is not None:
             self.probe([self._ports.this_node()])
@@ -99,7 +105,7 @@ class Restorer:
     def restore(self) -> Genesis:
         """Takes all remaining steps for the opened source, and returns the new genesis."""
         try:
-            if self._source is not None:
+            if self._source is not None:  # otherwise an interrupted attempt has staged the directory already
                 self.begin(self.stage())
             self.settle()
         except BaseException:
@@ -124,7 +130,8 @@ class Restorer:
     ) -> Decision:
         """Returns what the start would do, without changing anything. Raises `RequestRejected` or `BucketError`.
 
-        `survivors` is None unless the keeper is recovering the group. `replaces` is a source that a caller has chosen.
+        `local` is the data that the keeper has found on the nodes' disks. `survivors` are the intact directories of a
+        group that the keeper is recovering, and otherwise None. `replaces` is a source that a caller has chosen.
         """
         if self._own is None:
             self._previewed = self._decision(StartPlan(action=Action.CREATE, survey=None))
@@ -155,12 +162,12 @@ class Restorer:
         own = self._own
         if own is not None and own.plan.survivor is not None:
             self._source = self._open_survivor(own.plan.survivor)
-        if (source := self._source) is not None:
+        if (source := self._source) is not None:  # a backup, or a member's directory
             succession = None if own is None else own.succession_of_cluster(source.genesis.cluster_id)
             is_backup = source.last is None
             later = own.later_configurations() if own is not None and is_backup else ()
             return self._directory.stage(with_inheritance(source, self._options, later), succession)
-        if own is None or own.plan.action is Action.CREATE:
+        if own is None or own.plan.action is Action.CREATE:  # a new group that begins from `restore_from`
             return self._other.read(self._ports.this_node(), self._stage_other_archive)
         return self._attempt.with_retries(lambda: self._stage_own_archive(own))
 
@@ -227,6 +234,7 @@ class Restorer:
         return self._options.public()
 
     def progress(self) -> StartProgress:
+        """Answers as a keeper would whose start has not got anywhere yet."""
         return {
             "started": False,
             "phase": STARTING_KEEPER,

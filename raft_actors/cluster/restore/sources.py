@@ -102,6 +102,8 @@ def _slots(count: int) -> list[MemberId]:
 
 
 def _blocking(items: AsyncIterator[T]) -> Iterator[T]:
+    """Turns an async iterator that never suspends, such as one that reads a real bucket, into an ordinary iterator."""
+
     async def take() -> T | None:
         return await anext(items, None)
 
