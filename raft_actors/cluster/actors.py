@@ -1,13 +1,16 @@
 """Finds, creates and kills the named Ray actors of a group's members.
 
-Each member is two actors on one node: the *peer* runs Raft, and the *server* holds the state machine. The *keeper*, the
-actor that supervises the group, manages them through `Actors`. A *pin* is the actor options that tie an actor to a
-node.
+Each member is two actors on one node: the *peer* runs Raft, and the *server* holds the state machine. A *pin* is the
+actor options that tie an actor to a node. The file has three parts:
+
+- `packed` and `from_fragments` bring the constructor arguments to a new actor (see below).
+- Functions such as `ask_members` let any process find the members and query them.
+- `Actors` is how the *keeper*, the actor that supervises the group, manages the members. `Crashes` is its helper.
 
 Ray puts a constructor argument above 100 kB into its object store, where the argument is lost when the process that
 passed it exits. The actor then cannot restart. A state machine's class can be that large, for example if a script
 defines the class next to a large table that it uses. So all constructor arguments are sent as one pickle, split into
-small fragments, which Ray's head stores with the actor.
+*fragments* below that size, which Ray's head stores with the actor.
 
 The head also stores the actor's class, but the state machine cannot be embedded there: every process that looks up the
 actor loads that class, and clients may not have the state machine's module.
@@ -109,6 +112,7 @@ def from_fragments(actor_class: type[Any]) -> type[Any]:
     def __init__(self: Any, *fragments: bytes, install: Callable[[], None] = lambda: None) -> None:
         install()
         loaded = cloudpickle.loads(code)
+        # The proxy becomes an instance of the real class, whose methods now override the proxy's forwarding methods.
         self.__class__ = type(loaded.__name__, (loaded, type(self)), {})
         loaded.__init__(self, *cloudpickle.loads(b"".join(fragments)))
 
@@ -228,6 +232,7 @@ class Crashes:
         self._first_calls: dict[str, Any] = {}
         """By actor name: the first call to a new actor, until that call completes."""
         self._not_created: dict[str, str] = {}
+        """By actor name: why the actor's constructor or runtime environment failed."""
         self._restarts: dict[str, dict[int, float]] = {}
         """By actor name: when each recent value of its restart count was last seen, in monotonic seconds."""
 
@@ -265,6 +270,7 @@ class Crashes:
     def of(self, name: str) -> str | None:
         """Returns the actor's failure as a phrase such as "keeps exiting: ...", or None if the actor has not failed."""
         counts = self._restarts.get(name, {0: 0.0})
+        # For example, the restart counts 4, 5 and 7 within `CRASHES_WITHIN_S` mean three recent restarts.
         if max(counts) - min(counts) >= REPEATS_MIN:
             return f"keeps exiting: see the log of the actor {name} in Ray's logs on its node"
         return self._not_created.get(name)
@@ -304,7 +310,8 @@ class Actors:
                 return actor, None
             self.crashes.count(name, state.restarts, time.monotonic())
             machine = addresses.get(state.node_id or "") if state.state == ALIVE else None
-            if is_unschedulable(state, self.nodes) or (None not in (beside, machine) and machine != beside):
+            is_on_another_machine = beside is not None and machine is not None and machine != beside
+            if is_unschedulable(state, self.nodes) or is_on_another_machine:
                 misplaced[actor] = state
                 return None, None
             return actor, machine
@@ -329,8 +336,8 @@ class Actors:
         return {member_id: list(pair.misplaced.values()) for member_id, pair in self._pairs.items() if pair.misplaced}
 
     def crashed(self, part: str) -> dict[MemberId, str]:
-        """By member: the failure of its `part` ("peer" or "server"), as `Crashes.of` describes it, unless Ray's
-        memory monitor is the cause."""
+        """By member: the failure of its `part` ("peer" or "server"), as `Crashes.of` describes it. If Ray's memory
+        monitor has killed the actor, the text says that instead."""
         members = {name: member_of(name, self._options.group, part) for name in self.crashes.names}
         return {
             each: memory_kill(name) or why
@@ -394,7 +401,8 @@ class Actors:
         """
         group, options = self._options.group, self._options
         pair = self._pairs.setdefault(member_id, _Pair(peer=None, server=None))
-        if any(state.pin.items() <= pin.items() for state in pair.misplaced.values()):
+        is_same_pin = any(state.pin.items() <= pin.items() for state in pair.misplaced.values())
+        if is_same_pin:
             return
         _end_all(pair.misplaced)
         peer, server = peer_name(group, member_id), server_name(group, member_id)
@@ -427,7 +435,10 @@ class Actors:
             self.crashes.created(server, pair.server)
 
     def evacuate(self, going: Collection[MemberId], successors: Sequence[DirectoryId]) -> None:
-        """Makes these members' processes exit. Ray restarts the actors on a node that matches their pin."""
+        """Makes these members' processes exit. Ray restarts the actors on a node that matches their pin.
+
+        `successors` are the members to which a leaving leader may transfer its leadership.
+        """
         answers_of({each: begin(self.peers[each], "leave", list(successors)) for each in going}, LEAVE_TIMEOUT_S)
         for member_id in going:
             if (server := self._pairs[member_id].server) is not None:

@@ -21,7 +21,7 @@ class Annotations:
     """The decoded annotations of a configuration."""
 
     settings: Mapping[str, float] = field(default_factory=dict)
-    """The `DYNAMIC_SETTINGS` that any start has given."""
+    """The options that a later start can change (`DYNAMIC_SETTINGS`), if any start has given them."""
     target_spread: int = 0
     """The number of machines that the keeper is to spread the members over; 0 once it has done so."""
     archive: ArchiveSettings | None = None

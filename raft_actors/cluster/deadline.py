@@ -32,8 +32,10 @@ class Deadline:
     def __init__(self, timeout_s: float | UseDefault | None) -> None:
         self.timeout_s = start_limit_s(timeout_s)
         self.is_default = isinstance(timeout_s, UseDefault)
+        """Whether the caller gave no `start_timeout_s`."""
         self.at_s = time.monotonic() + self.timeout_s
         self._excused_s: float | None = None
+        """The total that `excuse` received last; None before its first call."""
 
     def excuse(self, total_s: float) -> None:
         """Extends the deadline. `total_s` is the keeper's running total, which resets when Ray restarts the keeper."""
@@ -55,6 +57,7 @@ class Deadline:
         try:
             yield wait_s
         finally:
+            # Keep only as much of the extension as the wait has really taken.
             self.at_s = min(self.at_s, before_s + time.monotonic() - began_s)
             report("")
 

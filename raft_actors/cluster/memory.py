@@ -46,6 +46,7 @@ def _killed_on(actor: Any) -> str | None:
     for age, worker_id in enumerate(reversed(row.ended_worker_ids[-PROCESSES_MAX:])):
         if (kill := ray_internals.out_of_memory_kill(worker_id)) is not None:
             address, killed_s = kill
-            if time.time() - killed_s <= RECENT_S or (age == 0 and row.state != "ALIVE"):
+            is_down_since_the_kill = age == 0 and row.state != "ALIVE"  # age 0 is the process that ended last
+            if time.time() - killed_s <= RECENT_S or is_down_since_the_kill:
                 return address
     return None

@@ -3,6 +3,9 @@
 The keeper (the actor that supervises a group) uses this to find each member's data before it starts the member there. A
 *probe* is a Ray task that lists the group's directories on one node, and `survey` runs one on each node. A *pin* is the
 actor options that tie an actor to a node.
+
+The other tasks in this file also run on a chosen node. `preflight` checks that a new member could run there,
+`contents_of` and `settings_in` read data directories, and `quarantine_on` moves a directory out of use.
 """
 
 from __future__ import annotations
@@ -55,6 +58,7 @@ NOT_READ: Final = "the member's data directory was not read within"
 PIN_AMOUNT: Final = 0.001
 """The amount of a node's `node:<address>` resource that an actor requests in order to be pinned to the node."""
 GROUP_RESOURCE: Final = "raft_actors_"
+"""The prefix of the resource names that `group_resource` makes."""
 MARKET_TYPE_LABEL: Final = "ray.io/market-type"
 SPOT_MARKET_TYPES: Final = ("spot", "preemptible")
 TASK: Final[Any] = ray.remote(num_cpus=0, max_retries=0)
@@ -346,6 +350,7 @@ def preflight(
 
 @TASK
 def _preflight(location: tuple[str | None, str, bool] | None) -> str | None:
+    """Runs on the node, and returns why no member can run there. `location` is (data_dir, group, allow_unsafe)."""
     try:
         require_calls()
         if location is not None:
@@ -386,11 +391,13 @@ def settings_in(held: Sequence[tuple[RayNode, FoundDirectory]], group: str, time
 def _read_each(
     held: Sequence[tuple[RayNode, FoundDirectory]], group: str, timeout_s: float, read: Callable[..., T]
 ) -> list[T | str]:
+    """Calls `read` for each directory, on the directory's node. Returns each result, or a message that says why not."""
     by_node: dict[str, tuple[RayNode, list[FoundDirectory]]] = {}
     for node, found in held:  # one task for each node: a worker takes longer to start than a directory to read
         by_node.setdefault(node.node_id, (node, []))[1].append(found)
     refs = {node_id: run_on(node, _read_all, group, each, read) for node_id, (node, each) in by_node.items()}
-    answers, late = answers_of(refs, timeout_s, {}), f"{NOT_READ} {timeout_s:.0f} s"
+    answers = answers_of(refs, timeout_s, {})  # by node id and path; empty for a node that did not answer
+    late = f"{NOT_READ} {timeout_s:.0f} s"
     for node_id, ref in refs.items():
         if not answers[node_id]:
             ray.cancel(ref, force=True)  # the task holds a directory's lock, which a member may need next

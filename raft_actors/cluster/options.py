@@ -318,12 +318,14 @@ ONE_START: Final = _names_with(Lifetime.ONE_START)
 DYNAMIC_SETTINGS: Final = _names_with(Lifetime.CHANGEABLE)
 IN_THE_LOG: Final = _names_with(Lifetime.WITH_THE_DATA)
 LASTING: Final = _names_with(Lifetime.CHANGEABLE, Lifetime.UNTIL_SHUTDOWN, Lifetime.WITH_THE_DATA)
+"""The options that a running group keeps after the start that gave them."""
 ARCHIVE_PARAMETERS: Final = ("storage_path", "storage_options", *ARCHIVE_SETTINGS)
+"""The parameters of `start` that together become `GroupOptions.archive`."""
 PARAMETERS: Final = (
     *(each.name for each in fields(GroupOptions) if "is_parameter" in each.metadata),
     *ARCHIVE_PARAMETERS,
 )
-"""The options that `kv.start` and `raft_actors.start` share, with `archive` and `restore` as their fields."""
+"""The options that `kv.start` and `raft_actors.start` share. Callers pass some inside `archive=` and `restore=`."""
 
 
 # -- comparing a start's options with those of an existing group ------------------------------------------------------
@@ -360,5 +362,6 @@ def differences(
 
 def _differing_names(given: Mapping[str, Any], running: Mapping[str, Any]) -> list[str]:
     """Returns the names of the fields and variables that differ. Omits the values, which may be credentials."""
+    # Flatten each environment, so that a variable in `env_vars` is compared like a field.
     one, other = ({**each, "env_vars": None, **(each.get("env_vars") or {})} for each in (given, running))
     return sorted(name for name in one.keys() | other.keys() if one.get(name) != other.get(name))

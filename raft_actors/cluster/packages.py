@@ -142,7 +142,7 @@ def _inspect(packages: Sequence[Package], node_ids: Iterable[str], runtime_env: 
     return {node_id: submit(node_id) for node_id in node_ids}
 
 
-def _answers(refs: Mapping[str, Any], timeout_s: float) -> dict[str, list[str]]:
+def _answers_or_cancel(refs: Mapping[str, Any], timeout_s: float) -> dict[str, list[str]]:
     """Returns the results of the nodes that answer within `timeout_s`, and cancels the other tasks."""
     answers = answers_of(refs, timeout_s)
     for node_id, answer in answers.items():
@@ -170,10 +170,11 @@ def _missing(
     """
     deadline_s = time.monotonic() + timeout_s
     refs = _inspect(packages, node_ids, runtime_env)
+    # Wait for the first answer. The other nodes then get at most `STRAGGLERS_S`.
     for slice_s in slices(timeout_s) if refs else ():
         if ray.wait(list(refs.values()), timeout=slice_s)[0]:
             break
-    answers = _answers(refs, min(STRAGGLERS_S, max(0.0, deadline_s - time.monotonic())))
+    answers = _answers_or_cancel(refs, min(STRAGGLERS_S, max(0.0, deadline_s - time.monotonic())))
     return [package for package in packages if any(package.name in each for each in answers.values())], list(answers)
 
 
@@ -195,13 +196,15 @@ def environment_for_keeper(
     `StartTimeout`.
     """
     install_s = _install_limit_s(runtime_env)
+    # Variables and `config` need no installation. Any other field, such as `pip`, does.
     if runtime_env.keys() - {"env_vars", "config"}:
         with deadline.installing("the store's runtime_env", install_s, report) as wait_s:
             _await_installation(node_ids, runtime_env, wait_s)
     missing, node_ids = _missing(packages, node_ids, runtime_env, deadline.left_s)
     names = [package.name for package in missing]
     requirements = [package.requirement for package in missing if package.requirement is not None]
-    if requirements and not CHOOSE_THE_INTERPRETER & runtime_env.keys():
+    may_add_pip = CHOOSE_THE_INTERPRETER.isdisjoint(runtime_env)
+    if requirements and may_add_pip:
         files = _upload([package for package in missing if package.requirement is None])
         pip = {"packages": requirements, "pip_install_options": PIP_OPTIONS}
         with_pip = {**_with_modules(runtime_env, files), "pip": pip}
@@ -262,6 +265,7 @@ def _supplied(connection_name: str | None) -> set[Package]:
 
 
 _own_folders: Final[dict[str | None, Callable[[], Path]]] = {}
+"""By connection to Ray: the function that was passed to `supply_from`."""
 
 
 def supply_from(folder: Callable[[], Path]) -> None:
@@ -277,7 +281,8 @@ def supply(node_ids: Sequence[str], timeout_s: float) -> bool:
     missing, _ = _missing(packages_of(for_buckets=True), node_ids, {}, timeout_s)
     if (folder := _own_folders.get(connection())) is not None:
         missing = [each._replace(path=str(folder())) if each.name == OURS else each for each in missing]
-    if not any(package.name not in FOR_BUCKETS for package in missing) or supplied.issuperset(missing):
+    lacks_only_bucket_packages = all(package.name in FOR_BUCKETS for package in missing)  # also if nothing is missing
+    if lacks_only_bucket_packages or supplied.issuperset(missing):
         return False
     LOG.info("sending %s to the nodes that lack them", ", ".join(package.name for package in missing))
     supplied.update(missing)
@@ -295,4 +300,5 @@ def with_packages(options: Mapping[str, Any]) -> dict[str, Any]:
 
 @lru_cache(maxsize=1)
 def _uploaded(connection_name: str | None, packages: tuple[Package, ...], period: float) -> list[str]:
+    """Caches `_upload`. `period` changes every `UPLOAD_VALID_S`, and so makes the cached upload expire."""
     return _upload(packages)

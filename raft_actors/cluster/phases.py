@@ -51,6 +51,7 @@ class PhaseReporter:
         self._on_progress, self._clock = on_progress, clock
         self._phase, self._detail = PHASES[0], ""
         self._advanced_s = clock()
+        """When the phase or the detail last changed."""
         self._reported = ""
 
     def report(self, phase: str, detail: str = "", *, reasons: str = "") -> None:

@@ -24,7 +24,7 @@ Placement: TypeAlias = tuple[Mapping[str, str], ...] | None
 
 
 Held: TypeAlias = tuple[RayNode, FoundDirectory]
-"""A node and a directory on it."""
+"""A data directory, with the node that holds it. Variables named `held` contain such pairs."""
 
 ZONE_LABELS: Final = ("ray.io/availability-zone", "topology.kubernetes.io/zone")
 """The labels that name a node's zone: one is set by Ray's autoscalers, and the other by Kubernetes."""
@@ -64,17 +64,18 @@ def directories_by_member(reports: Sequence[NodeReport]) -> tuple[dict[MemberId,
     data. A directory that several Ray nodes of one machine see is included only once.
     """
     found: dict[MemberId, dict[tuple[DirectoryId | None, str], Held]] = {}
+    # Each member's directories, by id and inode. In reverse, so that the first node that reports a directory wins.
     for report in reversed(reports):
         for each in report.found:
             found.setdefault(each.member_id, {})[each.directory_id, each.inode] = report.node, each
     one: dict[MemberId, Held] = {}
     several: dict[MemberId, list[Held]] = {}
     for member_id, held in found.items():
-        full = [each for each in held.values() if each[1].directory_id is not None and not each[1].empty]
-        if len(full) > 1:
-            several[member_id] = full
+        with_data = [(node, each) for node, each in held.values() if each.directory_id is not None and not each.empty]
+        if len(with_data) > 1:
+            several[member_id] = with_data
         else:
-            one[member_id] = (full or list(held.values()))[0]
+            one[member_id] = (with_data or list(held.values()))[0]
     return one, several
 
 
@@ -147,9 +148,11 @@ def first_pin(member_id: MemberId, placement: Placement, reports: Sequence[NodeR
     for number in range(member_id + 1):  # each member's node depends on the nodes of the members before it
         wanted = {} if placement is None else placement[number]
         nodes = sorted((each.node for each in reports if _matches(wanted, each.node)), key=preference, reverse=True)
-        machines = {node.address: node for node in [each for each in nodes if not each.draining] or nodes}
+        candidates = [each for each in nodes if not each.draining] or nodes
+        machines = {node.address: node for node in candidates}  # keeps each machine's last node, which is its best
         if (node := best_node(machines.values(), occupied)) is not None:
             occupied.append(node)
+    # `wanted`, `machines` and `node` are now those of the loop's last member, which is `member_id`.
     if placement is not None and len(machines) < 2:
         return pin_to_labels(wanted)
     if node is None:
@@ -254,15 +257,15 @@ def shared_machines(addresses: Mapping[MemberId, str], size: int) -> Iterator[st
 
 
 def _in_few_zones(placed: Placed, reports: Sequence[NodeReport]) -> Iterator[str]:
-    there = zones_of(report.node for report in reports)
+    zones = zones_of(report.node for report in reports)
     nodes = {member_id: each.node for member_id, each in placed.items()}
     unknown = [member_id for member_id, node in nodes.items() if zone_of(node) is None]
-    if there and unknown:
+    if zones and unknown:
         yield (
             f"the zone of {members_named(unknown)} is not known (no label {ZONE_LABELS[0]}), and other nodes have one, "
             "so the store may not survive the loss of a zone: set that label on every node"
         )
-    if len(there) > 1 and (risk := zone_with_majority(nodes, len(placed))):
+    if len(zones) > 1 and (risk := zone_with_majority(nodes, len(placed))):
         yield f"{risk}: for fault tolerance, run the members in at least three zones"
 
 
@@ -277,15 +280,15 @@ def zone_with_majority(nodes: Mapping[MemberId, RayNode], size: int) -> str | No
 
 
 def _without_a_volume(placed: Placed) -> Iterator[str]:
-    for end, members in _grouped(
+    for scope, members in _grouped(
         {member_id: each.ephemeral_scope for member_id, each in placed.items() if each.ephemeral_scope}
     ):
         paths = ", ".join(
             sorted({f"{placed[member_id].node.address}:{placed[member_id].group_path}" for member_id in members})
         )
         yield (
-            f"the data of {members_named(members)} is lost when its {end} stops ({paths}): mount a volume that "
-            f"outlives the {end} and set data_dir to it, or set storage_path"
+            f"the data of {members_named(members)} is lost when its {scope} stops ({paths}): mount a volume that "
+            f"outlives the {scope} and set data_dir to it, or set storage_path"
         )
 
 
@@ -296,6 +299,7 @@ def _what_its_loss_means(members: Sequence[MemberId], size: int) -> str:
 
 
 def _grouped(keys: Mapping[MemberId, str]) -> list[tuple[str, list[MemberId]]]:
+    """Groups members by their value: {0: "b", 1: "a", 2: "b"} gives [("a", [1]), ("b", [0, 2])]."""
     return [(key, [member_id for member_id, each in keys.items() if each == key]) for key in sorted({*keys.values()})]
 
 

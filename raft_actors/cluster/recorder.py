@@ -3,6 +3,11 @@
 A *run* is one such recording: a directory of tables (raft_actors/recording/schema.py) that `raft_actors.analysis` loads
 into pandas. Client processes send the actor one row per operation, and the actor polls the members for their events and
 gauges. All rows carry times of one clock, the recorder's.
+
+The code calls a table a *frame*. A process on another machine converts its times by an estimated offset between the two
+machines' clocks (`_clock_of`), and the run records the error bound of that estimate.
+
+`RunRecorder` is the actor. The functions after it run in the callers that start and stop the actor.
 """
 
 from __future__ import annotations
@@ -87,10 +92,10 @@ class RunRecorder:
         )
         self._group = group
         self._writer = RunWriter(new_run_directory(Path(record_dir), group), facts)
-        self._seen: dict[MemberId, tuple[int, int]] = {}
-        """Each member's process, and the number of the newest event fetched from it."""
-        self._fetched: dict[MemberId, tuple[int, int]] = {}
-        """Each member's process, and the number of the newest batch of rows fetched from it."""
+        self._newest_event: dict[MemberId, tuple[int, int]] = {}
+        """By member: (id of its process, number of the newest event fetched from that process)."""
+        self._newest_batch: dict[MemberId, tuple[int, int]] = {}
+        """By member: (id of its process, number of the newest batch of rows fetched from that process)."""
         self._dropped: dict[tuple[MemberId, int], dict[str, int]] = {}
         """The number of rows that each member process dropped because its buffer was full, by frame."""
         self._clocks: dict[MemberId, _MemberClock] = {}
@@ -99,7 +104,7 @@ class RunRecorder:
         self._unfinished: set[str] = set()
         """Client processes that may hold more rows. A process still listed at the end was killed or is still busy."""
         self._last_seen: dict[str, int] = {}
-        """When each process with heartbeats has sent its last message."""
+        """By sender: the run's time at which a durable actor's process last called `append_with_heartbeat`."""
         self._injectors = itertools.count(1)
         self._closing = threading.Lock()
         self._stop = threading.Event()
@@ -148,7 +153,7 @@ class RunRecorder:
             self._writer.count_dropped(frame, row_count)
 
     def append_with_heartbeat(self, *arguments: Any) -> None:
-        """Like `append`, for the process of a durable actor."""
+        """Takes the arguments of `append` from a durable actor's process, and also notes that the process is alive."""
         *_, sender, _ = arguments
         self.append(*arguments)
         self._last_seen[sender] = self._writer.now_ns()
@@ -171,7 +176,7 @@ class RunRecorder:
                 self._stop.set()
                 time.sleep(LAST_ROWS_S)
                 self._thread.join(10.0)
-                self._collect_what_can_be()
+                self._try_to_collect()
                 self._record_last_seen(0.0)
             self._writer.close(clients_cut_off=len(self._unfinished))
         return self.directory()
@@ -179,9 +184,9 @@ class RunRecorder:
     def _collect_for_ever(self) -> None:
         while not self._stop.wait(COLLECT_INTERVAL_S):
             self._record_last_seen(LAST_SEEN_AFTER_S)
-            self._collect_what_can_be()
+            self._try_to_collect()
 
-    def _collect_what_can_be(self) -> None:
+    def _try_to_collect(self) -> None:
         try:
             self._collect()
         except RayError:
@@ -194,11 +199,12 @@ class RunRecorder:
             )
 
     def _collect(self) -> None:
+        """Fetches each peer's new events, its own recorded rows and its status, and writes them to the run."""
         peers = peers_of(self._group)
-        events = {each: begin(peer, "events", *self._seen.get(each, (0, 0))) for each, peer in peers.items()}
+        events = {each: begin(peer, "events", *self._newest_event.get(each, (0, 0))) for each, peer in peers.items()}
         clocks = {each: self._clock_of(each, peer) for each, peer in peers.items()}
         rows = {
-            each: begin(peers[each], "rows", known.clock, *self._fetched.get(each, (0, 0)))
+            each: begin(peers[each], "rows", known.clock, *self._newest_batch.get(each, (0, 0)))
             for each, known in clocks.items()
             if known is not None
         }
@@ -235,6 +241,7 @@ class RunRecorder:
             ahead_ns, bound_ns = (0, 0) if is_here else compare(self._writer.now_ns, theirs)
         except RayError:  # the member does not answer; its rows are fetched later, too
             return known
+        # How far the offset has moved since the previous comparison. That drift widens the error bound.
         drift_ns = 0 if known is None else abs(known.clock.utc_start_ns - clock.utc_start_ns - ahead_ns)
         found = _MemberClock(clock.shifted(-ahead_ns), bound_ns + drift_ns, now_s + COMPARE_S)
         self._clocks[member_id] = found
@@ -250,19 +257,19 @@ class RunRecorder:
         dropped: dict[str, int],
     ) -> None:
         """Appends the rows that a member has recorded itself, unless they were already fetched."""
-        if (process, number) == self._fetched.get(member_id):
+        if (process, number) == self._newest_batch.get(member_id):
             return
-        self._fetched[member_id] = process, number
+        self._newest_batch[member_id] = process, number
         before = self._dropped.get((member_id, process), {})
         self._dropped[member_id, process] = dropped
-        news = {frame: row_count - before.get(frame, 0) for frame, row_count in dropped.items()}
-        self.append(written, news, boot, self._clocks[member_id].bound_ns, str(member_id), more_may_come=False)
+        newly_dropped = {frame: row_count - before.get(frame, 0) for frame, row_count in dropped.items()}
+        self.append(written, newly_dropped, boot, self._clocks[member_id].bound_ns, str(member_id), more_may_come=False)
 
     def _record_event(self, member_id: MemberId, event: PeerEvent) -> None:
-        process, number = self._seen.get(member_id, (0, 0))
+        process, number = self._newest_event.get(member_id, (0, 0))
         if event["process"] == process and event["number"] <= number:
             return
-        self._seen[member_id] = (event["process"], event["number"])
+        self._newest_event[member_id] = (event["process"], event["number"])
         clock = self._writer.clock
         theirs = self._clocks.get(member_id) or _MemberClock(clock, 0, 0.0)
         self._writer.note_clock("events", event["boot_id"], theirs.bound_ns)
@@ -288,6 +295,7 @@ class RunRecorder:
         row["rss_bytes"] = status["rss_bytes"]
         time_ns, before = self._sampled.get(member_id, (0, status))
         self._sampled[member_id] = row["time"], status
+        # A rate needs an earlier sample of the same process. 1e11 is 100 % times the nanoseconds of a second.
         if before is not status and before["pid"] == status["pid"]:
             row["cpu_percent"] = 1e11 * (status["cpu_s"] - before["cpu_s"]) / (row["time"] - time_ns)
             if "log_syncs" in before and "log_syncs" in status:

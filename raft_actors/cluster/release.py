@@ -4,6 +4,9 @@ For example, a store runs 1.1.0, and next week's workers have an image with 1.1.
 an *installer*, which unpacks the files of 1.1.0 and puts them on `sys.path`. Durable actors do the same.
 
 The nested functions below are pickled by value. They must not refer to any function or class of raft-actors.
+
+The process that creates the actors calls `upload`, which stores one zip file on the head. Each actor then gets an
+`installer`, which calls an `unpacker` only if the actor's process lacks something.
 """
 
 from __future__ import annotations
@@ -91,6 +94,7 @@ def installer(key: str, *, owns_process: bool = False) -> Callable[[], None]:
     unpack = unpacker(key)
 
     def has_ours() -> bool:
+        """Whether this process can do without the uploaded raft-actors. May unload another release's modules."""
         is_actor = ray.get_runtime_context().get_actor_id() is not None
         if OURS in sys.modules:
             may_unload = is_actor and (owns_process or f"{OURS}.kv" not in sys.modules)

@@ -1,7 +1,10 @@
-"""Judges a start whose `restore_from` or `restore_point` meets a group that exists. No I/O.
+"""The warnings and errors for a start that asks for a restore, although the group already exists. No I/O.
 
 For example, a job creates a store from Tuesday's state of another store. A retry of that job keeps the store's data,
 and gets a warning. A start that asks for Monday gets an error, because the store's *origin* is Tuesday.
+
+The origin is a text such as "s3://bucket/stores at newest": the `restore_from` and the `restore_point` that created the
+group. The group keeps the text in its log (annotations.py).
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ def requested_origin(options: GroupOptions) -> str | None:
     origin = f"{path} at {options.restore_point or NEWEST}"
     if len(escaped := json.dumps(origin)) <= ORIGIN_BYTES_MAX:
         return origin
+    # Too long: keep the end of the text, and a hash that tells different origins apart.
     return f"...{escaped[-150:-1]} ({blake2b(escaped.encode(), digest_size=8).hexdigest()})"
 
 

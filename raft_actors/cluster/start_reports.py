@@ -21,6 +21,7 @@ RECOVERED_S: Final = 180
 TIMES_MAX: Final = 100
 """The most restarts that are remembered of one actor."""
 ACTORS_MAX: Final = 200
+"""The most reports that are kept. Reports of crash loops are dropped last."""
 
 
 class StartReport(NamedTuple):
@@ -28,6 +29,7 @@ class StartReport(NamedTuple):
 
     actor_id: str
     key: str
+    """The durable actor's key in the store."""
     class_name: str
     restarts_s: list[int]
     """When the actor has restarted, in seconds since 1970, oldest first."""
@@ -46,11 +48,11 @@ class StartReport(NamedTuple):
         return self.restart_count >= LOOP_RESTARTS
 
     def is_looping(self) -> bool:
-        """Raises `HeadUnreachable`."""
+        """Whether the actor is still in a crash loop. Raises `HeadUnreachable`."""
         return self.has_looped and self.restarts_s[-1] > time.time() - RECOVERED_S and not self.is_dead()
 
     def is_dead(self) -> bool:
-        """Raises `HeadUnreachable`."""
+        """Whether Ray will never restart the actor again. Raises `HeadUnreachable`."""
         return (row := ray_internals.actor_row(self.actor_id)) is None or row.state == "DEAD"
 
 

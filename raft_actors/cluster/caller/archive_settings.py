@@ -33,8 +33,13 @@ POLL_S: Final = 0.05
 def change_archive_settings(group: str, given: Mapping[str, Any], deadline_s: float) -> None:
     """Returns once the `given` values are in force. Raises `StartTimeout`, `Superseded`.
 
-    A change is first committed to the log (`latest`), and then confirmed by the archive (`in_force`). `wanted` is
-    `latest` with the given values, and `requested` is what this call has last asked for."""
+    The loop compares four versions of the settings:
+
+        in_force    what the archive has confirmed
+        latest      what the log has committed; the archive may not have confirmed it yet
+        wanted      `latest` with the given values
+        requested   what this call has last asked the leader for; None before its first request
+    """
     requested: ArchiveSettings | None = None
     while True:
         view, row = _ask_leader(group)
@@ -45,8 +50,10 @@ def change_archive_settings(group: str, given: Mapping[str, Any], deadline_s: fl
             if in_force in (wanted, requested):
                 return
             # A repeated request waits for another caller's change, so that two callers do not keep undoing each other.
-            if wanted != latest and (requested is None or latest == in_force):
-                _request(group, view, requested := wanted)
+            may_request = requested is None or latest == in_force
+            if wanted != latest and may_request:
+                requested = wanted
+                _request(group, view, requested)
         elif view is not None and row.get("archive_error") and _repeats_the_start(group, view, given):
             return
         if time.monotonic() > deadline_s:
@@ -70,7 +77,8 @@ def _ask_leader(group: str) -> tuple[Membership | None, Mapping[str, Any]]:
 
 
 def _request(group: str, view: Membership, settings: ArchiveSettings) -> None:
-    """The leader rejects the request if the configuration has changed since `view`. The next view shows the outcome."""
+    """Asks the leader to commit these settings. The leader rejects the request if the configuration has changed since
+    `view`. The next view shows the outcome."""
     change = replace(Annotations.decode(view.annotations), archive=settings).as_change()
     question = partial(ChangeRequested, made_for=view.index, change=change)
     note_change()

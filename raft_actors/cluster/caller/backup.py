@@ -65,7 +65,8 @@ ASK_TIMEOUT_S: Final = 5.0
 ENDING_S: Final = 10.0
 """Seconds to wait for Ray to free the names of killed actors."""
 
-_LOST_ON_THE_WAY: Final = (SnapshotGone, SnapshotFailed, Malformed, RayError)
+_TRANSFER_FAILURES: Final = (SnapshotGone, SnapshotFailed, Malformed, RayError)
+"""The errors with which reading a member's state can break off. Another attempt may succeed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,7 +112,7 @@ def save_group(group: str, path: str, *, replace: bool, timeout_s: float, begun:
                 writer.write(chunk)
                 on_bytes(len(chunk))
             writer.commit()
-        except _LOST_ON_THE_WAY as failure:  # a newer snapshot replaced this one, or its member is gone
+        except _TRANSFER_FAILURES as failure:  # a newer snapshot replaced this one, or its member is gone
             last = failure
             continue
         finally:
@@ -176,8 +177,8 @@ def _snapshot_of(group: str, member: MemberId, deadline_s: float) -> SnapshotHea
             get(peer.save_snapshot.remote(left_s), left_s + ASK_TIMEOUT_S)
         except (RayTaskError, GetTimeoutError) as failure:
             cause = failure.cause if isinstance(failure, RayTaskError) else None
-            unknown = not isinstance(cause, OperationError) or cause.outcome == "unknown"
-            if not unknown or time.monotonic() >= deadline_s:
+            is_rejected = isinstance(cause, OperationError) and cause.outcome != "unknown"
+            if is_rejected or time.monotonic() >= deadline_s:
                 raise
         else:
             record = get(peer.snapshot_header.remote(), ASK_TIMEOUT_S)
@@ -185,6 +186,7 @@ def _snapshot_of(group: str, member: MemberId, deadline_s: float) -> SnapshotHea
 
 
 def _state_of(group: str, member: MemberId, header: SnapshotHeader) -> Iterator[memoryview]:
+    """Returns the chunks of the member's snapshot file that has this header."""
     peer = find_actor(peer_name(group, member))
     if peer is None:
         raise SnapshotGone(f"member {member} stopped before it sent its snapshot")
@@ -216,9 +218,10 @@ def _state_in_memory(group: str, member: MemberId, index: LogIndex) -> _Source |
             slice_, data = read(replace(asked, offset=slice_.end_offset))
             yield from checked(slice_, memoryview(data))
 
-    with suppress(*_LOST_ON_THE_WAY):
+    with suppress(*_TRANSFER_FAILURES):
         if (provenance := get(peer.provenance.remote(), ASK_TIMEOUT_S)) is None:
             return None
+        # The server cuts its state into *slices*. The random `job` tells the server which reader asks for the next one.
         job = secrets.randbits(63)
         asked = AskSlice(job=job, offset=0, bytes_max=CHUNK_BYTES_MAX, by_reference=False, provenance=provenance)
         first, data = read(asked)
@@ -248,12 +251,13 @@ def restore_group(reader: BackupReader, options: GroupOptions, *, on_bytes: OnCo
     where = _restorer_placement(options)
     _require_not_running(group, rejection)
     with restorer_of(options, where, rejection=rejection) as restorer:
-        _reject_data(options, rejection)
+        _require_no_data(options, rejection)
         what, header = f"restoring {reader.path}", encode_header(reader.snapshot_header)[0]
         ask_restorer(lambda: restorer.open_backup.remote(header), STEP_TIMEOUT_S, what)
         restored = restorer.restore.remote()
         try:
-            for chunk in chain(reader.chunks(), [None]):  # the reader has verified the whole file before the None
+            # None tells the restorer that the file is complete. By then the reader has verified the whole file.
+            for chunk in chain(reader.chunks(), [None]):
                 if not ask_restorer(partial(restorer.feed.remote, chunk), RESTORER_TIMEOUT_S, what):
                     break
                 if chunk is not None:
@@ -298,7 +302,7 @@ def _require_not_running(group: str, rejection: str) -> None:
         time.sleep(POLL_S)
 
 
-def _reject_data(options: GroupOptions, rejection: str) -> None:
+def _require_no_data(options: GroupOptions, rejection: str) -> None:
     if members_of(options.group):
         raise AlreadyExists(rejection)
     for report in survey(live_nodes(), options.data_dir, options.group):

@@ -115,14 +115,14 @@ def plan_recovery(
     check_group(group)
     _reject_quorum(group, quorum_timeout_s)
     reports = survey(live_nodes(), data_dir, group)
-    cut_off = [report.node for report in reports if member in report.cut_off]
-    node = cut_off[0] if cut_off else _node_of(member, reports, group, data_dir)
+    interrupted_on = [report.node for report in reports if member in report.cut_off]  # an earlier recovery's node
+    node = interrupted_on[0] if interrupted_on else _node_of(member, reports, group, data_dir)
     return RecoveryPlan(
         group=group,
         member=member,
         node=node,
         holdings=_holdings(group, reports),
-        problems=() if cut_off else tuple(report.problem for report in reports if report.problem is not None),
+        problems=() if interrupted_on else tuple(report.problem for report in reports if report.problem is not None),
     )
 
 
@@ -202,11 +202,11 @@ def _node_of(member: MemberId, reports: Sequence[NodeReport], group: str, data_d
     if member not in one:
         root = "the default data root" if data_dir is None else data_dir
         held = sorted(map(int, {*one, *several}))
-        there = [f"the directories of members {held} were found: recover from one of those members"] if held else []
-        there += [report.problem for report in reports if report.problem is not None]
+        hints = [f"the directories of members {held} were found: recover from one of those members"] if held else []
+        hints += [report.problem for report in reports if report.problem is not None]
         raise RecoveryRejected(
             f"member {member} of store {group!r} has no data directory under {root} on any reachable node; "
-            + ("; ".join(there) or "no other member has one there either: check the name and data_dir")
+            + ("; ".join(hints) or "no other member has one there either: check the name and data_dir")
         )
     return one[member][0]
 

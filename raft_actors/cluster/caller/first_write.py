@@ -82,9 +82,9 @@ def start_and_write(
     phases = PhaseReporter(on_progress)
     how: Began = "running"
     index = None
-    while index is None:
+    while index is None:  # repeats if the group loses its majority before the write commits
         began = start_group(options, given, deadline, phases)
-        how = how if began == "running" else began
+        how = how if began == "running" else began  # a repetition keeps what an earlier round has done
         phases.report(AWAITING_LEADER)
         index = _committed_write(options.group, deadline.at_s, deadline.timeout_s, phases)
     if settings := {option: float(given[option]) for option in DYNAMIC_SETTINGS if option in given}:
@@ -122,25 +122,28 @@ def _committed_write(group: str, deadline_s: float, timeout_s: float, phases: Ph
 
     Returns None if the keeper reports that the group has lost its majority, so that the start must follow its recovery.
     """
-    blocked, diagnose_s = Blocked(), time.monotonic() + DIAGNOSE_S
-    ask_keeper_s = diagnose_s
+    blocked = Blocked()
+    diagnose_at_s = time.monotonic() + DIAGNOSE_S
+    ask_keeper_at_s = diagnose_at_s
     while True:
-        if time.monotonic() > ask_keeper_s:
+        if time.monotonic() > ask_keeper_at_s:
             progress: StartProgress | None = ask(keeper_name(group), "progress", timeout_s=KEEPER_TIMEOUT_S)
             if progress is not None and progress["phase"] in (AWAITING_NODES, RECOVERING):
                 return None
-            ask_keeper_s = time.monotonic() + DIAGNOSE_S
+            ask_keeper_at_s = time.monotonic() + DIAGNOSE_S
         for member_id in members_of(group):
             if (index := _try_to_write(group, member_id)) is not None:
                 return index
-            if time.monotonic() > diagnose_s:
+            if time.monotonic() > diagnose_at_s:
                 # Only the keeper detects crashed members, and by now it checks only every few seconds.
                 begin_named(keeper_name(group), "wake")
                 rows = group_status(group, DIAGNOSE_S)
                 errors = each_reason_once({row.id: row.error for row in rows if row.error})
                 phases.report(AWAITING_LEADER, reasons=errors or archive_problem(rows) or "")
-                blocked.raise_if_lasting(blocked_by(group, rows), sum(row.failure_count for row in rows) or diagnose_s)
-                diagnose_s = time.monotonic() + DIAGNOSE_S
+                # A member that has stopped retrying counts no failures. Then each check is new evidence.
+                evidence = sum(row.failure_count for row in rows) or diagnose_at_s
+                blocked.raise_if_lasting(blocked_by(group, rows), evidence)
+                diagnose_at_s = time.monotonic() + DIAGNOSE_S
         if time.monotonic() > deadline_s:
             rows = group_status(group)
             waiting_for = {row.id: row.error for row in rows if row.error}
@@ -155,11 +158,13 @@ def _committed_write(group: str, deadline_s: float, timeout_s: float, phases: Ph
 
 
 def _try_to_write(group: str, member_id: MemberId) -> int | None:
+    """Submits an empty batch to this member's server. Returns the entry's index, or None if no commit is confirmed."""
     attempt = int.from_bytes(os.urandom(7))  # all callers of `start` use the same client id and sequence number
     request = encode_submit(raw_batch([]), timeout_ms=WRITE_ATTEMPT_MS, attempt=attempt, write_class=WriteClass.EXEMPT)
     try:
         if (server := find_actor(server_name(group, member_id))) is None:
             return None
+        # Waits twice as long as the server's own timeout, in seconds.
         answer = ANSWER.decode(get(server.submit.remote(request), WRITE_ATTEMPT_MS / 500))
     except (ValueError, RayError):
         return None

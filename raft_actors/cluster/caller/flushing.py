@@ -51,11 +51,14 @@ def end_archive(
     `Superseded`.
     """
     deadline_s = time.monotonic() + finite_s(timeout_s)
-    while (count := math.ceil((left_s := deadline_s - time.monotonic()) / ROUND_S)) > 1:
+    while True:
+        left_s = deadline_s - time.monotonic()
+        rounds_left = math.ceil(left_s / ROUND_S)
+        if rounds_left <= 1:  # only the last round's `FlushFailed` is raised
+            return _round(peers, left_s, verifies)
         with contextlib.suppress(FlushFailed):
-            return _round(peers, left_s / count, verifies)
+            return _round(peers, left_s / rounds_left, verifies)
         on_round()
-    return _round(peers, left_s, verifies)
 
 
 def _round(peers: Mapping[MemberId, Any], timeout_s: float, verifies: bool) -> None:
@@ -64,7 +67,8 @@ def _round(peers: Mapping[MemberId, Any], timeout_s: float, verifies: bool) -> N
     deadline_s = time.monotonic() + timeout_s
     asked: dict[Any, MemberId] = {}
     while (left_s := deadline_s - time.monotonic()) > -ERROR_GRACE_S and (asked or left_s > 0):
-        for member_id in set(peers).difference(asked.values()) if left_s > 0 else ():
+        to_ask = set(peers).difference(asked.values()) if left_s > 0 else ()
+        for member_id in to_ask:
             if (ref := begin(peers[member_id], "end_archive", left_s, left_s + CLOSED_S, verifies)) is not None:
                 asked[ref] = member_id
         answered, _ = ray.wait(list(asked), num_returns=len(asked), timeout=POLL_S) if asked else ([], [])
@@ -81,6 +85,7 @@ def _round(peers: Mapping[MemberId, Any], timeout_s: float, verifies: bool) -> N
 
 
 def _has_ended(ref: Any) -> bool:
+    """Whether this answer says that the peer has ended the archive. Raises the peer's `FlushFailed` or `Superseded`."""
     with contextlib.suppress(RayError):
         try:
             return bool(ray.get(ref, timeout=ANSWERED_S))

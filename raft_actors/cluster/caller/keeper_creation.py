@@ -1,6 +1,14 @@
 """Creates a group's keeper with the packages that it needs, and without the runtime environment of the caller's job.
 
 The *keeper* is the actor that creates and supervises the members. lifecycle.py calls `create_keeper`, then polls it.
+
+If the caller's job has a runtime environment, a *helper process* creates the keeper (`create_keeper` says why). The
+caller (`_create_in_helper_process`) writes one msgpack request to the stdin of the helper (`main`), which answers with
+lines of JSON:
+
+    {"installing": SENTENCE, "extra_s": 12.5}          progress; `extra_s` moves the caller's deadline
+    {"timeout": MESSAGE}                               a last line: `StartTimeout`
+    {"was_made": true, "sent": [NAME], "why": null}    a last line: `why` is set if the keeper failed to start
 """
 
 from __future__ import annotations
@@ -100,7 +108,10 @@ def create_keeper(options: GroupOptions, deadline: Deadline, phases: PhaseReport
 
 @contextmanager
 def _reporting(group: str, phases: PhaseReporter) -> Iterator[Callable[[str], None]]:
-    """Yields a function that takes a sentence on what Ray is installing, or "" when the installation has ended."""
+    """Yields a function that takes a sentence on what Ray is installing, or "" when the installation has ended.
+
+    The sentence goes to `phases` at once, and to the log if no other report follows within `QUIET_S`.
+    """
     timers: list[threading.Timer] = []
 
     def cancel() -> None:
@@ -177,8 +188,8 @@ def _create_in_helper_process(
     the packages that were sent with it."""
     group = arguments[0]
     folders = {os.path.dirname(package.path) for package in packages_of(for_buckets=False)}
-    earliest_s = time.monotonic() + PROCESS_S_MIN
-    order = ray.get_runtime_context().gcs_address, max(deadline.at_s, earliest_s), deadline.is_default, arguments
+    deadline_min_s = time.monotonic() + PROCESS_S_MIN
+    order = ray.get_runtime_context().gcs_address, max(deadline.at_s, deadline_min_s), deadline.is_default, arguments
     with tempfile.TemporaryFile() as request:
         request.write(msgpack.packb(order))
         request.seek(0)
@@ -191,11 +202,12 @@ def _create_in_helper_process(
             env=ray_internals.without_runtime_env(os.environ),
         )
     answer: dict[str, Any] = {}
-    errors, seen = None, 0
+    errors = None  # the helper's stderr, once the helper has exited
+    seen = 0  # how many messages were handled; each `output` repeats the earlier ones
     with helper, ExitStack() as clean_up:
         clean_up.callback(helper.kill)
         while errors is None:
-            if time.monotonic() > max(deadline.at_s, earliest_s):
+            if time.monotonic() > max(deadline.at_s, deadline_min_s):
                 raise StartTimeout(
                     f"store {group!r} did not start: its keeper actor was not created within {deadline.timeout_s:.0f} "
                     f"s ({answer.get('installing') or 'check `ray status`'}); try again"

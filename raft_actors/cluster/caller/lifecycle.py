@@ -3,6 +3,10 @@
 The *keeper* is the named actor that creates and supervises a group's members (keeper/actor.py). Ray gives a name to one
 actor only, so concurrent starts of one group share one keeper. This code runs in any driver, task or actor. It also
 lists the running groups and asks their members for their status.
+
+`_start_or_attach` is the main loop. Each poll returns a `StartProgress` (cluster/options.py). The loop ends when the
+group has started, the keeper rejects the start, failures persist (`Blocked`), or the deadline passes. If the keeper
+exits meanwhile, `start_group` begins again with a new keeper. first_write.py then completes the start.
 """
 
 from __future__ import annotations
@@ -116,12 +120,13 @@ class _KeeperEnded(Exception):
 def _start_or_attach(
     options: GroupOptions, given: Mapping[str, Any], deadline: Deadline, phases: PhaseReporter
 ) -> Began:
+    """Polls one keeper until the group has started. Raises `_KeeperEnded` if the start needs another keeper."""
     if options.archive is None and given.keys() & ARCHIVE_SETTINGS and find_actor(keeper_name(options.group)) is None:
         raise _no_archive(given, f"store {options.group!r} is not running", "give its storage_path too")
-    keeper, existed = _keeper(options, deadline, phases)
+    keeper, existed = _find_or_create_keeper(options, deadline, phases)
     running = _within(keeper.options.remote(), deadline.at_s, options.group, made_here=not existed)
     check_version(options.group, running["version"])
-    first: StartProgress | None = None
+    first: StartProgress | None = None  # the keeper's first answer to this caller
     progress: StartProgress | None = None
     blocked, saw_recovery = Blocked(), False
 
@@ -136,8 +141,9 @@ def _start_or_attach(
             time.sleep(REJECTION_KEPT_S)
             end_keeper(options.group, keeper)
             raise rejection if request == options.request() else _KeeperEnded(f"it rejected another start: {rejection}")
-        # The keeper may still reject; no member runs yet.
+        # A keeper that has only just begun may still reject the start, and then creates no member.
         may_reject = progress["rounds"] <= 1 and not progress["problem"]
+        # Fail early on other options. Those `IN_THE_LOG` are compared below, once the members have reported them.
         if not may_reject and differences(
             {name: given[name] for name in given.keys() - IN_THE_LOG}, running, options.application
         ):
@@ -158,10 +164,10 @@ def _start_or_attach(
                 for warning in dict.fromkeys((*warnings, *unused, *unused_code(options, running))):
                     LOG.warning("store=%s %s", options.group, warning)
                 return began
-        retries = progress["stuck"] or set(progress["failed"]) - {*progress["stopped"], *progress["crashes"]}
-        blocked.raise_if_lasting(
-            _why_blocked(options.group, progress), progress["failure_count" if retries else "rounds"]
-        )
+        # Only a keeper or a member that keeps retrying counts its failures. Otherwise each check is new evidence.
+        is_retrying = progress["stuck"] or set(progress["failed"]) - {*progress["stopped"], *progress["crashes"]}
+        evidence = progress["failure_count"] if is_retrying else progress["rounds"]
+        blocked.raise_if_lasting(_why_blocked(options.group, progress), evidence)
         _report(phases, progress)
         if deadline.has_passed:
             raise _timed_out(options.group, deadline, progress)
@@ -171,7 +177,10 @@ def _start_or_attach(
 def _outcome(
     first: StartProgress, last: StartProgress, *, existed: bool, saw_recovery: bool
 ) -> tuple[Began, list[str]]:
-    """Returns what the start has done, and the keeper's warnings for this caller. `existed` concerns the keeper."""
+    """Returns what the start has done, and the keeper's warnings for this caller.
+
+    `first` and `last` are the keeper's first and last answers. `existed` says whether the keeper was already there.
+    """
     if saw_recovery and last["loss"] is not None:
         return "recovered", [last["loss"], *last["warnings"]]
     if existed and (first["started"] or last["began"] == "resumed"):
@@ -182,7 +191,7 @@ def _outcome(
 
 
 def _next_progress(keeper: Any, group: str, deadline: Deadline, last: StartProgress | None) -> StartProgress:
-    """On a busy node the deadline may pass during this call. The last answer then says what the start waits for."""
+    """Polls the keeper. If the deadline passes during the call, the `last` answer says what the start waits for."""
     try:
         progress: StartProgress = _within(keeper.progress.remote(), deadline.at_s, group)
     except StartTimeout:
@@ -201,6 +210,7 @@ def _timed_out(group: str, deadline: Deadline, progress: StartProgress) -> Start
 
 
 def _check_options(options: GroupOptions, given: Mapping[str, Any], running: RunningOptions) -> None:
+    """Raises `ConfigError` if the options that the caller has `given` do not fit the `running` group."""
     if options.recovers_by_itself and running["storage_path"] is None:
         raise nothing_to_recover_from(options)
     if given.keys() & ARCHIVE_SETTINGS and running["storage_path"] is None:
@@ -225,7 +235,7 @@ def _no_archive(given: Mapping[str, Any], fact: str, cure: str) -> ConfigError:
     return ConfigError(f"{names} can apply only to an archive, and {fact}: {cure}, or leave {names} out")
 
 
-def _keeper(options: GroupOptions, deadline: Deadline, phases: PhaseReporter) -> tuple[Any, bool]:
+def _find_or_create_keeper(options: GroupOptions, deadline: Deadline, phases: PhaseReporter) -> tuple[Any, bool]:
     """Returns the group's keeper and whether it already existed. The first caller creates it."""
     for _ in range(100):
         if (found := find_actor(keeper_name(options.group))) is not None:
@@ -289,6 +299,8 @@ def _with_running_members_options(options: GroupOptions, deadline_s: float) -> G
 
 
 def _within(ref: Any, deadline_s: float, group: str, *, made_here: bool = False) -> Any:
+    """Returns the result of a call to the keeper, and translates Ray's errors. `made_here` says whether this caller
+    created the keeper."""
     check_head()  # the keeper may keep answering while it is itself waiting for Ray's head
     try:
         return get(ref, max(0.5, deadline_s - time.monotonic()))
@@ -339,6 +351,7 @@ class Blocked:
 
     def __init__(self) -> None:
         self._since_s: float | None = None
+        """Since when the start has been blocked; None while it is not."""
         self._evidence: float | None = None
 
     def raise_if_lasting(self, error: StartFailed | None, evidence: float) -> None:

@@ -10,6 +10,10 @@ answer, it may still have appended the change. So the caller reads the configura
 change is missing.
 
 The keeper creates and kills the actors on the nodes. The calls in this module wait for the keeper and report progress.
+
+`Members._change` is that retry loop, and `Members._fill` is that wait. A *view* is the leader's answer about the
+current configuration (`Membership`). A *move* is a pair of member ids: the keeper adds the second member on another
+machine, and then removes the first.
 """
 
 from __future__ import annotations
@@ -91,6 +95,7 @@ NOT_PERSISTENT: Final = (
     "{0.node.address}:{0.group_path} is lost when its {0.ephemeral_scope} stops, unlike the members' present disks; "
     "mount a volume there, or start the store with a storage_path"
 )
+"""Why no member may move to a node. It is formatted with the node's `NodeReport`."""
 
 TIMEOUT_S: Final = 10.0
 FILL_TIMEOUT_S: Final = 300.0
@@ -193,9 +198,9 @@ class Members:
             MembershipError: The id is already in use, or `timeout_s` has passed. After a timeout the keeper continues
                 to add the member: call `add` again with the member's id to keep waiting.
         """
-        deadline_s, change_s = self._deadlines(limit_s(timeout_s))
+        deadline_s, change_deadline_s = self._deadlines(limit_s(timeout_s))
         self._require_node(node)
-        wanted: list[int] = []
+        wanted: list[int] = []  # empty, or the id that `change` has chosen last
 
         def change(view: Membership, may_be_done: bool) -> Change | None:
             taken = {int(member.member_id): member for member in view.members}
@@ -218,7 +223,7 @@ class Members:
             wanted[:] = [new]
             return AddMember(member=Member(member_id=MemberId(new), directory_id=EMPTY_SLOT, voter=False))
 
-        self._change(change, change_s)
+        self._change(change, change_deadline_s)
         self._fill(MemberId(wanted[0]), node, deadline_s, on_progress)
         return wanted[0]
 
@@ -262,17 +267,17 @@ class Members:
             MembershipError: The store has a `placement`. Or the free machines cannot run a member, or their disks are
                 lost with their containers. Or `timeout_s` has passed; the keeper then continues.
         """
-        deadline_s, change_s = self._deadlines(limit_s(timeout_s))
-        peers = self._voting_peers(self._view(change_s))
+        deadline_s, change_deadline_s = self._deadlines(limit_s(timeout_s))
+        peers = self._voting_peers(self._view(change_deadline_s))
         machines = len({peer["node"] for peer in peers})
-        spread = min(len(peers), machines + len(self._free_machines(peers, change_s)))
+        spread = min(len(peers), machines + len(self._free_machines(peers, change_deadline_s)))
         if spread == machines:
             return machines
         self._annotate(lambda old: replace(old, target_spread=max(old.target_spread, spread)), deadline_s)
         ask(keeper_name(self._group), "wake", timeout_s=ASK_TIMEOUT_S)
         reported = ""
         while True:
-            with _unknown_if(True):
+            with _outcome_unknown_if(True):
                 view = self._view(deadline_s)
             if not view.moves and len({peer["node"] for peer in self._voting_peers(view)}) >= spread:
                 return spread
@@ -367,12 +372,12 @@ class Members:
             MembershipError: The member does not exist or is the only voter, or too few of the remaining voters answer
                 to form a majority.
         """
-        deadline_s, change_s = self._deadlines(limit_s(timeout_s))
+        deadline_s, change_deadline_s = self._deadlines(limit_s(timeout_s))
         self._require_node(node)
-        member = self._find_member(member_id, change_s)
+        member = self._find_member(member_id, change_deadline_s)
         if member.voter:
-            _require_others(self._view(change_s), member)  # check before leadership is moved
-            self._stop_leading(member.member_id, change_s)
+            _require_others(self._view(change_deadline_s), member)  # check before leadership is moved
+            self._stop_leading(member.member_id, change_deadline_s)
 
             def change(view: Membership, _: bool) -> Change | None:
                 wanted = self._removal(view, member, keep_slot=True)
@@ -380,7 +385,7 @@ class Members:
                     _require_others(view, member)  # another replacement may have begun since
                 return wanted
 
-            self._change(change, change_s)
+            self._change(change, change_deadline_s)
         self._fill(member.member_id, node, deadline_s, on_progress)
 
     @_within_timeout
@@ -461,9 +466,11 @@ class Members:
             )
         taken = {peer["node"] for peer in peers}
         free = [node for node in live_nodes() if node.address not in taken and not node.draining]
+        # Without an archive, members on disks that outlive their container must not move to disks that do not.
         needs_disk = options["storage_path"] is None and any(peer["goes_with"] is None for peer in peers)
         unfit: dict[str, str] = {}
-        for report in survey(free if len(taken) < len(peers) else [], options["data_dir"], self._group):
+        share_a_machine = len(taken) < len(peers)
+        for report in survey(free if share_a_machine else [], options["data_dir"], self._group):
             if report.problem is not None or (needs_disk and report.ephemeral_scope is not None):
                 unfit[report.node.address] = report.problem or NOT_PERSISTENT.format(report)
         usable = {node.address for node in free} - unfit.keys()
@@ -488,6 +495,7 @@ class Members:
         self._change(change, deadline_s)
 
     def _view(self, deadline_s: float) -> Membership:
+        """Returns the configuration from a leader that a majority confirms. Raises `NoLeader`, `UnknownStore`."""
         while True:
             peers = peers_of(self._group)
             if not members_with_actors(self._group) and find_actor(keeper_name(self._group)) is None:
@@ -529,10 +537,15 @@ class Members:
         The second argument of `change` says whether an earlier request may have taken effect. A rejected request has
         not.
         """
-        why, may_be_done, was_unanswered = "another change is not committed yet", False, False
-        may_be_logged = False  # never reset: a deposed leader may be elected again, and commit what it appended
+        why = "another change is not committed yet"
+        was_unanswered = False
+        # For `change`: the latest request was accepted, or any request went unanswered.
+        may_be_done = False
+        # For an error's outcome: any request was not rejected. This is never reset, because a deposed leader may be
+        # elected again, and commit what it appended.
+        may_be_logged = False
         while True:
-            with _unknown_if(may_be_logged):
+            with _outcome_unknown_if(may_be_logged):
                 view = self._view(deadline_s)
                 wanted = change(view, may_be_done)
             if view.committed:
@@ -547,7 +560,7 @@ class Members:
                     continue
                 if isinstance(answer, ChangeRejected):
                     if answer.reason not in PASSING:
-                        with _unknown_if(may_be_logged):
+                        with _outcome_unknown_if(may_be_logged):
                             reject(answer.reason)
                     why, may_be_done = answer.reason.value, was_unanswered
                 else:
@@ -595,7 +608,8 @@ class Members:
                 return  # the leader will remove itself, or reject the removal because it is the last voter
 
     def _leader_after(self, before: Membership, deadline_s: float) -> MemberId:
-        with _unknown_if(True):
+        """Waits for a leader of a later term than that of `before`, and returns its id."""
+        with _outcome_unknown_if(True):
             while (view := self._view(deadline_s)).term <= before.term:
                 time.sleep(POLL_S)
         return view.leader
@@ -607,7 +621,7 @@ class Members:
         request."""
         reported = ""
         while True:
-            with _unknown_if(True):
+            with _outcome_unknown_if(True):
                 member = self._find_member(member_id, deadline_s)
             if member.voter:
                 return
@@ -678,7 +692,7 @@ def _require_others(view: Membership, replaced: MemberView) -> None:
 
 
 @contextmanager
-def _unknown_if(may_be_done: bool) -> Iterator[None]:
+def _outcome_unknown_if(may_be_done: bool) -> Iterator[None]:
     """Gives an error the outcome "unknown" if the leader may already have accepted the change."""
     try:
         yield

@@ -43,17 +43,20 @@ def restorer_of(options: GroupOptions, where: dict[str, Any], *, rejection: str)
     name = keeper_name(options.group)
     actor_options = {"name": name, "namespace": NAMESPACE, "max_restarts": 0, **IN_NO_GROUP}
     actor_class = restore.RayRestorer.options(**{**actor_options, **where, **own_variables()})
-    while not (made := create_or_find(name, lambda: actor_class.remote(options)))[1]:
+    while True:
+        restorer, was_made = create_or_find(name, lambda: actor_class.remote(options))
+        if was_made:
+            break
         if time.monotonic() >= deadline_s:
             raise AlreadyExists(rejection)
         time.sleep(NAME_POLL_S)
     try:
-        yield made[0]
+        yield restorer
     except BaseException:
-        answer_of(begin(made[0], "release"), RESTORER_TIMEOUT_S)
+        answer_of(begin(restorer, "release"), RESTORER_TIMEOUT_S)
         raise
     finally:
-        end_keeper(options.group, made[0])  # the group is started next, and its keeper needs the name
+        end_keeper(options.group, restorer)  # the group is started next, and its keeper needs the name
 
 
 def ask_restorer(call: Callable[[], Any], timeout_s: float, what: str) -> Any:

@@ -3,6 +3,12 @@
 `stop_group` removes injected faults, tells the *keeper* (the actor that supervises the members) to stop restarting
 them, uploads the last writes if the group has an archive, stops the members, deletes their data if asked to, and
 finally kills the keeper.
+
+Two other things can happen during a shutdown, and the code checks for both between its steps:
+
+- Ray restarts the keeper, which forgets that it was stopped. `Keeper.stop` returns an id of its process to show that.
+- Another shutdown finishes first, and a new group starts under the same name. The keeper's actor name then belongs to
+  another actor (`_has_its_name`), and the members are those of the new group.
 """
 
 from __future__ import annotations
@@ -101,9 +107,8 @@ def stop_group(
         )
         failures += ended
         if find_actor(keeper_name(group)) in (None, keeper):
-            failures += _stop_injector_and_recorder(
-                group
-            )  # the next group would adopt a recorder or injector created meanwhile
+            # Again, because the next group would adopt a recorder or an injector that was created meanwhile.
+            failures += _stop_injector_and_recorder(group)
     finally:
         end_clients(group, keep_unflushed=not (flush or delete_data))
         if keeper is not None:
@@ -154,6 +159,7 @@ def _stop_keeper_and_members(
             return []
         return [NOT_DELETED] if paths is None else _delete(group, paths["data_dir"], timeout_s)
 
+    # None if there is no keeper, or if the keeper did not stop in time. Such a keeper is killed at once.
     process_id = None if keeper is None else answer_of(keeper.stop.remote(), timeout_s)
     if keeper is not None and process_id is None:
         end_keeper(group, keeper)
@@ -163,16 +169,14 @@ def _stop_keeper_and_members(
     if unflushed is not None and process_id is not None and not _has_its_name(group, keeper):
         return [], unflushed  # another shutdown finished first; the members may belong to a new group
     delete_data = delete_data and unflushed is None
-    failures, left = _end_members(group, timeout_s, with_snapshots=not delete_data), delete()
+    failures = _end_members(group, timeout_s, with_snapshots=not delete_data)
+    deletion_failures = delete()
+    may_have_restarted = process_id is not None and answer_of(keeper.stop.remote(), timeout_s) != process_id
     # If another keeper holds the name, another process has shut this group down, and the members are a new group's.
-    if (
-        process_id is not None
-        and answer_of(keeper.stop.remote(), timeout_s) != process_id
-        and _has_its_name(group, keeper)
-    ):
+    if may_have_restarted and _has_its_name(group, keeper):
         end_keeper(group, keeper)
         failures += _end_members(group, timeout_s, with_snapshots=False)
-        left = delete()
+        deletion_failures = delete()
     if delete_data and storage_path:
         LOG.warning(
             "store=%s its archive stays in %s, and a start with that storage_path restores it; only the local data "
@@ -180,7 +184,7 @@ def _stop_keeper_and_members(
             group,
             storage_path,
         )
-    return failures + left, unflushed
+    return failures + deletion_failures, unflushed
 
 
 def _flush(

@@ -27,6 +27,7 @@ def shared_machine(
     if risk is None or len(machines) < size:  # the missing members come first
         return risk
     free = addresses - {*machines.values()}
+    # The member to move: the highest id on the machine with the most members.
     member_id = max(machines, key=lambda each: ([*machines.values()].count(machines[each]), each))
     words = f"member replace {member_id} --node {min(free, default='NODE')}" if has_placement else "member rebalance"
     return f"{risk}; {'' if free else 'add a machine, and then '}spread the members with {shell_command(group, words)}"
@@ -41,8 +42,10 @@ def shared_zone(group: str, rows: Sequence[MemberStatus], nodes: Sequence[RayNod
     if risk is None or len(homes) < size:
         return risk
     counts = Counter(map(zone_of, homes.values()))
+    # The member to move: the highest id in the zone with the most members.
     member_id = max(homes, key=lambda each: (counts[zone_of(homes[each])], each))
     free = (node for node in nodes if not node.draining and node.address not in taken and zone_of(node))
+    # Its new node must be in a zone that still has no majority with one more member.
     node = best_node((each for each in free if counts[zone_of(each)] + 1 < majority(size)), [*homes.values()])
     command = shell_command(group, f"member replace {member_id} --node {node.address if node else 'NODE'}")
     return f"{risk}; {'' if node else 'add a node in a zone without a member, and then '}run {command}"

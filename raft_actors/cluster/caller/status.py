@@ -152,6 +152,7 @@ class MemberStatus:
 
 
 _PEER_COLUMNS: Final = frozenset(field.name for field in fields(MemberStatus)) - {"id", "directory_id", "incarnation"}
+"""The fields of `MemberStatus` that are copied from the key of the same name in a peer's answer."""
 
 
 def group_status(name: str, timeout_s: float = ASK_TIMEOUT_S) -> tuple[MemberStatus, ...]:
@@ -175,18 +176,20 @@ def status_and_phase(name: str, timeout_s: float = ASK_TIMEOUT_S) -> tuple[tuple
 
 def _with_memory_kills(group: str, rows: Sequence[MemberStatus]) -> tuple[MemberStatus, ...]:
     """Adds the kills by Ray's memory monitor. They come from Ray's head, because the keeper may be a victim too."""
-    keepers = (why := memory_kill(keeper_name(group))) and f"the keeper {why}"
+    keeper_kill = memory_kill(keeper_name(group))
+    keeper_failure = keeper_kill and f"the keeper {keeper_kill}"
 
     def completed(row: MemberStatus) -> MemberStatus:
         actors = {"peer": peer_name(group, MemberId(row.id)), "server": server_name(group, MemberId(row.id))}
         kill = next((f"its {part} {why}" for part, name in actors.items() if (why := memory_kill(name))), None)
         error = (kill or SILENT) if row.error == SILENT else row.error
-        return replace(row, memory_kill=kill, error=error, keeper_failure=row.keeper_failure or keepers)
+        return replace(row, memory_kill=kill, error=error, keeper_failure=row.keeper_failure or keeper_failure)
 
     return tuple(map(completed, rows))
 
 
 def _status_rows(answers: Sequence[MemberAnswers], progress: StartProgress | None) -> tuple[MemberStatus, ...]:
+    """Builds the rows from the members' answers, and adds what the keeper knows, if the keeper has answered."""
     rows = with_missing_members([status_of(row) for row in answers], {} if progress is None else waited_for(progress))
     if progress is None:
         return rows
@@ -254,6 +257,7 @@ def with_missing_members(statuses: Sequence[MemberStatus], waited_for: Mapping[i
 
 
 def voters_of(rows: Sequence[MemberStatus]) -> Sequence[int]:
+    """Returns the voters according to the member with the highest term and commit index; empty if unknown."""
     knows_most = max(rows, key=lambda status: (status.term, status.commit_index or 0), default=None)
     return (knows_most and knows_most.voters) or ()
 

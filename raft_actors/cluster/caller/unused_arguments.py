@@ -30,10 +30,11 @@ def unused_requests(
     repetition.require_same_origin(options, running.get("origin"))
     given: Mapping[str, Any] = options.public()
     if not was_running and all(given[name] == running[name] for name in REQUESTS):
-        return []
+        return []  # the keeper was created with these same requests, so it has applied them or warns itself
     warnings = []
     if (point := options.own_point) is not None:
         is_keepers_point = (running["restore_from"], running["restore_point"]) == (None, point)
+        # A running group cannot go back. The request is harmless only if the group has gone back there before.
         if options.restore_again or not (is_keepers_point or point in rollbacks()):
             raise repetition.runs_already(options)
         warnings.append(repetition.repeated_point(options))
@@ -45,7 +46,10 @@ def unused_requests(
 
 
 def unused_code(options: GroupOptions, running: Mapping[str, Any]) -> Iterator[str]:
-    """Only names are compared, and a class may have been renamed, so a difference is no error."""
+    """Yields a warning if the start names another state machine or storage than the running group uses.
+
+    Only names are compared, and a class may have been renamed, so a difference is no error.
+    """
     given: Mapping[str, Any] = options.public()
     for name in ("state_machine",) if options.uses_files else ("state_machine", "storage"):
         if given[name] != running[name]:
