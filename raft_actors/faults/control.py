@@ -3,6 +3,9 @@
 For example, `faults.isolate(0)` cuts member 0 off, and `faults.heal()` ends that. The handle forwards each call to the
 store's *injector* actor (injector.py). A member has two processes: its *peer* runs Raft, its *server* the state
 machine.
+
+Network faults are *rules* (model/rules.py), which last until they are removed. A *node* is here a member, a server or a
+labelled client, not a Ray node.
 """
 
 from __future__ import annotations
@@ -348,6 +351,7 @@ class Faults(Words[str | None]):
             raise failures[0]
 
     def _do(self, action: str, node: Node, *arguments: Any) -> Any:
+        """Runs the method `action` of `ProcessFaults` in the injector. "last" begins a fault that has a duration."""
         return self._ask("do", action, node, *arguments)
 
     def _ask(self, method: str, *arguments: Any) -> Any:
@@ -416,7 +420,7 @@ def _connect(name: str, seed: int, timeout_s: float) -> Faults:
     if was_made:
         time.sleep(2 * INJECTOR_POLL_S)  # clients that are already connected poll for the injector
     faults = Faults(name, injector)
-    faults.followers()  # answered when its process is there
+    faults.followers()  # waits until the injector's process has started
     deadline_s = time.monotonic() + timeout_s
     while missing := _running(name) - set(faults.followers()):
         if time.monotonic() > deadline_s:

@@ -6,6 +6,9 @@ A rule's *scope* is the messages that it matches, and it *touches* those that it
 A fault that does nothing lets a test pass without testing anything. A network fault took effect if each of its rules
 touched at least one message in its scope while in force; it definitely did not if a rule let `CALLS_ENOUGH` messages
 pass and touched none. A process, disk or node fault is judged by what was observed afterwards.
+
+The evidence is the message counts that each process reports, which `Totals` adds up. A *column* is one such count, for
+example "offered" (all messages) or "dropped".
 """
 
 from __future__ import annotations
@@ -35,7 +38,9 @@ class Totals:
 
     def __init__(self) -> None:
         self._by_process: dict[str, Sequence[Mapping[str, int | str]]] = {}
+        """Each process's latest counts. The process that has not reported for the longest time comes first."""
         self._gone: dict[Message, dict[str, int]] = {}
+        """The summed counts of the processes that no longer fit in `_by_process`."""
 
     def take(self, report: Report) -> None:
         self._by_process.pop(report.process, None)
@@ -166,6 +171,7 @@ def _measure(fault: Fault, counts: Counts) -> None:
             for rule_counts in matching:
                 rule_counts.count(since)
     effects = {rule_counts.took_effect for rule_counts in by_rule.values()}
+    # The worst result among the rules decides: False before None (unknown) before True.
     fault.took_effect = next((took_effect for took_effect in (False, None, True) if took_effect in effects), None)
 
 
@@ -174,14 +180,16 @@ class _RuleCounts:
     """Messages that one rule reached and touched."""
 
     column: str
+    """The column that counts the messages which the rule touches."""
     reached: int = 0
     """Messages in the rule's scope that no other kind of rule dropped first."""
     touched: int = 0
 
     def count(self, since: Mapping[str, int]) -> None:
-        lost_before = takewhile(
-            lambda loss: loss != self.column, ("cut", "dropped")
-        )  # in the order of faults/model/plan.py
+        """Adds the counts of one kind of message since the fault began."""
+        # A plan applies cuts, then drops, then all other rules (model/plan.py). So a drop never sees the messages that
+        # were cut, and a delay sees neither those nor the dropped ones.
+        lost_before = takewhile(lambda loss: loss != self.column, ("cut", "dropped"))
         self.reached += since["offered"] - sum(since[loss] for loss in lost_before)
         self.touched += since[self.column]
 

@@ -7,6 +7,12 @@ pauses and disk faults are passed on to process_faults.py.
 A rule change returns once all awake processes have applied it, so later messages meet the new rules. A process is awake
 while it keeps polling for orders; otherwise it is dead or paused. A restarted process gets its orders before it sends
 its first message (faults/model/wire.py). A resumed process gets them late, so `resume` waits for that.
+
+For example, `isolate(0)` adds a rule, and `_synchronize` increases the *version* of the orders from 7 to 8. Every
+waiting poll returns with version 8. Each process applies the rules, and polls again with a report that says 8. When all
+awake processes have done so, the call returns.
+
+A *held* message waits in the caller's process at a cut link, until a test delivers or drops it (model/transit.py).
 """
 
 from __future__ import annotations
@@ -67,8 +73,9 @@ class Subscriber:
 
     report: Report
     seen_tick: int
+    """The tick at which the process last showed that it is alive."""
     ended: dict[int, bool] = field(default_factory=dict)
-    """Held messages to deliver or drop, as in `Orders`. Each stays here until the process stops reporting it."""
+    """By number: held messages to deliver (True) or drop (False). Each stays until the process stops reporting it."""
 
 
 class Subscribers:
@@ -80,7 +87,7 @@ class Subscribers:
     def __init__(self, stands_still: Callable[[Node, int], bool]) -> None:
         """`stands_still(node, pid)` tells whether the injector has paused that process. The injector does not wait for
         a paused process, but counts it as awake as soon as it resumes."""
-        self._stands_still = stands_still
+        self._is_process_paused = stands_still
         self._by_process: dict[str, Subscriber] = {}
         self._tick = 0
         self.members: set[int] = set()
@@ -90,7 +97,7 @@ class Subscribers:
         """Advances time by `TICK_S` and forgets the subscribers that have been silent too long."""
         self._tick += 1
         for process, subscriber in list(self._by_process.items()):
-            if self._stands(subscriber):
+            if self._is_paused(subscriber):
                 subscriber.seen_tick = self._tick  # silent only because the injector paused it
             elif self._tick - subscriber.seen_tick >= KNOWN_TICKS:
                 del self._by_process[process]
@@ -102,7 +109,7 @@ class Subscribers:
         subscriber = self._by_process.get(report.process)
         if subscriber is None:
             for process, other in list(self._by_process.items()):
-                if other.report.node == report.node and not self._asks(other):
+                if other.report.node == report.node and not self._is_polling(other):
                     del self._by_process[process]
             subscriber = self._by_process[report.process] = Subscriber(report, self._tick)
         subscriber.report = report
@@ -130,17 +137,17 @@ class Subscribers:
 
     def awake(self) -> list[Subscriber]:
         """Returns the subscribers that a rule change waits for."""
-        return [subscriber for subscriber in self.there() if not self._stands(subscriber)]
+        return [subscriber for subscriber in self.there() if not self._is_paused(subscriber)]
 
     def there(self) -> list[Subscriber]:
         """Returns the awake subscribers and the paused ones, which still hold their messages."""
-        return [subscriber for subscriber in self._by_process.values() if self._asks(subscriber)]
+        return [subscriber for subscriber in self._by_process.values() if self._is_polling(subscriber)]
 
-    def _asks(self, subscriber: Subscriber) -> bool:
+    def _is_polling(self, subscriber: Subscriber) -> bool:
         return self._tick - subscriber.seen_tick < AWAKE_TICKS
 
-    def _stands(self, subscriber: Subscriber) -> bool:
-        return self._stands_still(subscriber.report.node, subscriber.report.pid)
+    def _is_paused(self, subscriber: Subscriber) -> bool:
+        return self._is_process_paused(subscriber.report.node, subscriber.report.pid)
 
 
 class FaultInjector:
@@ -155,6 +162,7 @@ class FaultInjector:
         self._seed = seed
         self._plan = Plan()
         self._version = 1
+        """The version of the orders. A report with this version shows that its process has applied them."""
         self._changed = asyncio.Condition()
         self._totals = Totals()
         self._fault_log = FaultLog(count_injector(group))
@@ -163,6 +171,7 @@ class FaultInjector:
         )
         self._subscribers = Subscribers(self._process_faults.stands_still)
         self._tasks: list[asyncio.Task[None]] = []
+        """The two background loops, which the first poll starts."""
         self._written: set[str] = set()
         """Ids of the faults already written to the run."""
         self._writing = asyncio.Lock()
@@ -260,7 +269,7 @@ class FaultInjector:
         fault = None
         if rules:
             try:
-                fault = self._fault_log.begin(word, _scope(rules), params, now_ns(), rules=rules, counts=before)
+                fault = self._fault_log.begin(word, _target_of(rules), params, now_ns(), rules=rules, counts=before)
             except ValueError:
                 self._plan.set_rules(rules_before)
                 raise
@@ -280,13 +289,13 @@ class FaultInjector:
                     "another one"
                 )
             for node in _nodes(rule):
-                if not await self._may_be(node):
+                if not await self._may_exist(node):
                     raise FaultFailed(
                         f"there is no {node!r} in store {self._group!r}, so no fault was added: pass the number of "
                         "a member that `raft-kv member list` shows"
                     )
 
-    async def _may_be(self, node: Node) -> bool:
+    async def _may_exist(self, node: Node) -> bool:
         """Whether the node is an existing member or server, or any client: a client may connect later."""
         number = member_of_node(node)
         if not isinstance(number, int) or number in self._subscribers.members:
@@ -318,6 +327,7 @@ class FaultInjector:
         await self._settle()
 
     async def _settle(self) -> None:
+        """Distributes the current rules, and then updates the fault log from the fresh counts."""
         await self._synchronize()
         self._fault_log.update(self._plan.rules, self._totals.counts(), now_ns())
 
@@ -367,7 +377,7 @@ class FaultInjector:
             node: A member's number, or its server as in "s0".
             *arguments: The action's own arguments.
         """
-        if action == "last":
+        if action == "last":  # a lasting fault, such as a pause, begins
             await self._synchronize()  # messages from before a pause must not count for rules added during it
         done = await self._process_faults.do(action, node, *arguments)
         if action == "end_fault":
@@ -416,11 +426,11 @@ class FaultInjector:
             for fault in faults:
                 if fault.fault_id not in self._written:
                     self._written.add(fault.fault_id)
-                    recorder.record("faults", _in_run(fault.row(), offset_ns))
+                    recorder.record("faults", _on_the_runs_clock(fault.row(), offset_ns))
             await asyncio.to_thread(recorder.flush)
 
 
-def _in_run(row: Mapping[str, object], offset_ns: int) -> dict[str, object]:
+def _on_the_runs_clock(row: Mapping[str, object], offset_ns: int) -> dict[str, object]:
     """Returns the row with its times converted to the run's clock."""
     times = {name: row[name] for name in ("t_start", "t_end")}
     moved = {name: None if at is None else int(str(at)) + offset_ns for name, at in times.items()}
@@ -434,8 +444,8 @@ def _nodes(rule: Rule) -> set[Node]:
     return {node for node in named if node is not None}
 
 
-def _scope(rules: Sequence[Rule]) -> str:
-    """The links of these rules, for a table."""
+def _target_of(rules: Sequence[Rule]) -> str:
+    """Returns the `target` column of a fault's row, from its first rule: "0,1|2" for a partition, "2", or "0->*"."""
     first = rules[0]
     if isinstance(first, Partition):
         return "|".join(",".join(map(str, side)) for side in first.sides)

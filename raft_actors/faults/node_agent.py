@@ -1,11 +1,16 @@
 """An actor that injects process, disk and memory faults on its own machine. The faults are real, not simulated.
 
 The fault injector (process_faults.py) creates one agent per Ray node, and tells it which pids to act on. A *lasting*
-fault has a duration, and a *subject* that says what it affects: the process's running, its disk, or the object store.
+fault has a duration, and a *subject*, a text that says what the fault affects:
+
+    "run PID"       the process is paused or slowed
+    "disk PID"      the process cannot write files
+    "store PID"     the node's object store is full
+    "lock MEMBER"   the agent holds the lock of the member's data directory, to keep the member down (no duration)
 
 The agent kills only Ray workers and the raylet that started it, each by pid and only after checking what the process
 is. A lasting fault is undone when it expires or on `end_all`. A pause or a disk failure expires on time even if the
-agent itself has died.
+agent itself has died, because a detached shell process, the *guard*, undoes the fault too.
 """
 
 from __future__ import annotations
@@ -54,47 +59,52 @@ class ActiveFaults:
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._undo: dict[str, tuple[Undo, threading.Timer | None]] = {}
-        self._over_ns: dict[str, int] = {}
+        """By subject: the callback that ends the active fault, and the timer that makes it expire."""
+        self._expired_ns: dict[str, int] = {}
         """When each fault expired (ns), kept until `end` reports it."""
 
-    def begin(self, about: str, do: Callable[[], Undo], for_s: float | None) -> None:
+    def begin(self, subject: str, do: Callable[[], Undo], for_s: float | None) -> None:
         """Starts a fault that lasts `for_s` seconds. `do` injects it and returns the undo callback, which runs once. An
         earlier fault with the same subject is undone first, so that `do` sees the healthy state."""
         with self._lock:
-            self.end(about)
+            self.end(subject)
             undo = do()
             timer = None
             if for_s is not None:
-                timer = threading.Timer(for_s, lambda: self._end_this(about, undo))
+                timer = threading.Timer(for_s, lambda: self._expire(subject, undo))
                 timer.daemon = True
                 timer.start()
-            self._undo[about] = undo, timer
+            self._undo[subject] = undo, timer
 
-    def end(self, about: str) -> int | None:
-        """Ends the fault. Returns 0 if it was active, else ns since it expired; None if unknown or already reported."""
+    def end(self, subject: str) -> int | None:
+        """Ends the fault, and returns how many nanoseconds ago the fault ended.
+
+        The result is 0 if this call ended the fault, and more if the fault had expired. It is None if there was no such
+        fault, or if an earlier call has reported its end.
+        """
         with self._lock:
-            over_ns = self._over_ns.pop(about, None)
-            if about not in self._undo:
-                return None if over_ns is None else now_ns() - over_ns
-            undo, timer = self._undo.pop(about)
+            expired_ns = self._expired_ns.pop(subject, None)
+            if subject not in self._undo:
+                return None if expired_ns is None else now_ns() - expired_ns
+            undo, timer = self._undo.pop(subject)
             if timer is not None:
                 timer.cancel()
             undo()
             return 0
 
-    def lasts(self, about: str) -> bool:
-        return about in self._undo
+    def lasts(self, subject: str) -> bool:
+        return subject in self._undo
 
     def end_all(self) -> None:
-        for about in list(self._undo):
-            self.end(about)
+        for subject in list(self._undo):
+            self.end(subject)
 
-    def _end_this(self, about: str, undo: Undo) -> None:
+    def _expire(self, subject: str, undo: Undo) -> None:
         """Expires the fault, unless a newer fault with the same subject has replaced it."""
         with self._lock:
-            if self._undo.get(about, (None, None))[0] is undo:
-                self.end(about)
-                self._over_ns[about] = now_ns()
+            if self._undo.get(subject, (None, None))[0] is undo:
+                self.end(subject)
+                self._expired_ns[subject] = now_ns()
 
 
 class NodeAgent:
@@ -112,7 +122,7 @@ class NodeAgent:
 
     def kill(self, *pids: int) -> bool:
         """Sends SIGKILL to all these processes at once. Returns whether all are gone."""
-        return self._finish([_worker(pid) for pid in pids])
+        return self._kill_processes([_worker(pid) for pid in pids])
 
     def is_gone(self, pid: int) -> bool:
         process = _worker_if_there(pid)
@@ -120,9 +130,9 @@ class NodeAgent:
 
     def kill_rest(self, *pids: int) -> bool:
         """Kill those of these processes that are still there."""
-        return self._finish([process for pid in pids if (process := _worker_if_there(pid)) is not None])
+        return self._kill_processes([process for pid in pids if (process := _worker_if_there(pid)) is not None])
 
-    def _finish(self, processes: Sequence[psutil.Process]) -> bool:
+    def _kill_processes(self, processes: Sequence[psutil.Process]) -> bool:
         for process in processes:
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
@@ -135,7 +145,7 @@ class NodeAgent:
         """Kills the processes and locks the member's directory, so that a restarted process waits until `unlock`."""
         gone = self.kill(*pids)
         if not self.is_locked(member):
-            self._take(member)
+            self._take_lock(member)
         return gone
 
     def is_locked(self, member: int) -> bool:
@@ -146,14 +156,15 @@ class NodeAgent:
         return self._active.end(f"lock {member}") is not None
 
     def stop(self, for_s: float, *pids: int) -> int:
-        """Sends SIGSTOP, for at most `for_s` seconds. Returns ns since the first signal, or 0 unless all stop."""
-        return self._hold_up(lambda process: _stop(process, for_s), for_s, pids)
+        """Sends SIGSTOP, for at most `for_s` seconds. Returns the nanoseconds since the first signal, or 0 if a
+        process did not stop."""
+        return self._begin_run_fault(lambda process: _stop(process, for_s), for_s, pids)
 
     def slow(self, for_s: float, stop_ms: int, run_ms: int, *pids: int) -> int:
         """Keeps stopping and resuming the processes, like a busy machine. Returns like `stop`, once each stops."""
-        return self._hold_up(lambda process: _slow(process, for_s, stop_ms / 1000, run_ms / 1000), for_s, pids)
+        return self._begin_run_fault(lambda process: _slow(process, for_s, stop_ms / 1000, run_ms / 1000), for_s, pids)
 
-    def _hold_up(self, do: Callable[[psutil.Process], Undo], for_s: float, pids: Sequence[int]) -> int:
+    def _begin_run_fault(self, do: Callable[[psutil.Process], Undo], for_s: float, pids: Sequence[int]) -> int:
         processes, begun_ns = [_worker(pid) for pid in pids], list[int]()
         for process in processes:
             self._active.begin(f"run {process.pid}", partial(do, process), for_s)
@@ -257,7 +268,7 @@ class NodeAgent:
     def _path(self, member: int) -> str:
         return member_path(self._data_dir, self._group, MemberId(member))
 
-    def _take(self, member: int) -> None:
+    def _take_lock(self, member: int) -> None:
         """Takes the lock of the member's directory before another process has it. Raises `FaultFailed`."""
         for _ in range(LOCK_TIMES):
             try:
@@ -301,7 +312,8 @@ def _slow(process: psutil.Process, for_s: float, stop_s: float, run_s: float) ->
 
     def run() -> None:
         period_s = stop_s + run_s
-        while not over.wait(period_s - time.monotonic() % period_s):  # all slowed processes of a machine stop together
+        # Wait for the next multiple of the period, so that all slowed processes of a machine stop together.
+        while not over.wait(period_s - time.monotonic() % period_s):
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.suspend()
             over.wait(stop_s)
@@ -404,7 +416,8 @@ def _becomes(process: psutil.Process, state: str) -> bool:
 
 
 def _state(process: psutil.Process) -> str:
-    """Returns the `psutil` status. An unreaped process is `GONE` once its last thread and its locks are."""
+    """Returns the `psutil` status. A zombie counts as `GONE` once its other threads, which keep its file locks
+    alive, have exited."""
     try:
         state = str(process.status())
         return GONE if state == psutil.STATUS_ZOMBIE and process.num_threads() <= 1 else state
@@ -434,7 +447,7 @@ def _flip(path: str, what: str, rng: Random) -> str:
         file.seek(offset)
         (byte,) = file.read(1)
         file.seek(offset)
-        file.write(bytes([byte ^ 1 << rng.randrange(8)]))
+        file.write(bytes([byte ^ (1 << rng.randrange(8))]))
         file.flush()
         os.fsync(file.fileno())
     return f"{name} at byte {offset}"

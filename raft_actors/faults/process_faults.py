@@ -3,6 +3,9 @@
 For `kill(0)`, `ProcessFaults` finds the pids and the Ray node of member 0, asks that node's *agent* actor
 (node_agent.py) to send the signal, and logs whether the fault took effect. A *lasting* fault, such as a pause, is
 tracked until it ends. The argument `node` names a member (`0`) or its server (`"s0"`), as in the network rules.
+
+A lasting fault has a *subject*, the thing that it affects: "run" (whether the process runs), "disk", or "store" (Ray's
+object store). The argument `only` is "peer" or "server" to affect one of a member's two processes, and None for both.
 """
 
 from __future__ import annotations
@@ -92,7 +95,7 @@ class ProcessFaults:
         self._active: dict[tuple[str, Node], _ActiveFault] = {}
         """Lasting faults by their subject and the process."""
         self._down: dict[int, Fault] = {}
-        """Members that are kept down."""
+        """By member: the kill with `stay_down` that keeps the member down until `restart`."""
 
     async def do(self, action: str, node: Node, *arguments: Any) -> Any:
         """Runs one of `ACTIONS` on this node."""
@@ -128,12 +131,12 @@ class ProcessFaults:
         processes = await self._processes(node, only)
         fault = await self._begin("kill", node, processes, {"only": only, "stay_down": stay_down})
         if stay_down:
-            await self._do(fault, processes, "kill_and_lock", _member(node), ends=False)
-            self._is_up(_member(node))  # ends an earlier fault that kept the member down
+            await self._inject(fault, processes, "kill_and_lock", _member(node), ends=False)
+            self._end_downtime(_member(node))  # ends an earlier fault that kept the member down
             self._down[_member(node)] = fault
         else:
-            await self._do(fault, processes, "kill")
-        self._gone(processes)
+            await self._inject(fault, processes, "kill")
+        self._note_killed(processes)
         return True
 
     async def remove_actor(self, node: Node, only: str | None) -> bool:
@@ -143,31 +146,33 @@ class ProcessFaults:
         for each in processes:
             if (actor := await asyncio.to_thread(find_actor, self._name(each))) is not None:
                 ray.kill(actor, no_restart=True)
-        await self._do(fault, processes, "kill_rest")  # Ray may have been faster
-        self._gone(processes)
+        await self._inject(fault, processes, "kill_rest")  # Ray may have been faster
+        self._note_killed(processes)
         return True
 
     async def restart(self, node: Node) -> bool:
-        """Let a member that is kept down run again. Raises `FaultFailed` where an agent that may hold it is silent."""
+        """Lets a member that is kept down run again, and returns whether it was down. Asks all agents, because any may
+        hold the member's directory lock. Raises `FaultUnanswered` if an agent that may hold the lock is silent."""
         member, asked = _member(node), list(self._agents)
         found = await asyncio.gather(
             *(self._ask(node_id, "unlock", member) for node_id in asked), return_exceptions=True
         )
         silent = [node_id for node_id, answer in zip(asked, found, strict=True) if isinstance(answer, BaseException)]
+        # `_ask` removes a dead agent from `_agents`, and the agent's lock died with it.
         if member in self._down and True not in found and any(node_id in self._agents for node_id in silent):
             raise FaultUnanswered(f"no node agent confirmed that member {member} may run again: restart it once more")
-        self._is_up(member)
+        self._end_downtime(member)
         return True in found
 
-    def _is_up(self, member: int) -> None:
+    def _end_downtime(self, member: int) -> None:
         if (fault := self._down.pop(member, None)) is not None:
             fault.ended_ns = now_ns()
 
     async def wipe(self, node: Node) -> bool:
         processes = await self._processes(_member(node), None)
         fault = await self._begin("wipe", node, processes, {})
-        await self._do(fault, processes, "wipe", _member(node))
-        self._gone(processes)
+        await self._inject(fault, processes, "wipe", _member(node))
+        self._note_killed(processes)
         return True
 
     async def damage(self, node: Node, what: str) -> str:
@@ -175,83 +180,83 @@ class ProcessFaults:
         processes = await self._processes(_member(node), None)
         fault = await self._begin("damage", node, processes, {"what": what})
         seed = self._rng.getrandbits(64)
-        where: str = await self._do(fault, processes, "damage", _member(node), what, seed)
+        where: str = await self._inject(fault, processes, "damage", _member(node), what, seed)
         fault.params["where"] = where
-        self._gone(processes)
+        self._note_killed(processes)
         return where
 
     async def kill_node(self, node: Node) -> bool:
         """SIGKILL the raylet beside this member."""
         processes = await self._processes(node, None)
-        if _machine(processes) == self._spared_node_id:
+        if _node_id_of(processes) == self._spared_node_id:
             raise FaultFailed(
                 f"{node} is on the injector's own node, which is never killed: choose a member on another node"
             )
         fault = await self._begin("kill_node", node, processes, {})
         try:
-            await self._do(fault, processes, "kill_raylet")
+            await self._inject(fault, processes, "kill_raylet")
         except FaultUnanswered:  # the agent is a process of that node, and may have died before its answer left
-            fault.ended_ns = None
-            fault.took_effect, fault.ended_ns = await _is_lost(_machine(processes)), now_ns()
+            fault.ended_ns = None  # so that the injector does not write the fault to the run during the wait
+            fault.took_effect, fault.ended_ns = await _is_lost(_node_id_of(processes)), now_ns()
             if not fault.took_effect:
                 raise
         return True
 
-    def _gone(self, processes: Mapping[Node, _Process]) -> None:
+    def _note_killed(self, processes: Mapping[Node, _Process]) -> None:
         """Reports these processes as killed and ends their "run" and "disk" faults."""
         for process in processes.values():
             self._notify_gone(process.node_id, process.pid)
-        self._over([*self._take("run", processes), *self._take("disk", processes)], now_ns())
+        self._log_ends([*self._pop_active("run", processes), *self._pop_active("disk", processes)], now_ns())
 
     # -- what lasts ---------------------------------------------------------------------------------------------------
 
     async def last(self, node: Node, kind: str, for_s: float, only: str | None, *arguments: Any) -> bool:
         """Begin a fault that lasts: pause, slow, fail_disk, fill_object_store."""
-        what, action = LASTING[kind]
-        processes = await self._processes(node, only if what == "run" else "peer")
-        if what == "store":
-            arguments = (await asyncio.to_thread(_store_bytes, _machine(processes)),)
-        await self._end(what, processes)
+        subject, action = LASTING[kind]
+        processes = await self._processes(node, only if subject == "run" else "peer")
+        if subject == "store":
+            arguments = (await asyncio.to_thread(_store_bytes, _node_id_of(processes)),)
+        await self._end(subject, processes)
         fault = await self._begin(kind, node, processes, {"for_s": for_s, "only": only})
 
-        def lasts() -> None:
+        def note_as_active() -> None:
             until_ns = fault.began_ns + int(for_s * 1e9)
             for each, process in processes.items():
-                self._active[what, each] = _ActiveFault(fault=fault, process=process, until_ns=until_ns)
+                self._active[subject, each] = _ActiveFault(fault=fault, process=process, until_ns=until_ns)
 
-        lasts()
+        note_as_active()
         try:
-            done = await self._do(fault, processes, action, for_s, *arguments, ends=False)
+            done = await self._inject(fault, processes, action, for_s, *arguments, ends=False)
         except BaseException:
             fault.ended_ns = None  # the fault ends only when any partial effect is undone
             with contextlib.suppress(FaultFailed):
-                await self._end(what, processes)
+                await self._end(subject, processes)
             raise
-        if what == "disk":
-            fault.took_effect = None  # it hits the next write
-        if what == "run":  # a busy machine may stop the process a second late; the fault begins then
-            fault.began_ns = now_ns() - int(done)
-            lasts()
+        if subject == "disk":
+            fault.took_effect = None  # unknown until the process tries to write
+        if subject == "run":  # a busy machine may stop the process a second late; the fault begins then
+            fault.began_ns = now_ns() - int(done)  # the agent has returned the nanoseconds since its first signal
+            note_as_active()
         return True
 
     async def end_fault(self, node: Node, kind: str) -> bool:
         """Ends the node's fault of this kind. Returns whether it was still active."""
-        what, _ = LASTING[kind]
-        meant = _parts(node, None if what == "run" else "peer")
-        return await self._end(what, [each for each in meant if self._find(kind, each) is not None])
+        subject, _ = LASTING[kind]
+        meant = _process_names(node, None if subject == "run" else "peer")
+        return await self._end(subject, [each for each in meant if self._find(kind, each) is not None])
 
-    async def _end(self, what: str, nodes: Iterable[Node]) -> bool:
-        """Ends these nodes' faults with the subject `what`. Returns whether any was still active."""
-        ended = self._take(what, nodes)
+    async def _end(self, subject: str, nodes: Iterable[Node]) -> bool:
+        """Ends these nodes' faults with this subject. Returns whether any was still active."""
+        ended = self._pop_active(subject, nodes)
         if not ended:
             return False
         pids = [active.process.pid for active in ended]
-        ago_ns = None
+        ago_ns = None  # how long ago the fault ended, according to the agent; 0 if this call ends it
         await self._check_disks(ended)
         try:
-            ago_ns = await self._ask(ended[0].process.node_id, "end", what, *pids, within_s=END_S)
+            ago_ns = await self._ask(ended[0].process.node_id, "end", subject, *pids, within_s=END_S)
         finally:
-            self._over(ended, now_ns() - (ago_ns or 0))
+            self._log_ends(ended, now_ns() - (ago_ns or 0))
         return bool(ago_ns == 0)
 
     async def _check_disks(self, active: Iterable[_ActiveFault]) -> None:
@@ -265,11 +270,11 @@ class ProcessFaults:
         failed = [each for each in active if each.fault.kind == "fail_disk" and "refused" not in each.fault.params]
         await asyncio.gather(*(check(each.fault, each.process) for each in failed))
 
-    def _take(self, what: str, nodes: Iterable[Node]) -> list[_ActiveFault]:
+    def _pop_active(self, subject: str, nodes: Iterable[Node]) -> list[_ActiveFault]:
         """Removes and returns the lasting faults of these processes."""
-        return [self._active.pop((what, node)) for node in nodes if (what, node) in self._active]
+        return [self._active.pop((subject, node)) for node in nodes if (subject, node) in self._active]
 
-    def _over(self, ended: Sequence[_ActiveFault], at_ns: int) -> None:
+    def _log_ends(self, ended: Sequence[_ActiveFault], at_ns: int) -> None:
         """Sets the end time of each of these faults that is no longer active in any process."""
         for fault in {id(active.fault): active.fault for active in ended}.values():
             if all(active.fault is not fault for active in self._active.values()):
@@ -277,12 +282,12 @@ class ProcessFaults:
 
     async def expire(self) -> None:
         """Ends the expired faults, and asks their agents when they actually ended."""
-        for (what, node), active in list(self._active.items()):
+        for (subject, node), active in list(self._active.items()):
             if now_ns() >= active.until_ns:
                 async with self._mutexes[_member(node)]:
-                    if self._active.get((what, node)) is active:
+                    if self._active.get((subject, node)) is active:
                         with contextlib.suppress(FaultFailed):  # the guard process ended the fault, or the node died
-                            await self._end(what, [node])
+                            await self._end(subject, [node])
 
     async def end_all(self) -> None:
         """Ends all lasting faults, on all machines at once, with a short timeout for unresponsive agents."""
@@ -292,9 +297,9 @@ class ProcessFaults:
         await asyncio.gather(
             *(self._ask(node_id, "end_all", within_s=END_S) for node_id in list(self._agents)), return_exceptions=True
         )
-        self._over(ended, now_ns())
+        self._log_ends(ended, now_ns())
         for member in list(self._down):
-            self._is_up(member)
+            self._end_downtime(member)
 
     # -- inside -------------------------------------------------------------------------------------------------------
 
@@ -302,20 +307,22 @@ class ProcessFaults:
         self, kind: str, node: Node, processes: Mapping[Node, _Process], params: Mapping[str, Any]
     ) -> Fault:
         """Logs the fault's start once the machine's agent is ready; creating the agent may take a second."""
-        await self._ask(_machine(processes), "ping")
+        await self._ask(_node_id_of(processes), "ping")
         return self._fault_log.begin(kind, str(node), params, now_ns())
 
-    async def _do(
+    async def _inject(
         self, fault: Fault, processes: Mapping[Node, _Process], action: str, *arguments: Any, ends: bool = True
     ) -> Any:
         """Has the machine's agent run the action, and records whether it took effect. Raises `FaultFailed` if not.
 
         If the process was already gone (`TargetGone`), there was no fault: the caller learns that, and the run stays
         valid. The run also stays valid if the action's outcome is unknown.
+
+        `ends` is False for a fault that continues after the action, such as a pause.
         """
         pids = [process.pid for process in processes.values()]
         try:
-            done = await self._ask(_machine(processes), action, *arguments, *pids)
+            done = await self._ask(_node_id_of(processes), action, *arguments, *pids)
         except FaultUnanswered:
             fault.ended_ns = now_ns()
             raise
@@ -370,7 +377,7 @@ class ProcessFaults:
     async def _processes(self, node: Node, only: str | None) -> dict[Node, _Process]:
         """Finds the target processes by asking their actors, or, if they are paused, from the record of the pause."""
         found = {}
-        for each in _parts(node, only):
+        for each in _process_names(node, only):
             found[each] = self._stopped(each) or await self._ask_process(each)
         return found
 
@@ -389,7 +396,7 @@ class ProcessFaults:
         return _Process(pid=answer["pid"], node_id=answer["node_id"])
 
 
-def _parts(node: Node, only: str | None) -> list[Node]:
+def _process_names(node: Node, only: str | None) -> list[Node]:
     """Returns the names of the target processes, the peer first."""
     member = _member(node)
     peer, server = member, f"s{member}"
@@ -398,7 +405,7 @@ def _parts(node: Node, only: str | None) -> list[Node]:
     return [peer] if only == "peer" else [server]
 
 
-def _machine(processes: Mapping[Node, _Process]) -> str:
+def _node_id_of(processes: Mapping[Node, _Process]) -> str:
     return next(iter(processes.values())).node_id
 
 

@@ -70,6 +70,7 @@ class _LinkRules:
     known: bool = False
     """Whether the fields below reflect the current rules."""
     healthy: bool = True
+    """Whether no rule can affect these messages."""
     cut: bool = False
     held: bool = False
     drop: Drop | None = None
@@ -353,6 +354,7 @@ class Plan(Words[tuple[Rule, ...]]):
         return link
 
     def _match_rules(self, link: _LinkRules, message: Message) -> None:
+        """Fills `link` with the rules that match the message. Rules are oldest first, so the newest of a kind wins."""
         link.cut = link.held = False
         link.drop = link.delay = link.reorder = link.duplicate = link.unavailable = None
         link.known = link.healthy = True
@@ -379,6 +381,7 @@ class Plan(Words[tuple[Rule, ...]]):
                         f"{rule} is an unknown kind of rule: "
                         "use one of the rule classes in raft_actors.faults.model.rules"
                     )
+            # `Unavailable` only says how soon a cut call fails, so by itself it affects no message.
             link.healthy = link.healthy and isinstance(rule, Unavailable)
 
 
@@ -409,13 +412,14 @@ def _draw(link: _LinkRules, rng: Random) -> FaultEffect:
 
 
 def _lateness(link: _LinkRules, rng: Random) -> int:
+    """Draws the delay of one delivery, in milliseconds."""
     late_ms = 0
     if link.delay:
         late_ms = rng.randint(*link.delay.ms)
         link.counts.delayed += late_ms > 0
     if link.reorder and rng.random() < link.reorder.probability:
         least, most = link.reorder.late_ms
-        by_ms = least + rng.randint(0, rng.randint(0, most - least))
+        by_ms = least + rng.randint(0, rng.randint(0, most - least))  # two draws make short delays likelier
         link.counts.reordered += by_ms > 0
         late_ms += by_ms
     return late_ms

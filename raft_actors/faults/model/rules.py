@@ -118,6 +118,7 @@ class Rule:
         return row
 
     def _is_on(self, src: Node, dst: Node) -> bool:
+        """Whether the rule applies to the link from `src` to `dst`."""
         if not (_covers(self.src, src) and _covers(self.dst, dst)):
             return False
         return (
@@ -234,6 +235,7 @@ def member_of_node(node: Node) -> Node:
 
 
 def _covers(named: Node | None, node: Node) -> bool:
+    """Whether a rule's `src` or `dst` selects this node. None selects all nodes, and a member its server too."""
     return named is None or named in (node, member_of_node(node))
 
 

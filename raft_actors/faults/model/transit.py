@@ -58,7 +58,8 @@ class Transit:
         """A heap of (due time, sequence number to keep ties in order, callback)."""
         self._held: dict[int, _Held] = {}
         self._undecided: list[tuple[Message, int, Do, Do]] | None = None
-        """Messages that departed before the rules were known; None: they are known."""
+        """The messages that departed before the rules were known, as (message, size, arrive, lost). None once the rules
+        are known."""
 
     def wait_for_rules(self) -> None:
         """Queues all messages from now on, until the next `set_rules` supplies the rules."""
@@ -74,7 +75,8 @@ class Transit:
                 self._undecided.append((message, size_bytes, arrive, lost))
             return False
         outcome = self.plan.outcome(message, self._rng, size_bytes)
-        if outcome.held_until_healed or outcome.delays_ms != (0,):
+        is_untouched = not outcome.held_until_healed and outcome.delays_ms == (0,)  # one delivery, without delay
+        if not is_untouched:
             if len(self._late) + len(self._held) >= UNDER_WAY_MAX:
                 self._later(now_ms, lost)
             elif outcome.held_until_healed:
@@ -83,7 +85,7 @@ class Transit:
             elif outcome.delays_ms:
                 for delay_ms in outcome.delays_ms:
                     self._later(now_ms + delay_ms, arrive)
-            else:
+            else:  # no delivery: the message is lost, and its caller is told so later
                 told_ms = self._rng.randint(*UNTOLD_MS) if outcome.fails_after_ms is None else outcome.fails_after_ms
                 self._later(now_ms + told_ms, lost)
             return False

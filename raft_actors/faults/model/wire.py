@@ -1,14 +1,18 @@
 """Applies injected network faults to the outgoing Ray calls of one process, in a group started with `faults=True`.
 
-Raft peers and clients send each call through a `Wire` (actors.py). `FaultyWire` drops, delays, duplicates or holds the
-request and the reply. It gets the rules from the *injector*, the actor that `raft_actors.faults` controls. A *node* is
-here a member or a labelled client.
+Raft peers and clients send each call through a `Wire` (network/actors.py). `FaultyWire` drops, delays, duplicates or
+holds the request and the reply, and has a thread that makes the late deliveries. A second thread (`_Subscriber`) gets
+the rules from the *injector*, the actor that `raft_actors.faults` controls. A *node* is here a member or a labelled
+client.
 
-These calls keep the guarantees of Ray's calls, so a fault produces only schedules that Ray could produce too. A call
-ends at most once for its caller. A lost answer does not tell whether the call ran. A call to a dead process fails, cut
-off or not, because Ray reports the death. A duplicated request is a second call to the same actor, skipped if the first
-is over. Its answer is dropped: it may come from the actor's next process, which knows nothing of the first delivery and
-would report a definite "not done".
+These calls keep the guarantees of Ray's calls, so a fault produces only schedules that Ray could produce too:
+
+- A call ends at most once for its caller.
+- A lost answer does not tell whether the call ran.
+- A failure that Ray reports, such as the death of the called process, reaches the caller even across a cut.
+- A duplicated request is a second call to the same actor, and is skipped if the first call is over. The duplicate's
+  answer is dropped: it may come from the actor's next process, which knows nothing of the first delivery and would
+  report a definite "not done".
 
 Every process polls for its rules and has no method to receive them. So a group without faults has no entry point for
 them, and a client in a driver, which is no actor, subscribes like any other process. Messages wait for the first
@@ -57,11 +61,15 @@ class _Call:
     dst: Node
     method: str
     begin: Begin
+    """Makes the real Ray call, and returns its future."""
     ended: Ended
+    """The caller's callback, which receives the completed future."""
     begun: bool = False
+    """Whether `_begin_late` has made the real call, so that a further delivery is the duplicate."""
     answered: bool = False
     """Whether a first answer has arrived or is in flight. Ray runs a call once, so no duplicate may run after that."""
     over: bool = False
+    """Whether the call has ended for its caller, with an answer or as lost."""
 
 
 class FaultyWire:
@@ -75,7 +83,7 @@ class FaultyWire:
         self.end: Final[Future[None]] = Future()
         """Done once the wire is closed."""
         self._subscriber: threading.Thread | None = None
-        self._thread = threading.Thread(target=self._run, name=f"faulty wire of {node}", daemon=True)
+        self._thread = threading.Thread(target=self._deliver_until_closed, name=f"faulty wire of {node}", daemon=True)
         self._thread.start()
 
     def send(self, dst: Node, method: str, size_bytes: int, begin: Begin, ended: Ended) -> None:
@@ -135,6 +143,8 @@ class FaultyWire:
     # -- inside -------------------------------------------------------------------------------------------------------
 
     def _depart(self, message: Message, size_bytes: int, arrive: Do, lost_: Do) -> bool:
+        """Returns True if the caller must deliver the message now. Otherwise the wire's thread calls `arrive` or
+        `lost_` later, unless the wire is closed."""
         with self._changed:
             if self.closed:
                 return False
@@ -156,6 +166,7 @@ class FaultyWire:
             future.add_done_callback(partial(self._answered, call))
 
     def _answered(self, call: _Call, future: Future[Any]) -> None:
+        """Sends the real call's answer back through the rules, as the reply."""
         call.answered = True
         if future.exception() is not None:
             self._end(call, future)
@@ -166,6 +177,7 @@ class FaultyWire:
             end()
 
     def _end(self, call: _Call, future: Future[Any]) -> None:
+        """Passes the outcome to the caller, at most once."""
         with self._changed:
             first, call.over = not (call.over or self.closed), True
         if first:
@@ -174,7 +186,7 @@ class FaultyWire:
     def _lose(self, call: _Call) -> None:
         self._end(call, lost())
 
-    def _run(self) -> None:
+    def _deliver_until_closed(self) -> None:
         while True:
             with self._changed:
                 if self.closed:
@@ -244,19 +256,20 @@ class _Subscriber:
         self._connection: str | None = None
         """The Ray connection last seen."""
         self._version = 0
+        """The version of the orders in force; 0 before this injector's first orders."""
         self._injector: Any = None
 
     def run(self) -> None:
-        waits = True
+        is_first_poll = True
         while not self._wire.closed:
             answered = False
             try:
                 answered = self._is_connected() and self._poll()
             except Exception as failure:  # survive any error of Ray: the node's messages may wait for this thread
                 log.debug("%s: asking the injector failed: %r", self._wire.node, failure)
-            if waits and not answered:  # the injector is missing or stalled
+            if is_first_poll and not answered:  # the injector is missing or stalled: release the waiting messages
                 self._wire.set_rules(())
-            waits = False
+            is_first_poll = False
             if not answered:
                 wait((self._wire.end,), INJECTOR_POLL_S)
         with contextlib.suppress(RayError, RuntimeError, OSError):
