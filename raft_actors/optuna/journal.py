@@ -8,6 +8,12 @@ gets number 3, and a worker that still runs the lost trial would write its value
 field `after` of each record names the last record that its writer had read. All readers skip a record whose `after` is
 not in the journal. The writer of such a record raises `HistoryGone` at its next read, which Optuna makes after every
 append.
+
+A record is one queue item, `{"format": 1, "id": ID, "after": ID, "json": TEXT}`. If the text is too large for an item,
+it is split over the keys `optuna/NAME/KEY/0`, `/1` and so on, and the item has `key` and `parts` instead of `json`.
+
+A record's *position* counts the records that readers accept, from 0, as Optuna does. Its *number* is the queue's number
+of the item.
 """
 
 from __future__ import annotations
@@ -71,8 +77,10 @@ class JournalBackend(BaseJournalBackend):
         self._after = ""
         """The id of the last record read by this backend, or by the backend that it was pickled from."""
         self._unread: dict[str, bool] = {}
-        """For each record that is known but not read yet: whether it is certainly stored, so a read must find it."""
+        """By id: the records that this backend has written, or has inherited as `_after`, and has not read yet. The
+        value is True once the record is certainly stored, so that a read must find it."""
         self._is_outdated = False
+        """Whether the backend has noticed that records are lost. It is never reset."""
 
     def append_logs(self, logs: list[dict[str, Any]]) -> None:
         """Appends each record once.
@@ -115,7 +123,8 @@ class JournalBackend(BaseJournalBackend):
         """
         with self._lock:
             self._require_history()
-            count, required = min(log_number_from, len(self._numbers)), len(self._numbers)
+            count = min(log_number_from, len(self._numbers))  # the position of the next record
+            required = len(self._numbers)  # the journal must still have every record that was read before
             expected = {record_id for record_id, is_stored in self._unread.items() if is_stored}
         for number, item in self._items_from(count):
             if self._accept(count, number, item):
@@ -148,7 +157,8 @@ class JournalBackend(BaseJournalBackend):
             last = max(page)
 
     def _accept(self, position: int, number: int, item: dict[str, Any]) -> bool:
-        """Returns whether the item is the record at this position. False: its writer had read a lost record."""
+        """Returns whether the item is the record at this position, and if so notes the record as read. False means that
+        readers skip the item, because its writer had read a lost record."""
         if item["format"] > FORMAT:
             raise IncompatibleVersion(
                 f"the journal {self._name!r} has the format {item['format']}, but this version reads only formats up "
@@ -197,7 +207,8 @@ class JournalBackend(BaseJournalBackend):
 
     def _append(self, key: str, text: str, after: str) -> None:
         """Retries the write until its outcome is known, or the timeout has passed."""
-        until_s, unknown = time.monotonic() + self._timeout_s, None
+        until_s = time.monotonic() + self._timeout_s
+        unknown = None  # the latest error whose outcome is unknown
         while unknown is None or time.monotonic() < until_s:
             try:
                 return self._write(key, text, after, until_s)

@@ -63,7 +63,7 @@ def lines_of(frame_name: str, rows: Sequence[Row]) -> Lines:
         some = rows[at : at + LINE_ROWS_MAX]
         try:
             lines.append(_line(frame_name, some))
-        except _MALFORMED:
+        except _MALFORMED:  # find the malformed rows one by one, and keep the others
             fitting = []
             for row in some:
                 try:

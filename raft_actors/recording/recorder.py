@@ -72,6 +72,7 @@ class RunClock:
 
     def is_of(self, other: RunClock | None) -> bool:
         """Whether both clocks belong to the same run."""
+        # `shifted` changes only `utc_start_ns`, so that field is left out of the comparison.
         return other is not None and self.shifted(0) == replace(other, utc_start_ns=self.utc_start_ns)
 
 
@@ -84,7 +85,7 @@ def compare(ours: Callable[[], int], theirs: Callable[[], int]) -> tuple[int, in
     The fastest of several round trips gives the tightest bound: the remote clock was read between the request and the
     reply (Cristian 1989).
     """
-    found = []
+    found = []  # for each round trip: (its duration, how far `theirs` was ahead of its midpoint)
     for _ in range(COMPARISONS):
         asked, answer, arrived = ours(), theirs(), ours()
         found.append((arrived - asked, answer - (asked + arrived) // 2))
@@ -122,14 +123,16 @@ class NullRecorder:
         """Forget the row."""
 
     def flush(self) -> None:
-        """Like `Recorder.flush`."""
+        """Does nothing."""
 
 
 # -- rows on their way ------------------------------------------------------------------------------------------------
 
 
 FETCHED_ROWS_MAX: Final = 50_000
+"""The size of a `FetchedRecorder`'s buffer, in rows."""
 SILENT_S: Final = 10.0
+"""Seconds without a fetch after which a `FetchedRecorder` is disabled."""
 
 
 class RowBuffer:
@@ -140,7 +143,7 @@ class RowBuffer:
         assert rows_max > 0, f"a buffer of {rows_max} rows holds nothing"
         self._rows_max = rows_max
         self._waiting: deque[tuple[str, Row | Lines, int]] = deque()
-        """The buffered rows, each with the name of its frame and its weight."""
+        """The buffered rows, as (frame, rows, weight). The weight is how much the entry counts towards `rows_max`."""
         self._count = 0
         """The sum of the weights. The interpreter switches no thread within a `+=` on an integer."""
         self._shut = False
@@ -204,11 +207,11 @@ class FetchedRecorder:
         self._rows = RowBuffer(FETCHED_ROWS_MAX)
         self._last: tuple[int, list[tuple[str, Lines]]] = 0, []
         """The last batch returned and its number, kept in case the answer was lost."""
-        self._asked_s = -SILENT_S
+        self._fetched_at_s = -SILENT_S
 
     @property
     def enabled(self) -> bool:
-        return self._clock is not None and time.monotonic() - self._asked_s < SILENT_S
+        return self._clock is not None and time.monotonic() - self._fetched_at_s < SILENT_S
 
     def now_ns(self) -> int:
         return 0 if self._clock is None else self._clock.now_ns()
@@ -217,7 +220,7 @@ class FetchedRecorder:
         self._rows.offer(frame, row)
 
     def flush(self) -> None:
-        """Like `Recorder.flush`."""
+        """Does nothing: rows leave only when the run's recorder fetches them."""
 
     def fetch(self, clock: RunClock, after: int) -> tuple[int, list[tuple[str, Lines]], dict[str, int]]:
         """Returns the batch that follows number `after`: its number, its rows, and the drop counts so far by frame.
@@ -226,7 +229,7 @@ class FetchedRecorder:
             self._last = 0, []
             self._rows = RowBuffer(FETCHED_ROWS_MAX)
         self._clock = clock  # its offset may have been corrected
-        self._asked_s = time.monotonic()
-        if self._last[0] <= after:
+        self._fetched_at_s = time.monotonic()
+        if self._last[0] <= after:  # the caller has the last batch; otherwise that batch is sent again
             self._last = after + 1, self._rows.take()
         return *self._last, self._rows.dropped()

@@ -403,6 +403,7 @@ class Fingerprint:
         size_bytes = self.size_bytes - appended.size_bytes
         if self.kind != appended.kind or size_bytes < 0:
             return False
+        # The inverse of `__add__`. A negative exponent divides modulo `PRIME`.
         before = (self.number - appended.number) * pow(256, -appended.size_bytes, PRIME) % PRIME
         return size_bytes >= NUMBER_BYTES or before < 256**size_bytes
 

@@ -2,9 +2,9 @@
 
 The recorder actor (cluster/recorder.py) owns one `RunWriter`. A *frame* is one table of the run (schema.py).
 
-Each frame is a file of JSON lines; meta.json is written at the run's start and end. A row is spooled within about
-`flush_interval_s`, so a SIGKILL loses that interval's rows and may tear the last line. Rows are not synced: a run is a
-measurement, and an fsync competing with the log's would distort it.
+Each frame is a file of JSON lines; meta.json is written at the run's start and end. A row is *spooled* (appended to its
+file) within about `flush_interval_s`, so a SIGKILL loses that interval's rows and may tear the last line. Rows are not
+synced: a run is a measurement, and an fsync competing with the log's would distort it.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ SPOOL_SUFFIX: Final = ".jsonl"
 RUN_NAME = re.compile(r"(?!\.)[A-Za-z0-9_.-]{1,64}")
 
 BUFFER_ROWS_MAX: Final = 100_000
-"""Several seconds of the busiest run seen, should the disk stall."""
+"""The most rows that wait for the disk: several seconds of the busiest run seen."""
 SPOOL_BYTES_MAX: Final = 8 * 1024 * 1024 * 1024
-"""Some 25 million operations; a run that was forgotten must not fill the disk that the logs need."""
+"""The most bytes in a run's files, some 25 million operations. A forgotten run must not fill the logs' disk."""
 FLUSH_INTERVAL_S: Final = 0.5
 
 
@@ -94,6 +94,7 @@ class RunWriter:
         self._files: dict[str, BinaryIO] = {}
         self._written: Counter[str] = Counter()
         self._over_limit: Counter[str] = Counter()
+        """By frame: the rows that were dropped because the run had reached `spool_bytes_max`."""
         self._malformed: Counter[str] = Counter()
         self._first_malformed: str | None = None
         self._clock_bounds: defaultdict[str, int] = defaultdict(int)
@@ -113,7 +114,7 @@ class RunWriter:
         self._buffer.offer(frame, row)
 
     def flush(self) -> None:
-        """Like `Recorder.flush`."""
+        """Does nothing: the thread writes the rows every `flush_interval_s`, and `close` writes the rest."""
 
     def append(self, frame: str, lines: Lines) -> None:
         """Take rows that another process has encoded. They are dropped if the buffer is full."""
@@ -164,7 +165,7 @@ class RunWriter:
         _write_meta(self.directory, self._meta)
 
     def dropped(self) -> dict[str, int]:
-        """Rows dropped so far because the buffer was full, by frame."""
+        """Rows dropped so far because the buffer was full or the run had reached its size limit, by frame."""
         return dict(Counter(self._buffer.dropped()) + self._over_limit)
 
     def __enter__(self) -> Self:

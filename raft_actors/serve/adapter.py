@@ -222,6 +222,8 @@ class Adapter(TaskProcessorAdapter):  # type: ignore[misc]  # Ray has no types
             context = get_replica_context()
         handlers = Handlers(self._handlers, self._concurrency, loop)
         self._consumer = Consumer(self._tasks, handlers, None if context is None else context.replica_tag)
+        # Serve sets `servable_object` after the replica's constructor. A starting replica's first health check will
+        # start the consumer (replica.py).
         is_starting = context is not None and context.servable_object is None
         if is_starting and (instance := replica.instance_of(self._handlers.values())) is not None:
             replica.attach(instance, self._consumer, loop)

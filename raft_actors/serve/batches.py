@@ -6,6 +6,10 @@ claim has ended. consumer.py wraps each claim in a `TaskBatch`; tasks that end a
 One claim holds the items of several tasks. A task that ends removes its own item by key, in a commit that is fenced by
 the claim. The commit that ends the last tasks acknowledges the claim instead. Any item that is still in the claim when
 its last task is over returns to the queue, so no failure of a commit can lose an item.
+
+For example, one claim holds the tasks a, b and c. Task a succeeds, and its commit removes item a. Task b is released,
+so its item stays in the claim. Task c succeeds, and its commit removes item c. The claim is then released, and item b
+returns to the queue. Had b succeeded too, the commit of c would have acknowledged the claim.
 """
 
 from __future__ import annotations
@@ -46,6 +50,7 @@ class ClaimedItem:
     def __init__(self, batch: TaskBatch, position: int, key: str | None, tries: int) -> None:
         self.key: Final = key
         self.tries: Final = tries
+        """How often the item has been claimed, including this claim."""
         self.fence: Final = batch.fence
         self._batch = batch
         self._position = position
@@ -99,7 +104,8 @@ class TaskBatch:
         self.queue: Final = queue
         self.claim: Final = claim
         self.fence: Final = kv.types.LeaseToken(claim.group, claim.id)
-        """With the claim itself as a fence, the local clock would end the claim during an outage."""
+        """The claim's id as a fence, which only the store judges. With the claim object itself as the fence, the local
+        clock would end the claim during an outage."""
         self.allow_pickle: Final = allow_pickle
         self._store = store
         keys_and_tries = enumerate(zip(claim.keys, claim.tries, strict=True))
@@ -109,6 +115,7 @@ class TaskBatch:
         self._releases: list[_Release] = []
         """One for each item whose task is over, and that is still in the claim."""
         self._waiting: list[_Removal] = []
+        """The removals for the next commit."""
         self._committing: asyncio.Task[None] | None = None
 
     @cached_property
@@ -139,11 +146,12 @@ class TaskBatch:
     async def _commit_all(self) -> None:
         """Makes one commit at a time, so that each knows whether it ends the claim."""
         while self._waiting:
-            count = 0
+            count_before = 0
             for _ in range(GATHER_STEPS):
-                if len(self._waiting) in (count, len(self._open)):
+                # Stop gathering if the last step brought no further removal, or if all open items are waiting.
+                if len(self._waiting) in (count_before, len(self._open)):
                     break
-                count = len(self._waiting)
+                count_before = len(self._waiting)
                 await asyncio.sleep(GATHER_STEP_S)
             removals, self._waiting = self._waiting, []
             await self._commit_or_split(removals)

@@ -2,6 +2,9 @@
 
 The thread *claims* as many tasks as it has free slots, and passes each to processing.py. A claim expires if the replica
 dies, and the task returns to the queue. The thread also publishes a status report for metrics and health checks.
+
+There is one *slot* for each task that may run at a time. On the thread's event loop, `_claim` and `_report` run in a
+task group, which `stop` cancels. Each claimed task runs outside that group, so a stop lets it finish.
 """
 
 from __future__ import annotations
@@ -52,6 +55,7 @@ class Consumer:
         self._report_key = consumers_prefix(self._config.queue_name) + name
         self._failures = Failures(f"queue={self._config.queue_name}")
         self._running: set[asyncio.Task[None]] = set()
+        """The `ClaimedTask.process` of each task that is not over."""
         self._stop: Future[None] = Future()
         self._failure: BaseException | None = None
         self._thread = threading.Thread(target=self._run, name="raft-consumer", daemon=True)
@@ -135,15 +139,16 @@ class Consumer:
     async def _claim(self, context: ConsumerContext, queue: kv.types.AsyncQueue, group: asyncio.TaskGroup) -> NoReturn:
         """Claims as many tasks as there are free slots, and starts them. Cancelling this coroutine interrupts the wait
         for tasks, but not a running task."""
-        allow_pickle, occupied = self._config.adapter_config.allow_pickle, set[asyncio.Task[None]]()
-        singles = 0  # the number of items that are claimed one by one
+        allow_pickle = self._config.adapter_config.allow_pickle
+        occupied: set[asyncio.Task[None]] = set()  # one `_occupy_slot` for each slot in use
+        singles = 0  # how many of the next claims take only one item
         while True:
             while len(occupied := {slot for slot in occupied if not slot.done()}) == self._handlers.concurrency:
                 await asyncio.wait(occupied, return_when=asyncio.FIRST_COMPLETED)
             count = 1 if singles else min(self._handlers.concurrency - len(occupied), CLAIMED_AT_ONCE_MAX)
             if (claim := await self._claim_up_to(count, queue)) is None:
                 continue
-            if not may_be_shared(claim):
+            if not may_be_shared(claim):  # return the items, and claim them again one by one
                 singles = len(claim)
                 await claim.release(count_try=False)
                 continue

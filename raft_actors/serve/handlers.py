@@ -69,6 +69,7 @@ class HandlerCall:
         try:
             awaitable = function()
             if self._is_cancelled:
+                # `cancel` came before this coroutine began, when there was no task to cancel yet.
                 (awaitable := asyncio.ensure_future(awaitable)).cancel()
             result = await awaitable
             while inspect.iscoroutine(result):  # an async decorator that does not await what it wraps
@@ -91,6 +92,7 @@ class Handlers:
         self._threads = ThreadPoolExecutor(concurrency, thread_name_prefix="raft-task")
         self._slots = asyncio.Semaphore(concurrency)
         self._acquiring = asyncio.Lock()
+        """Lets one caller at a time acquire slots, so that two callers that need all slots cannot deadlock."""
 
     @asynccontextmanager
     async def slot(self, *, is_alone: bool) -> AsyncIterator[None]:

@@ -17,6 +17,9 @@ task.
 The claim is not used as an `async with` block, because the block would cancel the handler when the local clock says
 that the claim has expired. Only the store decides that. A claim survives an outage of any length, so the handler keeps
 running too.
+
+A *run* is one call of the handler, and the record counts the runs. If a replica crashes, any of its tasks may be the
+cause. So a task whose previous run ended in a crash makes its last run *alone*, holding all of the replica's slots.
 """
 
 from __future__ import annotations
@@ -99,13 +102,16 @@ class ClaimedTask:
         self._item = item
         self._id = item.key or new_task_id()
         self._keys = task_keys(self._config.queue_name, self._id)
+        """The keys at which the record may be: the current form, then the legacy form."""
         self._key = self._keys[0]
+        """The key at which the record was last found."""
         self._record = TaskRecord(name="", created_at=time.time())
         """The task's latest record. An item that the adapter did not enqueue has no record, and is unprocessable."""
         self._version = 0
         """The version of `_record`. Each write of the record is conditional on it. 0 if the store has no record."""
         self._creation_times: set[float | None] = set()
-        """The `created_at` of each record that was read under this id; None stands for a read that found no record."""
+        """The `created_at` of each record that was read under this id; None stands for a read that found no record. A
+        second value means that the record has expired or was replaced."""
         self.call: HandlerCall | None = None
         """The handler's call, once it has started. If it exceeds its time limit, it may outlast `process`."""
 
@@ -143,7 +149,7 @@ class ClaimedTask:
             # a record may belong to a new task that reuses the id of a revoked task.
             if record.status != "PENDING" or self._version > self._item.fence.id:
                 await self._abandon()
-            elif not self._version and self._item.is_shared:
+            elif not self._version and self._item.is_shared:  # the store has no record
                 # Either the item never had a record, or the task was revoked and its record has expired. A shared claim
                 # continues in both cases, so release the item: it is claimed again only if it still exists.
                 await self._item.release(error="the item has no task record")
@@ -159,7 +165,8 @@ class ClaimedTask:
                     )
                 )
             elif runs > 0 and not record.has_raised and runs + 1 == self._config.runs_max and not is_alone:
-                # This task or another on the same replica may have caused the crashes. Running it alone shows which.
+                # The previous run ended in a crash, and one run is left. This task or another on the same replica may
+                # have caused the crashes. Running it alone shows which.
                 return False
             else:
                 await self._run(runs + 1)
@@ -168,6 +175,7 @@ class ClaimedTask:
     # -- running ------------------------------------------------------------------------------------------------------
 
     async def _run(self, run: int) -> None:
+        """Calls the handler and acts on its outcome. `run` counts from 1."""
         if run > 1 and not await self._update(runs=run, has_raised=False):
             return await self._abandon()
         try:
@@ -344,6 +352,7 @@ class ClaimedTask:
     # -- the store ----------------------------------------------------------------------------------------------------
 
     async def _read(self) -> TaskRecord:
+        """Reads the record into `_record` and `_version`. If the store has none, only `_version` changes, to 0."""
         for key in self._keys:
             if (found := await self._store.get_versioned(key)) is not None:
                 self._key, self._record, self._version = key, TaskRecord.from_stored(found.value), found.version

@@ -21,7 +21,7 @@ class Shortage:
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
-        self._began_s = self._rejected_s = -math.inf
+        self._began_s = self._rejected_s = -math.inf  # the times of the shortage's first and latest rejections
 
     def may_wait(self, now_s: float) -> bool:
         """Records a rejection, and returns whether the shortage has lasted less than the timeout."""

@@ -6,6 +6,12 @@ cannot. The record does not expire while the item exists.
 
 A task must be able to finish in a full store, or the queue would never drain. So a finished record has a *shortened*
 form, which fits in the space that removing the task's item frees.
+
+The names in the store are:
+
+    serve/QUEUE                   the queue: one item [args, kwargs] for each task, with the task's id as its key
+    serve/records/QUEUE/TASK_ID   a `TaskRecord`
+    serve/consumers/QUEUE/NAME    a consumer's report
 """
 
 from __future__ import annotations

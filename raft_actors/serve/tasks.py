@@ -29,7 +29,8 @@ from raft_actors.serve.task_records import (
 CLAIMS_MAX: Final = 255
 """The `tries` of every task queue, the most that a store allows. The consumer counts runs itself, and stops sooner."""
 TASKS_AT_ONCE_MAX: Final = 3_000
-"""A commit names at most 10,000 keys and items, and a task with an id of the caller's takes three."""
+"""The most tasks in one `enqueue_many`. A commit names at most 10,000 keys and items, and a task whose id the caller
+chose takes three."""
 NAME_CHARACTERS_MAX: Final = 1_000
 """Limits a task's name. The record must also have space for an error, or the task could never finish."""
 
@@ -121,7 +122,10 @@ class Tasks:
         *,
         has_own_ids: bool,
     ) -> TaskRecord:
-        """Enqueues tasks in one commit. `arguments` has `[args, kwargs]` by task id. Only own ids can be taken."""
+        """Enqueues tasks in one commit. `arguments` has `[args, kwargs]` by task id.
+
+        `has_own_ids` says that the caller chose the ids. Only such ids can be in use already, so only they are checked.
+        """
         time_limit_s = None if time_limit is None else _checked_time_limit(time_limit)
         store, queue_name = await self.connect(), self.config.queue_name
 
