@@ -6,21 +6,24 @@ illegal. This scales to millions of calls. verdict.py calls `judge_by_version` f
 
 The store numbers its writes with one counter over all keys, and a version is that number. So the order of the writes is
 known without a search; it remains to check that reads, values and the clock agree with it. Numbers may be missing: they
-belong to writes that are not in the history.
+belong to writes that are not in the history. The checker knows the numbers of acknowledged writes, and those that a
+call saw or named in a condition that held.
 
-Positions. A call at position p takes effect after the write numbered p and before the next write; the write numbered v
-is at v itself. A call that saw version v of a key has a position in [v, next known number of this key). A call that
-found the key missing is below the key's first number, or where a removal explains it (index.py). The parts of an
-operation (calls with one `op_id`) take effect atomically: a read's interval is the intersection of its parts'
-intervals. A put_many or a commit takes consecutive numbers, and no other call takes effect between them. A commit's
-conditions must hold right before its first number. The checker knows the numbers of acknowledged writes, and those that
-a call saw or named in a condition that held.
+Positions. A call at *position* p takes effect after the write numbered p and before the next write; the write numbered
+v is at v itself. A call that saw version v of a key has a position in [v, next known number of this key). For example,
+if a key was written as 5 and as 9, a get that saw version 5 is at 5, 6, 7 or 8. A call that found the key missing is
+below the key's first number, or where a removal explains it (index.py).
 
-The clock. One sweep over invocations. A call's floor is the largest position of the calls that returned before it
-began. A write needs a number above its floor; a read takes the smallest position in its interval that is not below its
-floor. This greedy choice is exact: a call's upper bound is fixed, its lower bound depends only on calls that returned
-earlier, and smaller positions constrain later calls less. If every call has a position, sorting by position (the write
-first, then its reads by invocation) gives an order; otherwise no order exists.
+Operations on several keys. The *parts* of an operation (calls with one `op_id`) take effect atomically: a read's
+interval is the intersection of its parts' intervals. A put_many or a commit takes consecutive numbers, and no other
+call takes effect between them. A commit's conditions must hold right before its first number.
+
+The clock. The checker visits the calls once, in the order of their invocations. A call's *floor* is the largest
+position of the calls that returned before it began. A write needs a number above its floor; a read takes the smallest
+position in its interval that is not below its floor. So the get above takes position 7 if its floor is 7, and has no
+position if its floor is 9. This greedy choice is exact: a call's upper bound is fixed, its lower bound depends only on
+calls that returned earlier, and smaller positions constrain later calls less. If every call has a position, sorting by
+position (the write first, then its reads by invocation) gives an order; otherwise no order exists.
 
 Unknown outcomes. A put of unknown outcome that no read saw is left out: it need not have happened, and no answer needs
 it. A number that was seen but never acknowledged belongs to such a put, with the value seen and a floor below the
@@ -35,6 +38,9 @@ keys, because they hold in any order. So ILLEGAL always means that no order exis
 exists.
 
 A scan is checked for omitted keys if there is a call for each key that it might have found (history.py).
+
+`judge_by_version` lists the steps. index.py finds which call wrote each number, and `_Order` below checks the values,
+the conditions and the clock.
 """
 
 from __future__ import annotations
@@ -83,7 +89,7 @@ class OrderVerdict:
 
 
 def judge_by_version(calls: Iterable[Call], *, begins_empty: bool = True) -> OrderVerdict:
-    """The verdict on all calls of a run. `begins_empty=False`: keys may hold something from before it."""
+    """Returns the verdict on all calls of a run. Without `begins_empty`, keys may hold values from before the run."""
     index = AnswersIndex(begins_empty)
     fault, count = "", 0
     shown: tuple[Call, ...] = ()
@@ -125,39 +131,45 @@ class _Order:
         for operation in self._index.operations.values():
             if len(operation.numbers) < 2:
                 continue
-            own = sorted(operation.numbers)
-            at = bisect_left(numbers, own[0])
-            for number, found in zip(own, numbers[at : at + len(own)], strict=True):
-                if number != found:
-                    shown = self._index.call_of(own[0]), self._index.call_of(found), self._index.call_of(number)
-                    raise NoOrder(f"number {found} stands between {own[0]} and {number} of one put_many", *shown)
-            self._ranges.append((own[0], own[-1]))
+            own_numbers = sorted(operation.numbers)
+            first = bisect_left(numbers, own_numbers[0])
+            for number, actual in zip(own_numbers, numbers[first : first + len(own_numbers)], strict=True):
+                if number != actual:
+                    shown = (
+                        self._index.call_of(own_numbers[0]),
+                        self._index.call_of(actual),
+                        self._index.call_of(number),
+                    )
+                    raise NoOrder(
+                        f"number {actual} stands between {own_numbers[0]} and {number} of one put_many", *shown
+                    )
+            self._ranges.append((own_numbers[0], own_numbers[-1]))
         self._ranges.sort()
 
     # -- values and conditions ----------------------------------------------------------------------------------------
 
     def _check_values(self, key: KeyAnswers) -> None:
         """Replays the key's writes, and compares each value with the value that reads returned."""
-        value: Hashable = _MISSING
+        value: Hashable = _MISSING  # what the key holds at this point of the replay
         for number in key.numbers:
-            writer, read = self._index.writers.get(number), key.observed_value(number)
+            writer, read_value = self._index.writers.get(number), key.observed_value(number)
             if writer is not None and number in key.removed_at:
                 self._check_removal(key, number, writer, is_there=value is not _MISSING)
                 value = _MISSING
                 continue
             is_append = writer is not None and writer.op is Op.APPEND
-            if writer is None:
-                own = self._index.claimed[number].value if number in self._index.claimed else UNSEEN
+            if writer is None:  # the number was never acknowledged
+                written_value = self._index.claimed[number].value if number in self._index.claimed else UNSEEN
             else:
-                own = self._joined(key, value, writer) if is_append else writer.value
-            if not fits(own, read):
-                fault = f"{key.name}: version {number} was {own!r:.80} and was read as {read!r:.80}"
+                written_value = self._value_after_append(key, value, writer) if is_append else writer.value
+            if not fits(written_value, read_value):
+                fault = f"{key.name}: version {number} was {written_value!r:.80} and was read as {read_value!r:.80}"
                 self._fail_or_leave_undecided(
                     is_append, key, fault, self._index.call_of(key.previous[number]), writer, key.observers[number]
                 )
-            elif is_append and own is UNSEEN and read is not UNSEEN:
+            elif is_append and written_value is UNSEEN and read_value is not UNSEEN:
                 self._index.undecided.add(key.name)
-            value = own if read is UNSEEN else read
+            value = written_value if read_value is UNSEEN else read_value
 
     def _check_removal(self, key: KeyAnswers, number: int, delete: Call, *, is_there: bool) -> None:
         if number in key.seen:
@@ -168,7 +180,7 @@ class _Order:
             fault = f"{key.name}: number {number} removed what was not there"
             self._fail_or_leave_undecided(True, key, fault, self._index.call_of(_number_before(key, number)), delete)
 
-    def _joined(self, key: KeyAnswers, before: Hashable, append: Call) -> Hashable:
+    def _value_after_append(self, key: KeyAnswers, before: Hashable, append: Call) -> Hashable:
         """Returns the value after an append; UNSEEN if it is unknown."""
         given = append.value
         if given is not UNSEEN and appends_as(given) is None:
@@ -176,6 +188,7 @@ class _Order:
         if before is _MISSING:
             return given
         if before is UNSEEN and given is UNSEEN:
+            # The earlier value may be that of a put of unknown outcome, and then have a type that forbids the append.
             if any(key.value_put(operation) is not UNSEEN for operation in key.open_puts):
                 self._index.undecided.add(key.name)
         elif before is UNSEEN or given is UNSEEN:
@@ -188,24 +201,32 @@ class _Order:
             )
         return UNSEEN
 
-    def _fail_or_leave_undecided(self, needs_value: bool, key: KeyAnswers, fault: str, *shown: Call | None) -> None:
-        """Raises `NoOrder`, unless an unrecorded write could explain the mismatch.
+    def _fail_or_leave_undecided(
+        self, depends_on_earlier_value: bool, key: KeyAnswers, fault: str, *shown: Call | None
+    ) -> None:
+        """Raises `NoOrder`, or marks the key as undecided if a write that the replay lacks could explain the mismatch.
 
-        In that case marks the key as undecided.
+        Such a write can explain only a result that depends on the key's earlier value: that of an append or a delete.
         """
-        first = self._index.writers.get(key.numbers[0])
-        was_there = (
+        first_write = self._index.writers.get(key.numbers[0])
+        may_predate_run = (
             not self._index.begins_empty
             and (key.missing is None or key.removed_at)
-            and first is not None
-            and first.op in (Op.APPEND, Op.DELETE)
+            and first_write is not None
+            and first_write.op in (Op.APPEND, Op.DELETE)
         )
-        is_hidden = key.removals or key.open_appends or len(key.open_puts) > len(key.unacknowledged) or was_there
-        if not (needs_value and is_hidden):
+        may_lack_a_write = (
+            key.removals  # a delete without a known number
+            or key.open_appends
+            or len(key.open_puts) > len(key.unacknowledged)  # a put that no call saw
+            or may_predate_run
+        )
+        if not (depends_on_earlier_value and may_lack_a_write):
             raise NoOrder(fault, *shown)
         self._index.undecided.add(key.name)
 
     def _check_conditions(self) -> None:
+        """Checks that each write with `if_version` directly follows that version."""
         for number, call in self._index.writers.items():
             if call.if_version is None:
                 continue
@@ -213,6 +234,7 @@ class _Order:
             before = key.previous[number]
             if before == call.if_version:
                 continue
+            # A delete without a known number can explain only the condition that the key is missing (version 0).
             if call.if_version or not key.removals:
                 fault = f"{key.name}: number {number} was written on version {call.if_version} and follows {before}"
                 raise NoOrder(fault, self._index.call_of(before), call)
@@ -221,31 +243,31 @@ class _Order:
     # -- the clock ----------------------------------------------------------------------------------------------------
 
     def _sweep(self) -> None:
-        """Give each operation the smallest position it can have."""
+        """Gives each operation the smallest position that it can have (see "The clock" at the top of the file)."""
         by_invocation = sorted(self._index.operations.values(), key=lambda operation: operation.invoked)
         by_return = sorted(by_invocation, key=lambda operation: operation.returned)
-        ended, floor = 0, 0
-        holder: OperationAnswers | None = None
+        returned_count, floor = 0, 0
+        floor_setter: OperationAnswers | None = None  # the returned operation whose position is the floor
         for operation in by_invocation:
-            while by_return[ended].returned < operation.invoked:
-                if by_return[ended].position > floor:
-                    holder = by_return[ended]
-                    floor = holder.position
-                ended += 1
+            while by_return[returned_count].returned < operation.invoked:
+                if by_return[returned_count].position > floor:
+                    floor_setter = by_return[returned_count]
+                    floor = floor_setter.position
+                returned_count += 1
             operation.floor = floor
             if operation.numbers:
                 operation.position = max(operation.numbers)
                 if (lowest := min(operation.numbers)) <= floor:
                     raise NoOrder(
                         f"number {lowest} was given to a write that began when {floor} had been reached",
-                        *self._shown(holder, floor),
+                        *self._calls_behind_floor(floor_setter, floor),
                         self._index.call_of(lowest),
                     )
-                self._check_reads(operation, lowest)
+                self._check_commit_reads(operation, lowest)
             elif not operation.is_open:
-                self._place(operation, floor, holder)
+                self._place(operation, floor, floor_setter)
 
-    def _check_reads(self, operation: OperationAnswers, lowest: int) -> None:
+    def _check_commit_reads(self, operation: OperationAnswers, lowest: int) -> None:
         """Checks that a commit's conditions held right before its first number."""
         for call in operation.calls:
             start, end = self._span(call, lowest - 1)
@@ -254,29 +276,31 @@ class _Order:
                 raise NoOrder(
                     fault, call, self._index.call_of(lowest), self._index.call_of(start), self._index.call_of(end)
                 )
-        self._doubt_missing(operation, lowest - 1)
+        self._leave_undecided_if_missing(operation, lowest - 1)
 
-    def _place(self, operation: OperationAnswers, floor: int, holder: OperationAnswers | None) -> None:
-        position, is_open = floor, True
-        while is_open:
+    def _place(self, operation: OperationAnswers, floor: int, floor_setter: OperationAnswers | None) -> None:
+        """Gives an operation without a write number the lowest position, from `floor` on, that fits all its calls."""
+        position, tries_again = floor, True
+        while tries_again:
             spans = [self._span(call, position) for call in operation.calls]
             start, end = max(start for start, _ in spans), min(end for _, end in spans)
-            before, position = position, self._outside(max(start, position))
-            is_open = before < position and position >= end  # a key that was missing may be missing once more, later
+            tried, position = position, self._after_put_many(max(start, position))
+            # The position has moved past these spans. But a key that was missing may be missing again in a later span.
+            tries_again = tried < position and position >= end
         operation.position = position
         if position >= end:
             late = next(call for call, span in zip(operation.calls, spans, strict=True) if span[1] == end)
             early = next(call for call, span in zip(operation.calls, spans, strict=True) if span[0] == start)
             raise NoOrder(
                 f"what was seen ended with write {end}, and this cannot have happened before {position}",
-                *self._shown(holder, floor),
+                *self._calls_behind_floor(floor_setter, floor),
                 *(self._index.call_of(number) for number in (start, position, end)),
                 early,
                 late,
             )
-        self._doubt_missing(operation, position)
+        self._leave_undecided_if_missing(operation, position)
 
-    def _doubt_missing(self, operation: OperationAnswers, position: int) -> None:
+    def _leave_undecided_if_missing(self, operation: OperationAnswers, position: int) -> None:
         """Marks a key as undecided if the operation found it missing and no known removal explains that."""
         for call in operation.calls:
             key = self._index.keys[call.key]
@@ -284,7 +308,7 @@ class _Order:
             if version_seen(call.result) == 0 and newest and newest not in key.removed_at:
                 self._index.undecided.add(key.name)  # a removal of unknown number explains it
 
-    def _outside(self, position: int) -> int:
+    def _after_put_many(self, position: int) -> int:
         """Returns the position; if it falls within a put_many's numbers, returns that put_many's last number."""
         at = bisect_right(self._ranges, (position, NEVER)) - 1
         return max(position, self._ranges[at][1]) if at >= 0 else position
@@ -299,12 +323,12 @@ class _Order:
         at = bisect_right(key.missing_intervals, position, key=itemgetter(1))
         return key.missing_intervals[min(at, len(key.missing_intervals) - 1)]
 
-    def _shown(self, holder: OperationAnswers | None, floor: int) -> list[Call | None]:
+    def _calls_behind_floor(self, floor_setter: OperationAnswers | None, floor: int) -> list[Call | None]:
         """The calls that explain a floor: one that returned at this position, and the write with that number."""
-        if holder is None:
+        if floor_setter is None:
             return []
         seen = max(
-            holder.calls, key=lambda call: (version_seen(call.result) or 0, call.result == Written(version=floor))
+            floor_setter.calls, key=lambda call: (version_seen(call.result) or 0, call.result == Written(version=floor))
         )
         return [self._index.call_of(floor), seen]
 

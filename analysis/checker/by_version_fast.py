@@ -5,10 +5,13 @@ to the full checkers. The store numbers all writes with one counter, and a key's
 can be given a *position* in the order of writes, which must agree with real time.
 
 Write v has position v. A call that saw a version comes after that write and before the key's next; a call that found
-the key missing goes where the key is missing. No call may be below its floor, the largest position of the calls that
-had returned when it began. "Returned before" is transitive, so the floor is the newest version that any of those calls
-wrote or saw, or the delete that one of them must follow. Only that delete depends on a floor, so floors are recomputed
-until they stop rising, usually once.
+the key missing goes where the key is missing. No call may be below its *floor*, the largest position of the calls that
+had returned when it began.
+
+"Returned before" is transitive, so the floor is the newest version that any of those calls wrote or saw, or the delete
+that one of them must follow. For example, a key is put as 3 and deleted as 8. A get with floor 5 that found the key
+missing must follow the delete, and so raises the floor of later calls to 8. Only such a delete depends on a floor, so
+floors are recomputed until they stop rising, usually once.
 """
 
 from __future__ import annotations
@@ -29,36 +32,45 @@ _ROUNDS_MAX: Final = 20
 def plain_calls(ops: pd.DataFrame) -> pd.Series[int] | None:
     """Returns the number of calls per key, if all calls are puts, gets and deletes that have an order. Returns None if
     the other checkers must decide."""
-    asked = ops[ops["op"].isin(KEYED) & (ops["consistency"] != "stale").fillna(True).to_numpy(dtype=bool)]
-    others = asked["leased"].notna() | asked["expires"].notna() | asked["error"].isin(COMPUTED)
-    if not asked["op"].isin(("put", "get", "delete")).all() or others.any() or asked["key"].isna().any():
+    keyed = ops[ops["op"].isin(KEYED) & (ops["consistency"] != "stale").fillna(True).to_numpy(dtype=bool)]
+    # Leases, expiry and rejections need the full checkers.
+    is_special = keyed["leased"].notna() | keyed["expires"].notna() | keyed["error"].isin(COMPUTED)
+    if not keyed["op"].isin(("put", "get", "delete")).all() or is_special.any() or keyed["key"].isna().any():
         return None
-    known = asked[asked["status"] == "ok"]
-    is_missing = (known["found"] == False).fillna(False)  # noqa: E712
-    if known["t_return"].isna().any() or (known["version"].isna() != is_missing).any():
+    acknowledged = keyed[keyed["status"] == "ok"]
+    is_missing = (acknowledged["found"] == False).fillna(False)  # noqa: E712
+    # Every acknowledged call needs a return time, and a version unless it found its key missing.
+    if acknowledged["t_return"].isna().any() or (acknowledged["version"].isna() != is_missing).any():
         return None
-    return asked["key"].value_counts() if _Calls(known).are_in_order() else None
+    return keyed["key"].value_counts() if _Calls(acknowledged).are_in_order() else None
 
 
 class _Calls:
-    """The acknowledged calls as NumPy arrays, with an index of the writes by key and write number."""
+    """The acknowledged calls as NumPy arrays, with an index of the writes by key and write number.
+
+    An array has one element for each call, unless its comment says otherwise. Keys and values are replaced by integers.
+    """
 
     def __init__(self, known: pd.DataFrame) -> None:
         self._keys = known["key"].cat.codes.to_numpy().astype("int64")
         self._versions = known["version"].fillna(0).to_numpy(dtype="int64")
         """The version that each call wrote or saw; 0 if the key was missing."""
         self._values = pd.factorize(known["value"])[0]
-        self._expected = known["if_version"].fillna(-1).to_numpy(dtype="int64")
+        self._if_versions = known["if_version"].fillna(-1).to_numpy(dtype="int64")
+        """Each call's `if_version`; -1 if it has no condition."""
         self._invoked = known["t_invoke"].to_numpy()
         self._returned = known["t_return"].to_numpy(dtype="int64")
         is_put, is_delete = ((known["op"] == op).to_numpy() for op in ("put", "delete"))
-        self._writes = is_put | (is_delete & (self._versions > 0))
-        writes = np.flatnonzero(self._writes)
-        self._by_key = writes[np.lexsort((self._versions[writes], self._keys[writes]))]
-        self._removes = is_delete[self._by_key]
+        self._is_write = is_put | (is_delete & (self._versions > 0))
+        writes = np.flatnonzero(self._is_write)
+        self._sorted_writes = writes[np.lexsort((self._versions[writes], self._keys[writes]))]
+        """The indexes of the calls that write, sorted by key and then by write number."""
+        self._is_removal = is_delete[self._sorted_writes]
+        """For each element of `_sorted_writes`, whether that write is a delete."""
         self._numbers = np.sort(self._versions[writes])
-        # The sorted pairs (key, number), each encoded as one integer that sorts the same way.
-        self._marks = self._marks_of(self._keys[self._by_key], self._versions[self._by_key], "left")
+        """All write numbers, in ascending order."""
+        self._write_codes = self._codes_of(self._keys[self._sorted_writes], self._versions[self._sorted_writes], "left")
+        """For each element of `_sorted_writes`, its key and number as one integer, for binary searches."""
 
     def are_in_order(self) -> bool:
         """Returns True if the calls have an order. False is inconclusive."""
@@ -66,52 +78,66 @@ class _Calls:
             return False
         return self._fit_the_writes() and self._fit_the_clock()
 
-    def _marks_of(self, keys: np.ndarray, numbers: np.ndarray, side: Literal["left", "right"]) -> np.ndarray:
+    def _codes_of(self, keys: np.ndarray, numbers: np.ndarray, side: Literal["left", "right"]) -> np.ndarray:
+        """Encodes each pair (key, number) as one integer that sorts like the pair.
+
+        With `side="right"`, the code is above that of the write with this number, and not above that of the next write.
+        """
         return keys * (len(self._numbers) + 1) + np.searchsorted(self._numbers, numbers, side=side)
 
     def _next_write(self, keys: np.ndarray, numbers: np.ndarray) -> np.ndarray:
-        """Returns for each pair the index in `_by_key` of the next write of that key, or where that would be."""
-        return np.searchsorted(self._marks, self._marks_of(keys, numbers, "right"))
+        """Returns for each pair the index in `_sorted_writes` of the next write of that key, or where that would be."""
+        return np.searchsorted(self._write_codes, self._codes_of(keys, numbers, "right"))
 
-    def _held(self, keys: np.ndarray, indexes: np.ndarray) -> np.ndarray:
+    def _version_before(self, keys: np.ndarray, indexes: np.ndarray) -> np.ndarray:
         """Returns each key's version before the write at this index; 0 if the key was missing."""
-        if not len(self._by_key):
+        if not len(self._sorted_writes):
             return np.zeros(len(keys), dtype="int64")
         before = np.maximum(indexes - 1, 0)
-        writer = self._by_key[before]
-        is_there = (indexes > 0) & (self._keys[writer] == keys) & ~self._removes[before]
-        return np.where(is_there, self._versions[writer], 0)
+        writer = self._sorted_writes[before]
+        has_value = (indexes > 0) & (self._keys[writer] == keys) & ~self._is_removal[before]
+        return np.where(has_value, self._versions[writer], 0)
 
     def _fit_the_writes(self) -> bool:
         """Whether each read saw a value that a put wrote, each delete found its key, and each condition held."""
-        seen = np.flatnonzero(~self._writes & (self._versions > 0))
-        indexes = self._next_write(self._keys[seen], self._versions[seen])
-        if (self._held(self._keys[seen], indexes) != self._versions[seen]).any():
+        reads = np.flatnonzero(~self._is_write & (self._versions > 0))
+        indexes = self._next_write(self._keys[reads], self._versions[reads])
+        if (self._version_before(self._keys[reads], indexes) != self._versions[reads]).any():
             return False
-        if (self._values[self._by_key[indexes - 1]] != self._values[seen]).any():
+        if (self._values[self._sorted_writes[indexes - 1]] != self._values[reads]).any():
             return False
-        held = self._held(self._keys[self._by_key], np.arange(len(self._by_key)))
-        expected = self._expected[self._by_key]
-        if (self._removes & (held == 0)).any() or ((expected >= 0) & (expected != held)).any():
+        previous_versions = self._version_before(self._keys[self._sorted_writes], np.arange(len(self._sorted_writes)))
+        expected = self._if_versions[self._sorted_writes]
+        if (self._is_removal & (previous_versions == 0)).any() or (
+            (expected >= 0) & (expected != previous_versions)
+        ).any():
             return False
-        return not (self._expected[self._versions == 0] > 0).any()
+        # A call that found its key missing cannot have required an existing version.
+        return not (self._if_versions[self._versions == 0] > 0).any()
 
     def _fit_the_clock(self) -> bool:
         """Whether each call has a position that is not below its floor."""
-        ends = np.full(len(self._keys), _NEVER)
+        ends = np.full(len(self._keys), _NEVER)  # for each call, the number of its key's next write
         indexes = self._next_write(self._keys, self._versions)
-        is_there = indexes < len(self._by_key)
-        is_there[is_there] = self._keys[self._by_key[indexes[is_there]]] == self._keys[is_there]
-        ends[is_there] = self._versions[self._by_key[indexes[is_there]]]
+        has_next_write = indexes < len(self._sorted_writes)
+        # The next element of `_sorted_writes` may belong to another key.
+        has_next_write[has_next_write] = (
+            self._keys[self._sorted_writes[indexes[has_next_write]]] == self._keys[has_next_write]
+        )
+        ends[has_next_write] = self._versions[self._sorted_writes[indexes[has_next_write]]]
         by_return = np.argsort(self._returned, kind="stable")
-        begun = np.searchsorted(self._returned[by_return], self._invoked, side="left")
+        # For each call, how many calls had returned when it began.
+        returned_counts = np.searchsorted(self._returned[by_return], self._invoked, side="left")
         missing = np.flatnonzero(self._versions == 0)
         positions = self._versions.copy()
         for _ in range(_ROUNDS_MAX):
-            floors = np.concatenate(([0], np.maximum.accumulate(positions[by_return])))[begun]
+            floor_after_n_returns = np.concatenate(([0], np.maximum.accumulate(positions[by_return])))
+            floors = floor_after_n_returns[returned_counts]
             after_removal = self._after_a_removal(self._keys[missing], floors[missing])
             if (after_removal == positions[missing]).all():
-                fits_order = np.where(self._writes, self._versions > floors, np.maximum(self._versions, floors) < ends)
+                fits_order = np.where(
+                    self._is_write, self._versions > floors, np.maximum(self._versions, floors) < ends
+                )
                 fits_order[missing] = after_removal < _NEVER
                 return bool(fits_order.all())
             positions[missing] = after_removal
@@ -121,10 +147,12 @@ class _Calls:
         """Returns, for each call that found its key missing, the number of the delete that it must follow: 0 if the
         call may stay at its floor, `_NEVER` if the key existed from then on."""
         indexes = self._next_write(keys, floors)
-        removals = np.flatnonzero(self._removes)
-        after = np.searchsorted(removals, indexes)
-        found = np.full(len(keys), _NEVER)
-        is_there = after < len(removals)
-        removal = self._by_key[removals[after[is_there]]]
-        found[is_there] = np.where(self._keys[removal] == keys[is_there], self._versions[removal], _NEVER)
-        return np.where(self._held(keys, indexes) == 0, 0, found)
+        removals = np.flatnonzero(self._is_removal)
+        next_removals = np.searchsorted(removals, indexes)
+        removal_numbers = np.full(len(keys), _NEVER)
+        has_next_removal = next_removals < len(removals)
+        removal = self._sorted_writes[removals[next_removals[has_next_removal]]]
+        removal_numbers[has_next_removal] = np.where(
+            self._keys[removal] == keys[has_next_removal], self._versions[removal], _NEVER
+        )
+        return np.where(self._version_before(keys, indexes) == 0, 0, removal_numbers)

@@ -34,6 +34,7 @@ NAME_SHOWN: Final = 18
 
 
 def asked(call: Call, *, with_key: bool = False) -> str:
+    """Describes a call's request, as in "put 'a' if v3"."""
     words = [call.op.value]
     if with_key:
         words.append(shortened(plain(call.key), NAME_SHOWN))
@@ -45,6 +46,7 @@ def asked(call: Call, *, with_key: bool = False) -> str:
 
 
 def answered(call: Call) -> str:
+    """Describes a call's answer, as in "→ v4"."""
     match call.outcome, call.result:
         case Outcome.UNKNOWN, _:
             return "→ ?"
@@ -113,9 +115,13 @@ def last_returned(calls: Sequence[Call]) -> list[Call]:
 
 
 def why(calls: Sequence[Call], *, is_smallest: bool = True) -> Reason:
-    """Explains why a failing prefix has no order. If two calls contradict each other, the explanation is a proof."""
+    """Explains why a failing prefix has no order. If two calls contradict each other, the explanation is a proof.
+
+    The texts call the call that returned last "framed", because the timeline draws a red frame around it.
+    """
     last = last_returned(calls)
     others = [call for call in calls if call.outcome is Outcome.OK]
+    # The loop below tries these from the end: writes before other calls, and late returns before early ones.
     others.sort(key=lambda call: (isinstance(call.result, Written), call.returned or 0, _version(call.result) or 0))
     for call in last:
         for other in reversed(others):

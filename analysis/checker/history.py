@@ -2,6 +2,14 @@
 
 A history is a list of `Call`s. Each is one operation on one key, with its start and end time, arguments and result, so
 a `put_many` of three keys becomes three calls. Values are recorded as *fingerprints*, hashes that support append.
+
+`calls_of` does the conversion, from the rows of a run's `ops` (raft_actors/recording/schema.py). The row of an
+operation on several keys has up to three more columns:
+
+    parts       {key: [version, fingerprint]} for each key written or found; a commit's delete has no fingerprint
+    conditions  {key: version} that a commit required
+    scanned     the range of keys that a scan or a `delete_prefix` covered
+
 `lanes` lays overlapping calls out in rows, for plots and exports.
 """
 
@@ -206,25 +214,26 @@ def by_key(calls: Iterable[Call]) -> dict[str, list[Call]]:
 
 
 def calls_of(rows: Iterable[Mapping[str, Any]]) -> list[Call]:
-    """The calls of a run's `ops`, in the rows' order; an operation on several keys is one call for each of them, all
-    with its op_id and its times.
+    """Returns the calls of a run's `ops`, in the rows' order.
 
-    A row holds fingerprints of values, enough to compare two values and to compute an append. A scan
-    also counts as finding the history's other keys in its range missing, except keys already gone permanently;
-    otherwise a queue's calls would be quadratic in its jobs. Stale reads are omitted, because they promise nothing that
-    a history could break, and so are operations whose row names no keys: see `unnamed_writes`, `unnamed_reads`. The end
-    of a lease and the expiry of a key have no row, and a `delete_prefix` names no keys; calls of unknown outcome
-    represent them.
+    - An operation on several keys becomes one call for each key, all with the operation's `op_id` and times.
+    - A scan also becomes a get that found nothing, for each key of the history that is in its range but not in its
+      result. Keys that were already gone permanently get none, or a queue's calls would be quadratic in its jobs.
+    - The end of a lease and the expiry of a key have no row, and a `delete_prefix` names no keys. Deletes of unknown
+      outcome represent them.
+    - Stale reads are omitted, because they promise nothing that a history could break.
+    - Operations whose row names no keys are omitted too. `unnamed_writes` and `unnamed_reads` count them.
     """
-    promised = [row for row in rows if row.get("consistency") != "stale"]
-    names = {row["key"] for row in promised if row.get("key") is not None}
-    several = (row[column] for row in promised for column in ("parts", "conditions") if row.get(column))
-    keys = sorted(names.union(*several))
-    gone = _gone(promised)
-    updated = {key for row in promised for key in _updated(row)}
-    updated.update(key for row in promised if row["op"] == _COMMIT for key in _perhaps_added(row))
+    checkable = [row for row in rows if row.get("consistency") != "stale"]
+    single_keys = {row["key"] for row in checkable if row.get("key") is not None}
+    key_groups = (row[column] for row in checkable for column in ("parts", "conditions") if row.get(column))
+    keys = sorted(single_keys.union(*key_groups))
+    gone = _gone_since(checkable)
+    # The keys that may have been appended or added to. Such a write may keep the key's lease or expiry.
+    updated = {key for row in checkable for key in _updated(row)}
+    updated.update(key for row in checkable if row["op"] == _COMMIT for key in _perhaps_added(row))
     calls = []
-    for row in promised:
+    for row in checkable:
         for call in _calls(row, keys, gone):
             calls.append(call)
             if row.get("leased") or row.get("expires"):
@@ -290,15 +299,16 @@ def unnamed_reads(rows: Iterable[Mapping[str, Any]]) -> int:
 _OPS: Final = frozenset({_ADD, *(op.value for op in Op)})
 _WRITES: Final = (Op.PUT.value, Op.APPEND.value, _ADD, _PUT_MANY, _COMMIT)
 _SEVERAL: Final = {_PUT_MANY: Op.PUT, **dict.fromkeys(_SEVERAL_READ, Op.GET)}
+"""Maps each operation on several keys to the operation of its calls."""
 KEYED: Final = frozenset({*_OPS, *_SEVERAL, _COMMIT, _COMPARE, _DELETE_PREFIX})
 """Operations that read or write keys."""
 _NOT_DONE: Final = Outcome.NOT_DONE.value
 
 
-def _gone(rows: Iterable[Mapping[str, Any]]) -> dict[str, int]:
+def _gone_since(rows: Iterable[Mapping[str, Any]]) -> dict[str, int]:
     """Maps keys to the time after which they are missing permanently: the earliest return of a delete that began after
     all of the key's writes had returned."""
-    written: defaultdict[str, float] = defaultdict(lambda: -inf)
+    last_write_returned: defaultdict[str, float] = defaultdict(lambda: -inf)
     deletes = []
     for row in rows:
         if row["op"] == Op.DELETE.value and row["status"] == Outcome.OK.value:
@@ -306,18 +316,20 @@ def _gone(rows: Iterable[Mapping[str, Any]]) -> dict[str, int]:
         elif row["op"] in _WRITES and row["status"] != _NOT_DONE:
             returned = row["t_return"] if row["status"] == Outcome.OK.value else inf
             for key in row.get("parts") or (row["key"],):
-                written[key] = max(returned, written[key])
+                last_write_returned[key] = max(returned, last_write_returned[key])
     gone: dict[str, int] = {}
     for row in deletes:
         key, returned = row["key"], row["t_return"]
-        if row["t_invoke"] > written[key]:
+        if row["t_invoke"] > last_write_returned[key]:
             gone[key] = min(returned, gone.get(key, returned))
     return gone
 
 
 def _calls(row: Mapping[str, Any], keys: Sequence[str], gone: Mapping[str, int]) -> Iterator[Call]:
-    """Yields the calls of one row, which may be none. `keys`: all keys of the history, sorted; `gone`: as `_gone`
-    gives them."""
+    """Yields the calls of one row, which may be none.
+
+    `keys` are all keys of the history, sorted. `gone` maps keys to the time after which they are missing permanently.
+    """
     outcome = Outcome(row["status"])
     returned = row.get("t_return")
     call = partial(
@@ -340,14 +352,15 @@ def _calls(row: Mapping[str, Any], keys: Sequence[str], gone: Mapping[str, int])
         )
     elif row["op"] in (_COMMIT, _COMPARE):
         if outcome is not Outcome.NOT_DONE:
-            yield from _committed(row, partial(call, outcome=outcome))
+            yield from _calls_of_commit(row, partial(call, outcome=outcome))
     elif row["op"] == _DELETE_PREFIX:
         if outcome is not Outcome.NOT_DONE:
             for key in _covered(row["scanned"], keys, row["scanned"]["until"]):
                 yield call(op=Op.DELETE, key=key, outcome=Outcome.UNKNOWN, returned=None)
     elif row["op"] in _SEVERAL:
         op = _SEVERAL[row["op"]]
-        for key, (version, fingerprint) in (_left_out(row, keys, gone) | (row.get("parts") or {})).items():
+        parts = _missing_from_scan(row, keys, gone) | (row.get("parts") or {})  # what a scan found overrides "missing"
+        for key, (version, fingerprint) in parts.items():
             value = _value(fingerprint)
             is_read = op is Op.GET
             found: Result = Found(value=value, version=version) if is_read else Written(version=version)
@@ -360,7 +373,7 @@ def _calls(row: Mapping[str, Any], keys: Sequence[str], gone: Mapping[str, int])
             )
 
 
-def _committed(row: Mapping[str, Any], call: Callable[..., Call]) -> Iterator[Call]:
+def _calls_of_commit(row: Mapping[str, Any], call: Callable[..., Call]) -> Iterator[Call]:
     """Returns the calls of a commit: a conditional write for each changed key, and a read for each other condition."""
     parts, conditions = row.get("parts") or {}, row.get("conditions") or {}
     is_done = row["status"] == Outcome.OK.value
@@ -376,9 +389,11 @@ def _committed(row: Mapping[str, Any], call: Callable[..., Call]) -> Iterator[Ca
             yield call(op=Op.GET, key=key, result=Found(value=UNSEEN, version=conditions[key]))
 
 
-def _left_out(row: Mapping[str, Any], keys: Sequence[str], gone: Mapping[str, int]) -> dict[str, list[Any]]:
-    """The keys in the range of a scan, as parts of its row that say "missing"; without keys that were gone permanently
-    when it began. The parts that the scan found replace them."""
+def _missing_from_scan(row: Mapping[str, Any], keys: Sequence[str], gone: Mapping[str, int]) -> dict[str, list[Any]]:
+    """Returns a part that says "missing" (version 0) for each key in a scan's range; nothing for another operation.
+
+    Keys that were gone permanently when the scan began are left out.
+    """
     scanned, found = row.get("scanned"), row.get("parts")
     if scanned is None or found is None:
         return {}

@@ -1,9 +1,20 @@
 """The first phase of the version-based linearizability checker (by_version.py): finds which call wrote each version.
 
 The store numbers all writes with one counter, and a key's version is that *write number*. A *position* is a place in
-that order. `AnswersIndex` groups the recorded calls by key, operation and write number. A read may have seen version 9
-although no client was told that it wrote 9. The functions below match such *unacknowledged* versions to puts whose
-outcome is unknown, for example after a timeout. A contradiction raises `NoOrder`.
+that order. For example, `put("a", "x")` times out, and a get then returns "x" with version 9. No client was told that
+it wrote 9, so version 9 is *unacknowledged*, and must be matched to that put. A contradiction raises `NoOrder`.
+
+An operation is *open* if its outcome is unknown, like that put. A *part* is an operation's call on one of its keys.
+An operation's *floor* is the largest position of the operations that returned before it began. A key is *undecided* if
+the write numbers alone cannot show whether its calls have an order.
+
+`judge_by_version` calls these in turn:
+
+1. `AnswersIndex.take` groups the calls by key, operation and write number.
+2. `find_unacknowledged` lists each key's unacknowledged versions.
+3. `place_groups` finds the open put_manys that must have happened, and gives their parts numbers.
+4. `find_missing_intervals` finds the positions at which each key may be missing.
+5. `match_puts` matches the remaining unacknowledged versions to open puts, once by_version.py has set the floors.
 """
 
 from __future__ import annotations
@@ -61,6 +72,7 @@ class OperationAnswers:
         """Numbers of its writes, as far as they are known."""
         self.position = 0
         self.floor = 0
+        """`position` and `floor` are set by the sweep in by_version.py."""
 
     def add(self, call: Call) -> None:
         first = self.calls[0]
@@ -96,13 +108,16 @@ class KeyAnswers:
         self.missing_intervals: list[Span] = [(0, NEVER)]
         """The spans in which the key may be missing, in ascending order."""
         self.is_shared = False
-        """Whether a part of a put_many of unknown outcome may have been seen."""
+        """Whether an unacknowledged version may belong to an open put_many that `place_groups` could not decide."""
         self.open_puts: list[OperationAnswers] = []
+        """The puts and put_manys of unknown outcome that write this key."""
         self.open_appends = 0
+        """The number of appends of unknown outcome."""
         self.unacknowledged: list[int] = []
         """Numbers of this run's writes that were seen but never acknowledged, in ascending order."""
 
     def sort(self) -> None:
+        """Computes `numbers`, `next` and `previous` from `named`. Call it again after adding numbers."""
         self.numbers = sorted(self.named)
         self.next = dict(pairwise([*self.numbers, NEVER]))
         self.previous = {
@@ -110,10 +125,12 @@ class KeyAnswers:
         }
 
     def observed_value(self, number: int) -> Hashable:
+        """Returns the value that a get saw at this version; `UNSEEN` if there is none."""
         call = self.observers.get(number)
         return call.result.value if call is not None and isinstance(call.result, Found) else UNSEEN
 
     def value_put(self, operation: OperationAnswers) -> Hashable:
+        """Returns the value that the operation put at this key."""
         return next(call.value for call in operation.calls if call.key == self.name)
 
 
@@ -156,6 +173,7 @@ class AnswersIndex:
             self._take_answer(key, call, operation)
 
     def _take_answer(self, key: KeyAnswers, call: Call, operation: OperationAnswers) -> None:
+        """Indexes the write numbers that a call with a known outcome reveals."""
         match call.op, call.result:
             case (Op.DELETE, Deleted(found=bool(found))) if call.if_version is not None and found != bool(
                 call.if_version
@@ -167,7 +185,7 @@ class AnswersIndex:
                     raise NoOrder(f"two writes have the number {number}", self.writers[number], call)
                 self.writers[number] = call
                 operation.numbers.append(number)
-                self._name(key, number, call)
+                self._add_number(key, number, call)
                 if call.op is Op.DELETE:
                     key.removed_at.add(number)
                 if call.if_version is not None:
@@ -198,12 +216,13 @@ class AnswersIndex:
     def _see(self, key: KeyAnswers, number: int, call: Call) -> None:
         """Records that the call saw this version of the key; 0 means that the key was missing."""
         if number:
-            self._name(key, number, call)
+            self._add_number(key, number, call)
             key.seen.setdefault(number, call)
         elif key.missing is None:
             key.missing = call
 
-    def _name(self, key: KeyAnswers, number: int, call: Call) -> None:
+    def _add_number(self, key: KeyAnswers, number: int, call: Call) -> None:
+        """Records that the call revealed this write number of the key. A number can belong to only one key."""
         if number < 1:
             raise NoOrder(f"{key.name}: the first write has number 1, and this is {number}", call)
         key.named.setdefault(number, call)
@@ -228,12 +247,12 @@ def find_missing_intervals(index: AnswersIndex) -> None:
     for key in index.keys.values():
         if key.numbers:
             removed = [(number, key.next[number]) for number in key.removed_at]
-            key.missing_intervals = _joined(
-                [(0, key.numbers[0]), *removed, *(_span(key, removal, clock) for removal in key.removals)]
+            key.missing_intervals = _merged(
+                [(0, key.numbers[0]), *removed, *(_missing_span(key, removal, clock) for removal in key.removals)]
             )
 
 
-def _span(key: KeyAnswers, removal: OperationAnswers, clock: _Clock) -> Span:
+def _missing_span(key: KeyAnswers, removal: OperationAnswers, clock: _Clock) -> Span:
     """The span in which this removal explains that the key is missing. Ends the version before it, if there was one."""
     floor, ceiling = clock.floor(removal.invoked), clock.ceiling(removal.returned)
     newest = bisect_right(key.numbers, floor) - 1
@@ -243,7 +262,7 @@ def _span(key: KeyAnswers, removal: OperationAnswers, clock: _Clock) -> Span:
     return floor, key.numbers[next_number] if next_number < len(key.numbers) else NEVER
 
 
-def _joined(spans: list[Span]) -> list[Span]:
+def _merged(spans: list[Span]) -> list[Span]:
     """Merges spans that touch or overlap, and returns them in ascending order."""
     joined: list[Span] = []
     for start, end in sorted(spans):
@@ -259,8 +278,10 @@ class _Clock:
 
     def __init__(self, index: AnswersIndex) -> None:
         operations = index.operations.values()
-        self._ended = sorted((each.returned, _reached(each)) for each in operations if not each.is_open)
+        # (return time, highest number written or seen), earliest first. `_floors[n]` is the maximum of the first n.
+        self._ended = sorted((each.returned, _highest_number(each)) for each in operations if not each.is_open)
         self._floors = list(accumulate((reached for _, reached in self._ended), max, initial=0))
+        # (invocation time, lowest number written), latest first. `_ceilings[n]` is the minimum of the first n.
         self._begun = sorted(((each.invoked, min(each.numbers)) for each in operations if each.numbers), reverse=True)
         self._ceilings = list(accumulate((lowest for _, lowest in self._begun), min, initial=NEVER))
 
@@ -273,7 +294,7 @@ class _Clock:
         return self._ceilings[bisect_left(self._begun, -moment, key=lambda begun: -begun[0])]
 
 
-def _reached(operation: OperationAnswers) -> int:
+def _highest_number(operation: OperationAnswers) -> int:
     return max(operation.numbers or [version_seen(call.result) or 0 for call in operation.calls])
 
 
@@ -286,13 +307,14 @@ def find_unacknowledged(index: AnswersIndex) -> None:
     A key has at most one version from before the run, its first, and every number of the run is above all of these.
     Assigning as many versions as possible to the time before the run leaves the fewest for the puts to explain.
     """
-    ceiling = min(index.writers, default=NEVER)
+    ceiling = min(index.writers, default=NEVER)  # becomes the lowest number that must belong to this run
     maybe_before: list[KeyAnswers] = []
     for key in index.keys.values():
         key.sort()
         key.unacknowledged = [number for number in key.numbers if number not in index.writers]
         if index.begins_empty or not key.unacknowledged:
             continue
+        # The key's first version can be from before the run, unless the key was found missing and never deleted.
         if key.unacknowledged[0] == key.numbers[0] and (key.missing is None or key.removals or key.removed_at):
             maybe_before.append(key)
             ceiling = min([ceiling, *key.unacknowledged[1:2]])
@@ -315,17 +337,20 @@ def place_groups(index: AnswersIndex) -> None:
     for operation in index.operations.values():
         if not operation.is_open or len(operation.calls) == 1:
             continue
-        unacknowledged: list[list[int]] = []
+        candidates_by_part: list[list[int]] = []
         is_sure = True
         for call in operation.calls:
             key = index.keys[call.key]
             view = views.get(call.key) or views.setdefault(call.key, _UnacknowledgedView(key))
-            unacknowledged.append(numbers := view.numbers(call.value))
+            numbers = view.numbers(call.value)
+            candidates_by_part.append(numbers)
+            # At most one version may fit this part, and no other write may be able to explain that version.
             is_sure &= len(numbers) < 2 and all(not key.open_appends and view.puts(number) == 1 for number in numbers)
+            # A part that no version fits must not fit the version that was assigned to the time before the run.
             is_sure &= bool(numbers) or not (key.before and fits(call.value, key.observed_value(key.before)))
-        if not any(unacknowledged):
+        if not any(candidates_by_part):
             continue
-        for call, numbers in zip(operation.calls, unacknowledged, strict=True):
+        for call, numbers in zip(operation.calls, candidates_by_part, strict=True):
             if is_sure:
                 operation.numbers += numbers
                 index.claimed.update((number, call) for number in numbers)
@@ -348,15 +373,16 @@ def _number_unseen_parts(index: AnswersIndex, happened: list[OperationAnswers]) 
     for operation in sorted(happened, key=lambda operation: min(operation.numbers)):
         lowest, highest = min(operation.numbers), max(operation.numbers)
         first, beyond = bisect_left(known, lowest), bisect_right(known, highest)
-        around = (
+        # Between the parts that were seen, then below them, then above them, each up to the nearest known number.
+        free_ranges = (
             range(lowest, highest),
             range(known[first - 1] + 1 if first else 1, lowest),
             range(highest + 1, known[beyond] if beyond < len(known) else NEVER),
         )
-        free = (number for numbers in around for number in numbers if number not in index.named)
-        seen = {index.claimed[number].key for number in operation.numbers}
+        free = (number for numbers in free_ranges for number in numbers if number not in index.named)
+        numbered_keys = {index.claimed[number].key for number in operation.numbers}
         for call in operation.calls:
-            if call.key in seen:
+            if call.key in numbered_keys:
                 continue
             number = next(free, None)
             if number is None:
@@ -372,19 +398,21 @@ def match_puts(index: AnswersIndex, key: KeyAnswers) -> None:
     values = [key.observed_value(number) for number in key.unacknowledged]
     any_observed = any(value is not UNSEEN for value in values)
     all_observed = all(value is not UNSEEN for value in values)
-    any_put = any(put.calls[0].value is not UNSEEN for put in puts)
-    all_put = all(put.calls[0].value is not UNSEEN for put in puts)
-    by_value = any_observed and any_put
-    is_exact = (all_observed and all_put) or not by_value
-    free: dict[object, list[OperationAnswers]] = defaultdict(list)
+    any_put_recorded = any(put.calls[0].value is not UNSEEN for put in puts)
+    all_puts_recorded = all(put.calls[0].value is not UNSEEN for put in puts)
+    # Values are compared only if both sides have recorded some. The matching is exact unless they have only some.
+    by_value = any_observed and any_put_recorded
+    is_exact = (all_observed and all_puts_recorded) or not by_value
+    # The puts by value, and by `if_version`. Each list ends with the put that has the lowest floor.
+    unconditional: dict[object, list[OperationAnswers]] = defaultdict(list)
     conditional: dict[int, list[OperationAnswers]] = defaultdict(list)
     for put in sorted(puts, key=lambda put: put.floor, reverse=True):
         condition = put.calls[0].if_version
         if condition is None:
-            free[class_of(put.calls[0].value) if by_value else None].append(put)
+            unconditional[class_of(put.calls[0].value) if by_value else None].append(put)
         else:
             conditional[condition].append(put)
-    could_be_other = (
+    may_have_other_writer = (
         not is_exact
         or key.removals
         or key.is_shared
@@ -392,22 +420,22 @@ def match_puts(index: AnswersIndex, key: KeyAnswers) -> None:
         or any(condition and condition not in key.named for condition in conditional)
     )
     for number, value in zip(key.unacknowledged, values, strict=True):
-        there = conditional.get(key.previous[number], ())
-        if any(put.floor < number and fits(put.calls[0].value, value) for put in there):
+        fitting_conditionals = conditional.get(key.previous[number], ())
+        if any(put.floor < number and fits(put.calls[0].value, value) for put in fitting_conditionals):
             continue
-        rest = free.get(class_of(value) if by_value else None, [])
-        if rest and rest[-1].floor < number:
-            rest.pop()
-        elif could_be_other:
+        candidates = unconditional.get(class_of(value) if by_value else None, [])
+        if candidates and candidates[-1].floor < number:
+            candidates.pop()
+        elif may_have_other_writer:
             index.undecided.add(key.name)
             return
         else:
-            late = [put.calls[0] for put in rest[-1:]]
+            late = [put.calls[0] for put in candidates[-1:]]
             raise NoOrder(f"{key.name}: no call can have written version {number}", key.named[number], *late)
 
 
 class _UnacknowledgedView:
-    """Finds, for each number of a key that no client was told, a put of unknown outcome with the same value."""
+    """Indexes one key's unacknowledged versions and open puts by value, to tell which put may have written which."""
 
     def __init__(self, key: KeyAnswers) -> None:
         self._key = key

@@ -6,6 +6,14 @@ call's result is impossible in that state. The model shares no code with the sto
 A version is the store's write number: unique, rising with every write of any key. Other keys' writes are not seen
 here, so of a key's version only this is known: what an answer said, and that later writes have higher ones. A write
 of unknown outcome has an unknown version; the first get that sees the write tells it.
+
+A state is (value number, version, lowest). A *value number* stands for a value, and has nothing to do with write
+numbers. *lowest* is the lowest write number that the key's newest write can have had. For example:
+
+    at first                              (MISSING, 0, 0)
+    put "a" returns version 5             (number of "a", 5, 5)
+    put "b" times out, but takes effect   (number of "b", UNHEARD, 6)
+    get returns "b" with version 9        (number of "b", 9, 9)
 """
 
 from __future__ import annotations
@@ -32,13 +40,14 @@ from raft_actors.analysis.checker.history import (
 )
 
 State: TypeAlias = tuple[int, int, int]
-"""(value's number, its version or `UNHEARD`, the lowest number that the newest write of this key can have had)."""
+"""(value number, version, lowest), as described above."""
 
 MISSING: Final = 0
 """The value number of a missing key, whose version is 0."""
 ANYTHING: Final = 1
 """The value number of a key about which nothing is known yet; the key may also be missing."""
 UNHEARD: Final = -1
+"""In place of a version that no answer has revealed yet."""
 BEGINNING: Final[State] = (MISSING, 0, 0)
 """The initial state of a key if the store was empty when the history began."""
 RESUMED: Final[State] = (ANYTHING, UNHEARD, 0)
@@ -57,8 +66,11 @@ class KeyModel:
 
     def __init__(self) -> None:
         self._numbers: dict[Hashable, int] = {}
+        """Maps each value, as `class_of` gives it, to its value number."""
         self._values: list[Hashable] = [None, UNSEEN]
+        """The values by number. The first two are placeholders for `MISSING` and `ANYTHING`."""
         self._joined: dict[tuple[int, str], int] = {}
+        """Caches appends: maps (value number before, the append's `op_id`) to the value number after."""
 
     @property
     def value_count(self) -> int:
@@ -90,8 +102,8 @@ class KeyModel:
             return self._at_version(state, 0) if found.version == 0 else None
         if found.value is not UNSEEN:
             stored, seen = self._values[number], self._number_of(found.value)
-            may_be = may_end_in(found.value, stored.end) if isinstance(stored, Ending) else stored is UNSEEN
-            if seen != number and not may_be:
+            may_be_that_value = may_end_in(found.value, stored.end) if isinstance(stored, Ending) else stored is UNSEEN
+            if seen != number and not may_be_that_value:
                 return None
             state = (seen, *state[1:])  # an unknown value is known from now on
         return self._at_version(state, found.version)
@@ -167,8 +179,11 @@ class KeyModel:
         return state if if_version is None else self._at_version(state, if_version)
 
     def _mismatch(self, state: State, call: Call, result: Mismatch) -> State | None:
-        """Applies a rejection. If it names no version (the store's rejections do), later reads are not held against
-        it."""
+        """Applies a rejection for a wrong `if_version`.
+
+        The store's rejections name the current version. One that names none leaves the state as it is, so a later read
+        may still see the rejected version.
+        """
         if result.current is not None:
             rejects = call.if_version not in (None, result.current)
             return self._at_version(state, result.current) if rejects else None
@@ -176,6 +191,7 @@ class KeyModel:
         return state if differs else None
 
     def _wrong_type(self, state: State, call: Call) -> State | None:
+        """Applies a rejection for incompatible types, which is impossible only if the append must have succeeded."""
         stored = self._values[state[0]]
         if call.value is UNSEEN or stored is UNSEEN:
             return state
@@ -186,7 +202,7 @@ class KeyModel:
     # -- values -------------------------------------------------------------------------------------------------------
 
     def _number_of(self, value: Hashable) -> int:
-        """The value's number. A value that was not recorded is there all the same: its number is not `ANYTHING`."""
+        """Returns the value's number. `UNSEEN` gets one of its own, because `ANYTHING` also allows a missing key."""
         named = class_of(value)
         number = self._numbers.get(named)
         if number is None:

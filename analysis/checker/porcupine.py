@@ -8,8 +8,8 @@ supplies the model in Go.
     {"ClientId": 0, "Client": "c1", "Input": {"op": "put", "key": "k", "value": "a", "if_version": 3},
      "Call": 17, "Output": {"status": "ok", "version": 4}, "Return": 29}
 
-- `ClientId` numbers lanes, not clients: a client of Porcupine waits for its answer before it asks again, ours need not.
-  Nothing follows a call of unknown outcome on its number.
+- `ClientId`: a client of Porcupine waits for its answer before it asks again, and ours need not. So one of our clients
+  gets as many ids as it has overlapping calls. An id is not used again after a call of unknown outcome.
 - `Input`: `value` of put and append only. `if_version` where there was a condition.
 - `Output` by what happened. get: `found`, `version`, and `value` if found. put, append: `version`. delete: `found`,
   null where it was not written down. A rejection has the status `version_mismatch`, with `current` (0: missing; null:
@@ -65,11 +65,11 @@ def write_porcupine(calls: Iterable[Call], file: TextIO) -> int:
     written = sorted((call for call in listed if call.outcome is not Outcome.NOT_DONE), key=lambda call: call.invoked)
     moments = [moment for call in written for moment in (call.invoked, call.returned) if moment is not None]
     after_all = max(moments, default=0) + 1
-    numbers: dict[tuple[str, int], int] = {}
+    client_ids: dict[tuple[str, int], int] = {}
     for call, lane in zip(written, lanes(written), strict=True):
         end = occupied_until(call)
         line = {
-            "ClientId": numbers.setdefault((call.client, lane), len(numbers)),
+            "ClientId": client_ids.setdefault((call.client, lane), len(client_ids)),
             "Client": call.client,
             "Input": _input(call),
             "Call": call.invoked,

@@ -8,15 +8,20 @@ The search: a call may go next if it was invoked before the first return among t
 such a call and continue; at a return that cannot be passed, backtrack. A pair (calls that took effect, state) is never
 visited twice. The search is iterative, because histories are longer than Python's stack is deep.
 
-- A call whose outcome is unknown stays open to the end: it may take effect at any time after its invocation, or never.
+For example, `put 1` runs from time 0 to 10, and a get from time 2 to 5 finds the key missing. Both calls may go first.
+After the put, the get's result is impossible, so the search backtracks, and finds the order get, put.
+
+Four rules keep the search small:
+
+- A call of unknown outcome is *open* to the end: it may take effect at any time after its invocation, or never.
   It is tried only when nothing else fits, since most such calls widen the search and decide nothing.
 - Writes with known versions are tried in version order: a key's versions rise, so a skipped write cannot be placed
   later.
 - A key written only by appends only grows. So an append cannot go next while a remaining read saw less than the append
   would leave. This prunes most orders of appends with unknown outcomes.
-- A call that fits, changes nothing and never would, given what it was told (a read, a rejection, a delete that found
-  nothing), is taken at once, and nothing else is tried in its place: in any order that works without it here, it can
-  be moved here.
+- A call is *harmless* if its result shows that it changed nothing: a read, a rejection, a delete that found nothing. A
+  harmless call that fits without changing the model's state is taken at once, and nothing else is tried in its place:
+  in any order that works with the call later, the call can be moved here.
 
 Scope. A history is linearizable exactly if its projection on each key is (Herlihy & Wing),
 as long as each call concerns one key. put_many, get_many and scan concern several: hand in one call per key with the
@@ -182,18 +187,18 @@ def _smallest_failing(calls: Sequence[Call], beginning: State, budget: _Budget) 
     linearizable history is linearizable."""
     returns = sorted(_return_of(call) for call in calls if not _is_open(call))
     low, high = 0, len(returns) - 1  # the prefix up to returns[high] fails
-    decided = True
+    is_smallest = True
     while low < high:
         middle = (low + high) // 2
         answer = _search_within_memory(_relevant(_prefix(calls, returns[middle])), beginning, budget)
         if answer is None:
-            decided = False
+            is_smallest = False
             break
         if answer:
             low = middle + 1
         else:
             high = middle
-    return tuple(_relevant(_prefix(calls, returns[high]))), decided
+    return tuple(_relevant(_prefix(calls, returns[high]))), is_smallest
 
 
 def _prefix(calls: Iterable[Call], end: int) -> list[Call]:
@@ -239,8 +244,11 @@ class _Budget:
 
 
 class _Events:
-    """Invocations and returns of the calls with an outcome, in the order of time, as a list from which a call can be
-    taken and put back in constant time. Position 0 stands before the first, and `end` after the last."""
+    """The invocations and returns of the calls with a known outcome, in the order of time, as a doubly linked list.
+
+    A call can be taken out and put back in constant time. A call's *number* is its index in `calls`, and an event's
+    *position* is its index in the lists below. Position 0 stands before the first event, and `end` after the last.
+    """
 
     def __init__(self, calls: Sequence[Call], numbers: Sequence[int]) -> None:
         moments = sorted(
@@ -252,6 +260,7 @@ class _Events:
         """The call invoked at each position; -1 for a return."""
         self.time = [0] * (self.end + 1)
         self.following = list(range(1, self.end + 2))
+        """The next position that is still linked, for each position. `_before` has the links in the other direction."""
         self._before = list(range(-1, self.end + 1))
         self._invocation = [0] * len(calls)
         self._return = [0] * len(calls)
@@ -290,71 +299,78 @@ def _search_within_memory(calls: Sequence[Call], beginning: State, budget: _Budg
 
 
 def _search(calls: Sequence[Call], beginning: State, budget: _Budget) -> bool | None:
-    """Whether the calls have an order from this state on; None: the budget was spent."""
+    """Returns whether the calls have an order from the state `beginning` on; None if the budget was spent.
+
+    Each round of the loop picks the next candidate, and then *places* it (lets it take effect) if it fits. Without a
+    candidate, the round backtracks. The search has succeeded when all calls with a known outcome are placed.
+    """
     model = KeyModel()
     open_calls = [number for number, call in enumerate(calls) if _is_open(call)]
     events = _Events(calls, [number for number, call in enumerate(calls) if not _is_open(call)])
     harmless = [_is_harmless(call) for call in calls]
     ranks = _ranks(calls)
-    ranked = 0
-    """Writes with a known version that took effect."""
-    seen = _sizes_seen(calls) if beginning == BEGINNING else {}
-    sizes = sorted(seen.values())
-    read = 0
-    """Reads among `seen` that took effect."""
-    reached: set[tuple[int, int, State]] = set()
+    ranked_count = 0
+    """How many writes with a known version are placed, and so the rank of the next such write."""
+    size_by_read = _sizes_seen(calls) if beginning == BEGINNING else {}
+    sizes = sorted(size_by_read.values())
+    read_count = 0
+    """How many reads of `size_by_read` are placed. `sizes[read_count]` is the least that a remaining read saw."""
+    visited: set[tuple[int, int, State]] = set()
     state_count = 0
-    """Size of `reached`; a state that takes the memory of several counts as several."""
+    """Size of `visited`; a state that takes the memory of several counts as several."""
     taken: list[tuple[int, int, State, bool]] = []
-    """(call, next open call to try in its place or -1, state before, whether nothing else fits)."""
-    effects, state = 0, beginning
+    """The stack of placed calls: (number, `next_open` then, state before, whether no other call need be tried)."""
+    placed_bits, state = 0, beginning  # bit n is set if call n is placed
+    # The next candidate is the call at `position` while `next_open` is -1, and after that `open_calls[next_open]`.
     position, next_open = events.following[0], -1
     while events.following[0] != events.end:
-        number = -1
+        number = -1  # the candidate; -1 for none
         if next_open < 0 and (candidate := events.call[position]) >= 0:
             number, position = candidate, events.following[position]
         else:  # at the return of an unplaced call: try the calls of unknown outcome
             next_open = max(next_open, 0)
-            until = events.time[_first_return(events)]
-            while next_open < len(open_calls) and effects >> open_calls[next_open] & 1:
+            first_return_time = events.time[_first_return(events)]
+            while next_open < len(open_calls) and placed_bits >> open_calls[next_open] & 1:
                 next_open += 1
-            if next_open < len(open_calls) and calls[open_calls[next_open]].invoked <= until:
+            if next_open < len(open_calls) and calls[open_calls[next_open]].invoked <= first_return_time:
                 number = open_calls[next_open]
                 next_open += 1
-        if number < 0:
+        if number < 0:  # backtrack: undo placed calls, up to and including the latest one that was a choice
             while taken:
-                number, next_open, state, only = taken.pop()
-                effects ^= 1 << number
-                ranked -= ranks[number] >= 0
-                read -= number in seen
+                number, next_open, state, is_forced = taken.pop()
+                placed_bits ^= 1 << number
+                ranked_count -= ranks[number] >= 0
+                read_count -= number in size_by_read
                 position = events.put_back(number) if next_open < 0 else events.following[0]
-                if not only:
+                if not is_forced:
                     break
             else:
                 return False
             continue
         if budget.is_spent(state_count + model.value_count):
             return None
-        if ranks[number] not in (-1, ranked):
+        if ranks[number] not in (-1, ranked_count):  # a write with a lower version has to go first
             continue
         after = model.step(state, calls[number])
-        if after is None or (read < len(sizes) and model.size_of(after) > sizes[read]):
+        if after is None or (read_count < len(sizes) and model.size_of(after) > sizes[read_count]):
             continue
-        with_it = effects | 1 << number
-        only = harmless[number] and after == state
-        if not only:
-            done = (~with_it & (with_it + 1)).bit_length() - 1  # all calls before this one took effect
-            place = (done, with_it >> done, after)
-            if place in reached:
+        with_call = placed_bits | 1 << number
+        is_forced = harmless[number] and after == state
+        if not is_forced:
+            # To save memory, the low bits that are all set are stored as their count: 0b10111 becomes (3, 0b10).
+            lowest_clear_bit = ~with_call & (with_call + 1)
+            prefix_count = lowest_clear_bit.bit_length() - 1
+            pair = (prefix_count, with_call >> prefix_count, after)
+            if pair in visited:
                 continue
-            reached.add(place)
-            state_count += 1 + place[1].bit_length() // (8 * STATE_BYTES)
-        taken.append((number, next_open, state, only))
-        ranked += ranks[number] >= 0
-        read += number in seen
+            visited.add(pair)
+            state_count += 1 + pair[1].bit_length() // (8 * STATE_BYTES)
+        taken.append((number, next_open, state, is_forced))
+        ranked_count += ranks[number] >= 0
+        read_count += number in size_by_read
         if next_open < 0:
             events.take(number)
-        effects, state = with_it, after
+        placed_bits, state = with_call, after
         position, next_open = events.following[0], -1
     return True
 

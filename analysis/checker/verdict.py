@@ -5,7 +5,8 @@ one counter, and returns that *write number* as the key's version.
 
 Two checkers complement each other. The search (search.py) uses only the calls, key by key, and may run out of
 time. The write numbers (by_version.py) decide a whole run at once, across keys, except for keys whose writes have no
-known number. A run is illegal if either checker says so, and a key is decided if either decides it.
+known number. A run is illegal if either checker says so, and a key is decided if either decides it. Before both, a
+shortcut (by_version_fast.py) confirms a correct run of only puts, gets and deletes.
 
 A verdict needs a complete run. If rows are missing (a driver was killed, a recorder fell behind, a batch named no
 keys), a read may have seen an unrecorded write, so the verdict is `UNKNOWN` whatever the checkers find. If clients on
@@ -142,15 +143,19 @@ def _shortened(ops: pd.DataFrame, by_ns: int) -> pd.DataFrame:
 
 
 def _check_with_one_clock(run: Run, *, time_budget_s: float, states_max: int, progress: Progress | None) -> RunVerdict:
-    """`check_run` where all calls were stamped by one clock."""
+    """Checks a run as if one clock had stamped all its calls.
+
+    The verdict has three kinds of reasons. `gaps`, such as missing rows, make it UNKNOWN. Without gaps, `violations`
+    make it ILLEGAL. Without either, `doubts` (what could not be decided) make it UNKNOWN.
+    """
     gaps = list(_gaps(run))
     if (counts := plain_calls(run.ops)) is not None:
         if progress is not None:
             progress(len(counts), len(counts))
         return _in_order(run, counts, gaps)
     rows = list(_rows(run.ops))
-    calls, blind_writes, blind_reads = calls_of(rows), unnamed_writes(rows), unnamed_reads(rows)
-    del rows  # they are as large as all that follows
+    calls, unnamed_write_count, unnamed_read_count = calls_of(rows), unnamed_writes(rows), unnamed_reads(rows)
+    del rows  # the rows take as much memory as the rest of the check
     if killed := processes_with_gaps(run):
         calls = [call for call in calls if _actor_of(call.key) not in killed]
     begins_empty = run.meta.get("began") == "created" or any(call.result == Written(version=1) for call in calls)
@@ -158,35 +163,36 @@ def _check_with_one_clock(run: Run, *, time_budget_s: float, states_max: int, pr
     # The write numbers have decided most keys. Only the others need the search.
     only_keys = None if order.judgement is Judgement.ILLEGAL else frozenset(order.undecided_keys)
     verdicts = _search(calls, only_keys, begins_empty, time_budget_s, states_max, progress)
-    if blind_writes:
-        gaps.append(f"{blind_writes} batches of writes name no keys: what they wrote is not known")
+    if unnamed_write_count:
+        gaps.append(f"{unnamed_write_count} batches of writes name no keys: what they wrote is not known")
     undecided = [
         verdict
         for verdict in verdicts
         if verdict.judgement is Judgement.UNKNOWN
         and (order.judgement is Judgement.ILLEGAL or verdict.key in order.undecided_keys)
     ]
-    faults = [f"key {v.key!r:.80}: its calls have no order" for v in verdicts if v.judgement is Judgement.ILLEGAL]
+    violations = [f"key {v.key!r:.80}: its calls have no order" for v in verdicts if v.judgement is Judgement.ILLEGAL]
     if order.judgement is Judgement.ILLEGAL:
-        faults.append(order.fault)
-    if faults and (count := run.meta.get("clients_cut_off")):  # else nothing contradicts what they may have done
+        violations.append(order.fault)
+    # The unrecorded last operations of a killed client matter only if they may explain a violation.
+    if violations and (count := run.meta.get("clients_cut_off")):
         gaps.append(f"{count} client processes were killed, or still at work at the end: what they did last has no row")
-    if gaps and faults:
-        faults = [f"that may be why {len(faults)} things look wrong, the first of them: {faults[0]}"]
+    if gaps and violations:
+        violations = [f"that may be why {len(violations)} things look wrong, the first of them: {violations[0]}"]
     doubts = [f"key {v.key!r:.80}: no checker reached a verdict, {_advice(v, states_max)}" for v in undecided]
-    if blind_reads:
-        doubts.append(f"{blind_reads} reads name no keys: what they saw is not judged")
+    if unnamed_read_count:
+        doubts.append(f"{unnamed_read_count} reads name no keys: what they saw is not judged")
     if not any(call.outcome is Outcome.OK for call in calls):
         doubts.append("all operations are those of killed durable actors" if killed else _NO_RESULTS)
     if gaps:
         judgement = Judgement.UNKNOWN
-    elif faults:
+    elif violations:
         judgement = Judgement.ILLEGAL
     else:
         judgement = Judgement.UNKNOWN if doubts else Judgement.OK
     return RunVerdict(
         judgement=judgement,
-        reasons=(*gaps, *faults, *doubts),
+        reasons=(*gaps, *violations, *doubts),
         keys=tuple(verdicts),
         order=order,
         judged_alone=_judged_alone(calls, order),
@@ -291,7 +297,9 @@ def _gaps(run: Run) -> Iterator[str]:
     if "ops" in run.meta.get("other_clocks", []):
         yield "ops were stamped by the clocks of other machines: run all clients on the one that starts the store"
     yield from void(run)
-    numbers: dict[str, set[int]] = defaultdict(set)  # each client numbers its calls; the last may be missing
+    # Each client numbers its operations from 1. A client with the numbers 1, 2 and 5 has lost two rows. Rows that were
+    # lost after a client's highest number cannot be noticed here.
+    numbers: dict[str, set[int]] = defaultdict(set)
     for op_id in run.ops["op_id"]:
         if named := _NUMBERED.fullmatch(op_id):
             numbers[named[1]].add(int(named[2]))
