@@ -32,6 +32,7 @@ ACTOR_TABLES: Final = {"call_times": "time of calls", "attribute_writes": "bytes
 ACTOR_ROWS_MAX: Final = 20
 FIGURES_MAX: Final = 10
 HEADLINE: Final = ("name", "cluster_size", "cpu_count", "fsync", "host", "complete")
+"""The entries of the run's metadata that `summary` shows first."""
 
 
 TIME_BUDGET: Final = click.option(
@@ -101,8 +102,9 @@ def summary_command(run: Path, output: str, by: tuple[str, ...], include_failed:
     for sentence in _warnings(loaded):
         click.echo(f"warning: {sentence}", err=True)
     headline = {name: loaded.meta.get(name) for name in HEADLINE}
+    # The tables on durable actors that have rows, by the name of the function that computes each.
     actors = {name: rows for name in ACTOR_TABLES if len(rows := getattr(analysis, name)(loaded))}
-    click.echo(_render(output, headline, table, gaps, actors))
+    click.echo(_render_summary(output, headline, table, gaps, actors))
 
 
 @main.command("check", cls=Question)
@@ -204,7 +206,7 @@ def compare_command(one: Path, other: Path, output: str) -> None:
 
 
 def _dump_rows(output: str, table: pd.DataFrame) -> str:
-    return _dump(output, {"differences": _plain(table)})
+    return _dump(output, {"differences": _plain_rows(table)})
 
 
 def _load_and_check(
@@ -258,10 +260,10 @@ def _render_verdict(output: str, verdict: analysis.RunVerdict) -> str:
             lines.append(f"{count} keys were checked only individually, not for their order relative to other keys")
         if verdict.actors_left_out:
             lines.append(wording.left_out(verdict.actors_left_out))
-        is_shown = document["judgement"] == "illegal"
-        return "\n".join([*lines, "", rows.to_string(index=False)] if is_shown else lines)
+        shows_rows = document["judgement"] == "illegal"
+        return "\n".join([*lines, "", rows.to_string(index=False)] if shows_rows else lines)
     texts = {name: "string" for name, kind in rows.dtypes.items() if kind == "object"}
-    return _dump(output, document | {"failing": _plain(rows.astype(texts))})
+    return _dump(output, document | {"failing": _plain_rows(rows.astype(texts))})
 
 
 def _warnings(run: analysis.Run) -> list[str]:
@@ -274,27 +276,33 @@ def _warnings(run: analysis.Run) -> list[str]:
     return sentences
 
 
-def _render(
+def _render_summary(
     output: str, headline: dict[str, Any], table: pd.DataFrame, gaps: pd.DataFrame, actors: dict[str, pd.DataFrame]
 ) -> str:
     """Renders the summary. The first leader replaced no other, so it is listed apart from the leader changes."""
     is_first = gaps["leader_before"].isna() | (gaps["t_leader"] < 0)  # elections before the run are no changes in it
-    first = _plain(gaps.loc[is_first, ["term", "leader_after", "t_leader"]].tail(1))
+    first_leader_rows = _plain_rows(gaps.loc[is_first, ["term", "leader_after", "t_leader"]].tail(1))
     changes = gaps[~is_first]
     if output == "table":
         facts = "   ".join(f"{name}: {'-' if value in (None, '') else value}" for name, value in headline.items())
         leaders = [
             f"first leader: member {row['leader_after']}, in term {row['term']}, {abs(row['t_leader']) / 1e9:.2f} s "
             f"{'before' if row['t_leader'] < 0 else 'after'} the run began"
-            for row in first
+            for row in first_leader_rows
         ]
         parts = [facts, _text(table, "no operations"), *leaders, "leader changes", _text(changes, "none")]
         for name, rows in actors.items():
             cut = f" (the first {ACTOR_ROWS_MAX} of {len(rows):,} rows)" if len(rows) > ACTOR_ROWS_MAX else ""
             parts += [f"durable actors: {ACTOR_TABLES[name]}{cut}", wording.table(rows.head(ACTOR_ROWS_MAX))]
         return "\n\n".join(parts)
-    document = {"meta": headline, "summary": _plain(table), "first_leader": first[0] if first else None}
-    return _dump(output, document | {"gaps": _plain(changes)} | {name: _plain(rows) for name, rows in actors.items()})
+    document = {
+        "meta": headline,
+        "summary": _plain_rows(table),
+        "first_leader": first_leader_rows[0] if first_leader_rows else None,
+    }
+    return _dump(
+        output, document | {"gaps": _plain_rows(changes)} | {name: _plain_rows(rows) for name, rows in actors.items()}
+    )
 
 
 def _dump(output: str, document: dict[str, Any]) -> str:
@@ -308,7 +316,7 @@ def _text(frame: pd.DataFrame, if_empty: str) -> str:
     return if_empty if frame.empty else wording.table(frame)
 
 
-def _plain(frame: pd.DataFrame) -> list[dict[str, Any]]:
+def _plain_rows(frame: pd.DataFrame) -> list[dict[str, Any]]:
     """Returns the frame's rows as plain Python values, with None for missing values and NaN."""
     rows: list[dict[str, Any]] = json.loads(frame.to_json(orient="records", date_format="iso"))
     return rows

@@ -1,7 +1,8 @@
 """Follows the processes of durable actors through a run: when each started, had its state, and was last seen.
 
-A killed process loses the rows that it has not sent yet. `Run.gaps`, the linearizability check and stats/actors.py all
-learn here which processes those are.
+An actor's process sends its rows to the recorder in messages, so a killed process loses the rows that it has not sent
+yet. The time after its last message is then a *gap*. `Run.gaps`, the linearizability check and stats/actors.py all
+learn here which processes have a gap.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class ActorProcess:
     t_loaded: int | None = None
     load_ms: float | None = None
     has_unsent_rows: bool = False
-    """Whether its last message has announced more rows, or a call was unfinished then."""
+    """Whether the process's last message announced more rows, or one of its calls has no recorded answer."""
     successor: ActorProcess | None = None
     """The next process with the same key."""
 
@@ -39,29 +40,34 @@ class ActorProcess:
 
 def actor_processes(events: pd.DataFrame, calls: pd.DataFrame, commits: pd.DataFrame) -> list[ActorProcess]:
     """Returns the processes in the order of their starts."""
-    found: dict[str, ActorProcess] = {}
-    latest: dict[str, ActorProcess] = {}
-    by_sender: dict[str, list[ActorProcess]] = {}
-    at_work = set(calls.loc[calls["outcome"] == "unfinished", "process"])
-    ours = events[events["kind"].isin(["actor_start", "actor_restart", "actor_loaded", "actor_last_seen"])]
-    for at_ns, kind, details in zip(ours["t_event"], ours["kind"], map(json.loads, ours["details"]), strict=True):
+    by_process: dict[str, ActorProcess] = {}
+    latest_by_key: dict[str, ActorProcess] = {}
+    by_sender: dict[str, list[ActorProcess]] = {}  # an "actor_last_seen" event names only the sender of the rows
+    with_unfinished_calls = set(calls.loc[calls["outcome"] == "unfinished", "process"])
+    actor_events = events[events["kind"].isin(["actor_start", "actor_restart", "actor_loaded", "actor_last_seen"])]
+    for at_ns, kind, details in zip(
+        actor_events["t_event"], actor_events["kind"], map(json.loads, actor_events["details"]), strict=True
+    ):
         if kind == "actor_last_seen":
-            for each in by_sender.get(details["sender"], ()):
-                each.t_last_seen, each.has_unsent_rows = at_ns, details["has_unsent_rows"] or each.process in at_work
-        elif kind != "actor_loaded":
+            for process in by_sender.get(details["sender"], ()):
+                process.t_last_seen = at_ns
+                process.has_unsent_rows = details["has_unsent_rows"] or process.process in with_unfinished_calls
+        elif kind != "actor_loaded":  # a start or a restart
             names = {name: details[name] for name in ("key", "class_name", "process")}
-            new = ActorProcess(**names, is_restart=kind == "actor_restart", t_start=at_ns, t_last_seen=at_ns)
-            if new.key in latest:
-                latest[new.key].successor = new
-            found[new.process] = latest[new.key] = new
-            by_sender.setdefault(details["sender"], []).append(new)
-        elif (loaded := found.get(details["process"])) is not None:
+            started = ActorProcess(**names, is_restart=kind == "actor_restart", t_start=at_ns, t_last_seen=at_ns)
+            if started.key in latest_by_key:
+                latest_by_key[started.key].successor = started
+            by_process[started.process] = latest_by_key[started.key] = started
+            by_sender.setdefault(details["sender"], []).append(started)
+        elif (loaded := by_process.get(details["process"])) is not None:
             loaded.t_loaded, loaded.t_last_seen, loaded.load_ms = at_ns, at_ns, details["load_ms"]
-    for rows, duration in ((calls, "total_ms"), (commits, "commit_ms")):  # a run that is still open has only these
+    # A process was also alive at the end of its last call or commit. In a run that is still being recorded, a live
+    # process may have no "actor_last_seen" event yet.
+    for rows, duration in ((calls, "total_ms"), (commits, "commit_ms")):
         ends = (rows["t_start"] + 1e6 * rows[duration].fillna(0)).groupby(rows["process"], observed=True).max()
-        for each in found.values():
-            each.t_last_seen = max(each.t_last_seen, int(ends.get(each.process, each.t_start)))
-    for each in found.values():
-        if each.successor is not None:  # a replaced process may live on, but no longer is the actor
-            each.t_last_seen = min(each.t_last_seen, each.successor.t_start)
-    return list(found.values())
+        for process in by_process.values():
+            process.t_last_seen = max(process.t_last_seen, int(ends.get(process.process, process.t_start)))
+    for process in by_process.values():
+        if process.successor is not None:  # a replaced process may live on, but no longer is the actor
+            process.t_last_seen = min(process.t_last_seen, process.successor.t_start)
+    return list(by_process.values())

@@ -22,17 +22,19 @@ def frame_of(source: object, name: str, *columns: str) -> pd.DataFrame:
     frame = getattr(source, name) if isinstance(source, Run) else source
     if not isinstance(frame, pd.DataFrame):
         raise WrongArgumentType(
-            f"pass a run, as `analysis.load_run(path)` returns it, or `run.{name}`, not {_kind(source)}"
+            f"pass a run, as `analysis.load_run(path)` returns it, or `run.{name}`, not {_description(source)}"
         )
     if missing := [column for column in columns if column not in frame]:
-        raise ConfigError(f"pass a run or `run.{name}` with the columns {missing}, which {_kind(frame)} lacks")
+        raise ConfigError(f"pass a run or `run.{name}` with the columns {missing}, which {_description(frame)} lacks")
     return frame
 
 
 def require_run(source: object) -> Run:
     """Returns `source`. Raises `WrongArgumentType` if it is not a run."""
     if not isinstance(source, Run):
-        raise WrongArgumentType(f"pass the whole run, as `analysis.load_run(path)` returns it, not {_kind(source)}")
+        raise WrongArgumentType(
+            f"pass the whole run, as `analysis.load_run(path)` returns it, not {_description(source)}"
+        )
     return source
 
 
@@ -59,9 +61,10 @@ def reject_several_runs(*frames: pd.DataFrame) -> None:
         )
 
 
-def _kind(source: object) -> str:
+def _description(source: object) -> str:
+    """Describes a wrong argument for an error message, such as "a value of type str" or "this frame of events"."""
     if not isinstance(source, pd.DataFrame):
         return "None" if source is None else f"a value of type {type(source).__name__}"
-    return next(
-        (f"this frame of {name}" for name, frame in FRAMES.items() if {*frame.column_names} <= {*source}), "this frame"
-    )
+    # A frame is recognised by having all columns of a schema.
+    matches = (f"this frame of {name}" for name, frame in FRAMES.items() if {*frame.column_names} <= {*source})
+    return next(matches, "this frame")

@@ -34,9 +34,10 @@ def concat(runs: Mapping[str, Run], frame: str = "ops") -> pd.DataFrame:
     if frame not in FRAMES:
         raise ConfigError(f"a run has no frame {frame!r}; it has {list(FRAMES)}: pass one of these")
     frames = [getattr(require_run(run), frame) for run in runs.values()]
-    columns = set.intersection(*({*each.select_dtypes("category")} for each in frames))
-    shared = {name: union_categoricals([each[name] for each in frames]).dtype for name in columns}
-    joined: pd.DataFrame = pd.concat([each.astype(shared) for each in frames], ignore_index=True)
+    # pandas keeps a column categorical only if all frames have the same categories, so give each frame their union.
+    categorical = set.intersection(*({*each.select_dtypes("category")} for each in frames))
+    common_dtypes = {name: union_categoricals([each[name] for each in frames]).dtype for name in categorical}
+    joined: pd.DataFrame = pd.concat([each.astype(common_dtypes) for each in frames], ignore_index=True)
     names = np.repeat(np.array(list(runs), dtype=object), [len(each) for each in frames])
     joined.insert(0, "run", pd.Series(pd.Categorical(names, categories=list(runs))))
     return joined
@@ -54,5 +55,5 @@ def detail(frame: Run | pd.DataFrame, name: str, *, column: str | None = None) -
         ConfigError: The data is neither a run nor a frame. Or the frame does not have the column.
     """
     column = column or ("params" if isinstance(frame, pd.DataFrame) and "params" in frame else "details")
-    holder = next((each.name for each in FRAMES.values() if column in each.column_names), "events")
-    return entry(frame_of(frame, holder, column)[column], name)
+    frame_name = next((each.name for each in FRAMES.values() if column in each.column_names), "events")
+    return entry(frame_of(frame, frame_name, column)[column], name)

@@ -53,7 +53,7 @@ META_TYPES: Final = (
     ("clients_cut_off", int, False),
     ("versions", dict, False),
 )
-"""Fields of meta.json that the analysis computes with: name, type, and whether it is there from the start."""
+"""The fields of meta.json that the analysis computes with, each as (name, type, whether it is required)."""
 UTC_NS: Final = "datetime64[ns, UTC]"
 OPS_ALWAYS: Final = (
     "client",
@@ -68,6 +68,7 @@ OPS_ALWAYS: Final = (
 )
 """The columns of `ops` that are always loaded, because sorting, describing and plotting a run need them."""
 MEMBER: Final = re.compile(r"0|[1-9][0-9]{0,17}")
+"""Matches a member's number, as opposed to the name of another process."""
 HAS_PARQUET: Final = read_schema is not None
 
 
@@ -95,11 +96,11 @@ def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
         raise ConfigError(
             f"ops has no columns {sorted(unknown)}; it has {list(FRAMES['ops'].column_names)}: pass some of these"
         )
-    for name, whole in FRAMES.items():
-        frame = whole
+    for name, full_schema in FRAMES.items():
+        frame = full_schema
         if name == "ops" and ops is not None:
-            columns = tuple(column for column in whole.columns if column.name in {*ops, *OPS_ALWAYS})
-            frame = replace(whole, columns=columns)
+            columns = tuple(column for column in full_schema.columns if column.name in {*ops, *OPS_ALWAYS})
+            frame = replace(full_schema, columns=columns)
         stored, unreadable_count = _load_frame(directory, frame, meta)
         frames[name] = _with_member_numbers(frame, stored)
         if unreadable_count:
@@ -108,6 +109,7 @@ def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
     complete = meta["closed"] and not unreadable and all(len(frames[name]) == written.get(name, 0) for name in FRAMES)
     if (is_outdated := _outdated(frames["calls"])).any():
         frames["calls"] = frames["calls"][~is_outdated].reset_index(drop=True)
+        # Lower the count of written rows too, or the dropped rows would look lost.
         meta["rows"] = written and written | {"calls": written.get("calls", 0) - int(is_outdated.sum())}
     meta |= {"complete": complete, "lines_unreadable": unreadable}
     return Run(path=directory, meta=meta, _draw=_draw_overview, **frames)
@@ -124,7 +126,10 @@ def _outdated(calls: pd.DataFrame) -> pd.Series[bool]:
 
 
 def _with_member_numbers(frame: FrameSchema, stored: pd.DataFrame) -> pd.DataFrame:
-    """Turns the members' numbers, which files hold as text, into the ints that they are everywhere else."""
+    """Turns the members' numbers, which files hold as text, into the ints that they are everywhere else.
+
+    A column that only names members becomes Int64. A column that may also name other processes stays categorical.
+    """
     for column in (column for column in frame.columns if column.is_node):
         texts = stored[column.name].cat
         names = [int(text) if MEMBER.fullmatch(text) else text for text in texts.categories]
@@ -225,8 +230,9 @@ def _read_meta(directory: Path) -> dict[str, Any]:
             f"{directory} has format {meta['format']}, from before raft-actors 1.0.0, which this version cannot read: "
             "analyse the run with 1.0.0"
         )
-    for name, kind, opening in META_TYPES:
-        if type(meta.get(name, None if opening else kind())) is not kind:
+    for name, kind, is_required in META_TYPES:
+        # A missing field fails the check as None if it is required, and passes as an empty value if it is not.
+        if type(meta.get(name, None if is_required else kind())) is not kind:
             raise RunError(f"{path}: {name} must be {kind.__name__}, got {meta.get(name)!r:.80}{DAMAGED}")
     return meta
 
@@ -247,27 +253,33 @@ def _load_frame(directory: Path, frame: FrameSchema, meta: dict[str, Any]) -> tu
 
 
 def _join_commits(calls: pd.DataFrame, commits: pd.DataFrame) -> None:
-    """Gives each call the `op_id` of its commit. A write-behind call is recorded before its commit exists, so it also
-    gets that commit's `attribute`, and an equal share of its `bytes`."""
+    """Fills in, in `calls`, what a durable actor's call could not record about its commit.
+
+    A process numbers its sets of changes (*checkpoints*). A call has one number, and a commit holds a range: the
+    call with checkpoint 7 belongs to the same process's commit of 5 to 9. Each call gets its commit's `op_id`. A
+    write-behind call is recorded before its commit exists, so it also gets the commit's `attribute`, and an equal share
+    of the commit's `bytes` that no call has recorded as its own.
+    """
 
     def ordered(frame: pd.DataFrame, by: str) -> pd.DataFrame:
         return frame.dropna(subset=by).astype({by: "int64", "process": "string"}).sort_values(by)
 
-    found = pd.merge_asof(
+    # For each call, the last commit that begins at or before the call's checkpoint. The index is that of `calls`.
+    joined = pd.merge_asof(
         ordered(calls[["process", "checkpoint", "write_behind"]].reset_index(), "checkpoint"),
         ordered(commits, "first_checkpoint"),
         left_on="checkpoint",
         right_on="first_checkpoint",
         by="process",
     ).set_index("index")
-    found = found[found["checkpoint"] <= found["last_checkpoint"]]
-    calls["op_id"] = calls["op_id"].fillna(found["op_id"])
-    found = found.assign(own=calls["bytes"].reindex(found.index))
-    found["bytes"] -= found.groupby(["process", "first_checkpoint"])["own"].transform("sum")
-    behind = found[found["write_behind"].fillna(False)]
-    sharers = behind.groupby(["process", "first_checkpoint"])["bytes"].transform("size")
-    calls["bytes"] = calls["bytes"].fillna(behind["bytes"].clip(lower=0) // sharers)
-    names = calls["attribute"].astype("string").fillna(behind["attribute"].astype("string"))
+    joined = joined[joined["checkpoint"] <= joined["last_checkpoint"]]
+    calls["op_id"] = calls["op_id"].fillna(joined["op_id"])
+    joined = joined.assign(own=calls["bytes"].reindex(joined.index))
+    joined["bytes"] -= joined.groupby(["process", "first_checkpoint"])["own"].transform("sum")
+    write_behind = joined[joined["write_behind"].fillna(False)]
+    sharer_counts = write_behind.groupby(["process", "first_checkpoint"])["bytes"].transform("size")
+    calls["bytes"] = calls["bytes"].fillna(write_behind["bytes"].clip(lower=0) // sharer_counts)
+    names = calls["attribute"].astype("string").fillna(write_behind["attribute"].astype("string"))
     calls["attribute"] = names.astype("category")
 
 
@@ -279,19 +291,20 @@ def _read_lines(path: Path, frame: FrameSchema) -> tuple[Columns, int, int]:
     with path.open("rb") as file:
         for number, line in enumerate(file, start=1):
             try:
-                found = json.loads(line)
+                parsed = json.loads(line)
             except (ValueError, RecursionError):
                 unreadable_count += 1
                 continue
             try:
-                some = columns_in(FRAMES[frame.name], found)
+                line_columns = columns_in(FRAMES[frame.name], parsed)
             except ValueError as fault:
                 raise RunError(f"{path}, line {number}: {fault}{DAMAGED}") from None
-            for name in (some.keys() & wanted) - columns.keys():
+            # One line may hold several rows, and lack some columns. None pads all columns to the same length.
+            for name in (line_columns.keys() & wanted) - columns.keys():
                 columns[name] = [None] * row_count
-            row_count += len(next(iter(some.values())))
+            row_count += len(next(iter(line_columns.values())))
             for name, values in columns.items():
-                values += some[name] if name in some else [None] * (row_count - len(values))
+                values += line_columns[name] if name in line_columns else [None] * (row_count - len(values))
     return columns, row_count, unreadable_count
 
 

@@ -29,7 +29,7 @@ GAPS: Final = {
     "malformed": "rows of {} were malformed when they were recorded",
     "lines_unreadable": "lines of {} cannot be read and are left out",
 }
-"""Counts in meta.json by frame, and what they count."""
+"""The entries of `Run.meta` that count lost rows by frame, each with the end of the sentence that reports a count."""
 ACTORS_NAMED_MAX: Final = 3
 REPR_VALUES_MAX: Final = 6
 
@@ -80,8 +80,8 @@ class Run:
         return f"{self.meta.get('name', self.path.name)}: {self.meta.get('cluster_size', '?')} members, {lasted}"
 
     def _contents(self) -> Iterator[tuple[str, int, str]]:
-        """Name of each frame, how many rows it has, and of which kinds."""
-        for name, of in {
+        """Yields each frame's name, its number of rows, and its commonest kinds of rows, as in "ok 950, unknown 2"."""
+        for name, counted_column in {
             "ops": "status",
             "events": "kind",
             "faults": "kind",
@@ -90,9 +90,11 @@ class Run:
             "calls": "outcome",
             "commits": "class_name",
         }.items():
-            counts = getattr(self, name)[of].value_counts()
-            most = ", ".join(f"{value} {count:,}" for value, count in counts[counts > 0].head(REPR_VALUES_MAX).items())
-            yield name, int(counts.sum()), most
+            counts = getattr(self, name)[counted_column].value_counts()
+            commonest = ", ".join(
+                f"{value} {count:,}" for value, count in counts[counts > 0].head(REPR_VALUES_MAX).items()
+            )
+            yield name, int(counts.sum()), commonest
 
     def plot(self) -> Figure:
         """Returns the figure of `analysis.overview`. Imports matplotlib only when called."""
@@ -119,9 +121,9 @@ def gaps_of(run: Run, names: Iterable[str]) -> Iterator[str]:
     if not run.meta["closed"]:
         yield "the run was cut off or is still being written: rows may be missing"
     for name in names:
-        written, here = run.meta.get("rows", {}).get(name, 0), len(getattr(run, name))
-        if run.meta["closed"] and written != here:
-            yield f"{written} rows of {name} were written, {here} are here"
+        written, loaded = run.meta.get("rows", {}).get(name, 0), len(getattr(run, name))
+        if run.meta["closed"] and written != loaded:
+            yield f"{written} rows of {name} were written, {loaded} are here"
         for kind, template in GAPS.items():
             if count := run.meta.get(kind, {}).get(name):
                 yield f"{count} {template.format(name)}"

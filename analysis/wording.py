@@ -45,7 +45,7 @@ def table(frame: pd.DataFrame) -> str:
 
 def fault_name(kind: object, target: object, params: object = None) -> str:
     """Names a row of `run.faults`: "kill member 1", "kill peer 1" for one of its processes, "partition 0|1,2"."""
-    if member := re.fullmatch(r"(s?)(\d+)", str(target)):
+    if member := re.fullmatch(r"(s?)(\d+)", str(target)):  # "1" is member 1, and "s1" is its server
         only = json.loads(params).get("only") if isinstance(params, str) else None
         return f"{kind} {'server' if member[1] else only or 'member'} {member[2]}"
     return f"{kind} {target}".rstrip() if isinstance(target, str) else str(kind)

@@ -29,7 +29,7 @@ RUNNING: Final[dict[str, Any]] = {"facecolor": "#BFE1F6"}
 GAP: Final[dict[str, Any]] = {"facecolor": "#FBE3D3", "edgecolor": "#D55E00", "hatch": "////"}
 BARS_MAX: Final = 12
 TICKS_MAX: Final = 1000
-"""Calls that are closer than this fraction of the run share one tick."""
+"""The most tick marks for calls in one lane. Calls that end in the same thousandth of the run share one mark."""
 LABEL_WIDTH: Final = 0.06
 """The space that the label of a gap needs, as a fraction of the picture's width."""
 
@@ -99,22 +99,26 @@ def plot_actor_crashes(run: Run, *, ax: Axes | None = None) -> Axes:
     for each in actor_processes(run.events, run.calls, run.commits):
         by_key.setdefault(each.key, []).append(each)
     restarts = {key: sum(each.is_restart for each in processes) for key, processes in by_key.items()}
+    # First the actors with the most restarts, and among equals those whose last process ended in a gap.
     keys = sorted(by_key, key=lambda key: (-restarts[key], not by_key[key][-1].has_gap, key))[:BARS_MAX]
     names = [f"{actor_name(key, by_key[key][-1].class_name)}\n{counted(restarts[key], 'restart')}" for key in keys]
     axes = _lanes(ax, run, names, lane_inches=0.6)
     for lane, key in enumerate(keys):
         _draw_processes(axes, lane, by_key[key], end)
         calls = run.calls[run.calls["key"] == key].dropna(subset="total_ms")
-        ticks = np.unique(((calls["t_start"] + 1e6 * calls["total_ms"]) / end * TICKS_MAX).round()) * end / TICKS_MAX
+        answered_ns = calls["t_start"] + 1e6 * calls["total_ms"]
+        ticks = np.unique((answered_ns / end * TICKS_MAX).round()) * end / TICKS_MAX
         axes.vlines(ticks / 1e9, lane - 0.1, lane + 0.1, color=SERIES[0], linewidth=0.7, zorder=3)
         _label_gaps(axes, lane, crashes[crashes["key"] == key], end)
-    named: list[Artist] = [
+    legend_entries: list[Artist] = [
         Patch(**LOADING, label="loading"),
         Patch(**RUNNING, label="running"),
         Line2D([], [], color=SERIES[0], marker="|", linestyle="", label="answered call"),
         Patch(**GAP, linewidth=0, label="down, or rows missing"),
     ]
-    return over_time(axes, run, f"What each crash cost{_first_of(len(by_key), 'actors')}", leaders=False, named=named)
+    return over_time(
+        axes, run, f"What each crash cost{_first_of(len(by_key), 'actors')}", leaders=False, named=legend_entries
+    )
 
 
 def _draw_processes(axes: Axes, lane: int, processes: Sequence[ActorProcess], end: int) -> None:
@@ -130,11 +134,11 @@ def _draw_processes(axes: Axes, lane: int, processes: Sequence[ActorProcess], en
 
 def _label_gaps(axes: Axes, lane: int, crashes: pd.DataFrame, end: int) -> None:
     """Writes the length above each gap. Where labels would overlap, the longer gap gets one."""
-    taken: list[float] = []
+    label_middles: list[float] = []
     for row in crashes.sort_values("gap_ms", ascending=False).to_dict("records"):
         middle = row["t_last_seen"] + 1e6 * row["gap_ms"] / 2
-        if all(abs(middle - other) > LABEL_WIDTH * end for other in taken):
-            taken.append(middle)
+        if all(abs(middle - other) > LABEL_WIDTH * end for other in label_middles):
+            label_middles.append(middle)
             text = f"{row['gap_ms'] / 1000:,.1f} s"
             axes.text(middle / 1e9, lane - 0.24, text, ha="center", va="bottom", fontsize=8, color="#A84300")
 

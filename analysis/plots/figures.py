@@ -2,10 +2,12 @@
 
 Users call these in notebooks, and report.py puts them into the HTML report. analysis/stats computes the numbers.
 
-Each `plot_` function takes a run, else it raises `ConfigError`; it draws one picture and returns its axes. Those over
-time shade and name the faults and mark each change of leader (time_axis.py). A value that holds for a window is drawn
-across that window, and no line crosses a time without samples. Colours are those of Okabe and Ito, which most people
-can tell apart, in print too.
+Each `plot_` function draws one picture of a run and returns its axes. It raises `ConfigError` if it is given no run.
+`overview` and `resources` stack several such pictures. Conventions:
+
+- A plot over time ends with `over_time`, which shades and names the faults and marks each change of leader.
+- A value that holds for a window is drawn across that window, and no line crosses a time without samples.
+- Colours are those of Okabe and Ito, which most people can tell apart, in print too.
 """
 
 from __future__ import annotations
@@ -58,15 +60,15 @@ GAUGES: Final = {
 }
 """The columns of `samples` that `resources` draws: title, unit, and the factor to that unit."""
 SINCE_LAST_SAMPLE: Final = ("cpu_percent", "fsyncs", "fsync_ms")
-"""Columns of `samples` that hold for the time since the sample before."""
+"""Columns of `samples` that describe the time since the previous sample, and so are drawn as steps."""
 NEVER_EMPTY: Final = ("rss_bytes",)
-"""Columns of `samples` whose axis does not begin at 0, where their changes would vanish."""
+"""Columns of `samples` whose axis begins at their lowest value. On an axis from 0, their changes would not show."""
 SIZED: Final = ("put", "get", "append")
-"""Operations on one value each."""
+"""The operations on a single value, from which a run's median value size is computed."""
 POINTS_MAX: Final = 100_000
 """Maximum operations in a picture. Beyond that a sample is drawn, and the title says so."""
 LAYERS: Final = 8
-"""The points of the operations are drawn in this many rounds, so that the last operation does not cover the others."""
+"""`plot_latency` draws its points in this many rounds, so that no kind of operation covers all the others."""
 LINE_CHARACTERS: Final = 160
 """Characters in a line of a run's conditions: more are cut off at the picture's edge."""
 LAG_AXIS_MIN: Final = 20
@@ -138,7 +140,11 @@ def _counted(count: int | None, what: str) -> str:
 
 
 def _load(ops: pd.DataFrame) -> str:
-    """Describes the load. A closed loop asks less of a slow store, so its latencies mean less."""
+    """Describes the load, as in "open loop, values of 100 B".
+
+    An open loop sends on a schedule. A closed loop waits for answers, so it asks less of a slow store, and its
+    latencies mean less.
+    """
     if ops.empty:
         return ""
     is_open = ops["t_intended"].notna()
@@ -165,6 +171,7 @@ def plot_rate(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
     """
     axes, ops = axes_for(ax, run), run.ops
     edges, is_ok = edges_at_faults(run, window), ops["status"] == "ok"
+    # An acknowledged operation is counted under its kind, and a failed one under its status.
     names = ops["op"].astype("string").where(is_ok, ops["status"].astype("string"))
     rates, styles = rate_between(edges, end_of(ops).to_numpy(), names), _op_styles(run)
     if len(rates):
@@ -181,7 +188,8 @@ def plot_rate(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
 
 def _while_present(rates: pd.Series[float]) -> pd.Series[float]:
     """Blanks the windows before the first and after the last such operation, so that lines at 0 do not overlap."""
-    return rates.where((rates.cumsum() > 0) & (rates[::-1].cumsum()[::-1] > 0))
+    has_begun, has_more = rates.cumsum() > 0, rates[::-1].cumsum()[::-1] > 0
+    return rates.where(has_begun & has_more)
 
 
 def plot_latency(run: Run, *, ax: Axes | None = None) -> Axes:
@@ -211,18 +219,18 @@ def plot_latency(run: Run, *, ax: Axes | None = None) -> Axes:
     markers = dict(zip(styles, cycle(MARKERS), strict=False))
     # The slowest are few and matter most, so they are large; the other points shrink as their number grows.
     ok = ok.assign(size=np.where(ok["y"] >= ok["y"].quantile(0.998), 22, np.clip(60_000 / (len(ok) + 1), 3, 14)))
-    for (_, name), those in ok.groupby([np.arange(len(ok)) % LAYERS, "op"], observed=True):
+    for (_, name), group in ok.groupby([np.arange(len(ok)) % LAYERS, "op"], observed=True):
         style = {"color": styles[name]["color"], "marker": markers[name], "alpha": 0.7, "linewidths": 0}
-        axes.scatter(those["x"], those["y"], s=those["size"], rasterized=True, zorder=2, **style)
-    for (status, name), those in points[points["status"] != "ok"].groupby(["status", "op"], observed=True):
+        axes.scatter(group["x"], group["y"], s=group["size"], rasterized=True, zorder=2, **style)
+    for (status, name), group in points[points["status"] != "ok"].groupby(["status", "op"], observed=True):
         style = {"color": FAILURES[str(status)], "marker": markers[name], "edgecolors": "#000000", "linewidths": 0.5}
-        axes.scatter(those["x"], those["y"], s=30, rasterized=True, zorder=3, **style)
+        axes.scatter(group["x"], group["y"], s=30, rasterized=True, zorder=3, **style)
     entry = partial(Line2D, [], [], linestyle="", markersize=6)
-    named = [entry(color=styles[name]["color"], marker=markers[name], label=name) for name in styles]
+    legend_entries = [entry(color=styles[name]["color"], marker=markers[name], label=name) for name in styles]
     for status in (status for status in FAILURES if (points["status"] == status).any()):
-        named.append(entry(color=FAILURES[status], marker="o", markeredgecolor="#000000", label=status))
+        legend_entries.append(entry(color=FAILURES[status], marker="o", markeredgecolor="#000000", label=status))
     _latency_axis(axes)
-    return over_time(axes, run, title, named=named)
+    return over_time(axes, run, title, named=legend_entries)
 
 
 def plot_percentiles(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
@@ -318,17 +326,19 @@ def plot_samples(run: Run, column: str = "cpu_percent", *, ax: Axes | None = Non
 def _member_lines(axes: Axes, run: Run, samples: pd.DataFrame, column: str) -> list[Artist]:
     """Draws a line for each member, broken where it missed a round of samples or was down or paused; a bar along the
     bottom marks the latter. Returns the legend's entry for the bars."""
-    rounds = (samples["t_sample"].diff() > TOGETHER_NS).cumsum()
+    # The recorder samples all members at once, in rounds. A longer interval between two samples begins a new round.
+    round_numbers = (samples["t_sample"].diff() > TOGETHER_NS).cumsum()
     has_bars, along_bottom = False, axes.get_xaxis_transform()
     for style, (member, rows) in zip(_styles(), samples.groupby("member", observed=True), strict=False):
         times, values = rows["t_sample"].to_numpy(), rows[column].to_numpy(dtype="float64", na_value=np.nan, copy=True)
-        is_broken = (np.diff(times) > SILENT_NS) | (np.diff(rounds[rows.index]) > 1)
+        is_broken = (np.diff(times) > SILENT_NS) | (np.diff(round_numbers[rows.index]) > 1)
         for span in (span for span in spans_of(run, cast(int, member), end_ns(run)) if span.state in ABSENT):
             is_broken |= (times[:-1] < span.end) & (times[1:] > span.begin)
-            values[(times > span.begin) & (times < span.end)] = np.nan  # asked then, answered later
+            values[(times > span.begin) & (times < span.end)] = np.nan  # requested while absent, but answered later
             if span.end > 0:
                 bar, has_bars = (span.begin / 1e9, (span.end - span.begin) / 1e9), True
                 axes.broken_barh([bar], (0.015, 0.05), color=style["color"], linewidth=0, transform=along_bottom)
+        # `is_broken[i]` is about the line from sample i to the next. Matplotlib draws no line across a NaN.
         breaks = np.flatnonzero(is_broken) + 1
         x, y = np.insert(times / 1e9, breaks, np.nan), np.insert(values, breaks, np.nan)
         shape = {"drawstyle": "steps-pre"} if column in SINCE_LAST_SAMPLE else {"marker": ".", "markersize": 3}
@@ -371,9 +381,10 @@ def plot_tails(runs: Mapping[str, Run], *, ax: Axes | None = None) -> Axes:
     return _tail(axes_for(ax, *runs.values()), found, "run", {})
 
 
-def _tail(axes: Axes, found: pd.DataFrame, by: str, styles: Mapping[Any, dict[str, Any]]) -> Axes:
-    for style, (name, group) in zip(_styles(), found.groupby(by, observed=True), strict=False):
-        longer = 1 - group["share"].shift(fill_value=0)  # up to each latency: its own operation took longer, too
+def _tail(axes: Axes, distribution: pd.DataFrame, by: str, styles: Mapping[Any, dict[str, Any]]) -> Axes:
+    for style, (name, group) in zip(_styles(), distribution.groupby(by, observed=True), strict=False):
+        # The step that ends at a latency shows the share that took at least that long, so shift by one row.
+        longer = 1 - group["share"].shift(fill_value=0)
         axes.step(group["latency_ms"], longer.where(longer > 0), **styles.get(name, style), label=str(name))
     axes.set_xscale("log")
     axes.set_yscale("log")
@@ -384,7 +395,7 @@ def _tail(axes: Axes, found: pd.DataFrame, by: str, styles: Mapping[Any, dict[st
     axes.set_xlabel("latency in ms")
     axes.set_ylabel("share that took longer")
     axes.set_title("Tail of the latency", loc="left", fontsize=10)
-    if len(found):
+    if len(distribution):
         axes.legend(loc="upper right", frameon=False, fontsize=9)  # few latencies are long: that corner is free
     return axes
 
@@ -450,10 +461,11 @@ def over_time(axes: Axes, run: Run, title: str, *, leaders: bool = True, named: 
     Plots that share their time axis name the faults and the changes once, in the first of them."""
     is_first = axes is min(axes.get_shared_x_axes().get_siblings(axes), key=axes.figure.axes.index)
     handles = [*axes.get_legend_handles_labels()[0], *named]
-    changes, kinds = mark_leaders(axes, run) if leaders else [], shade_faults(axes, run)
+    leader_entries, fault_entries = mark_leaders(axes, run) if leaders else [], shade_faults(axes, run)
     labels_pt = name_faults(axes, run) if is_first else 0
     if is_first:
-        handles += changes if labels_pt else changes + kinds
+        # Faults whose labels did not fit above the plot (`labels_pt` is 0) are named in the legend instead.
+        handles += leader_entries if labels_pt else leader_entries + fault_entries
     axes.set_xlim(0, end_ns(run) / 1e9)
     axes.set_xlabel("seconds since the run began")
     if leaders:

@@ -66,6 +66,7 @@ HEAD_CHARACTERS: Final = 8
 WORD_CHARACTERS: Final = 18
 """A longer text in a table may break anywhere."""
 AT_ONCE_S: Final = 0.1
+"""A gap that begins less than this many seconds after a fault is reported at the fault's time."""
 OPERATIONS_NOTE: Final = (
     "rate: acknowledged operations per second of active_s, the time in which such operations ran. Latencies are of "
     "acknowledged operations. A quantile with too few samples is left out: a p99 needs a hundred."
@@ -92,6 +93,7 @@ CRASHES_NOTE: Final = (
 INTERNAL: Final = ("boot_id", "format", "monotonic_start_ns", "t_end", "utc_start_ns")
 """Fields of meta.json that the page shows in another form, or that mean nothing to a reader."""
 TONES: Final = {"faster": "good", "slower": "bad"}
+"""The tone of each verdict of `compare`. A *tone* is a finding's CSS class: "good", "bad", or "open" for undecided."""
 SENTENCES: Final = {
     Judgement.OK: ("good", "The history is linearizable: one order of the operations explains all results."),
     Judgement.ILLEGAL: ("bad", "The history is not linearizable: the store lost or mixed something up."),
@@ -163,19 +165,21 @@ def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
         ConfigError: The arguments are not a run and a verdict.
         OSError: The file cannot be written.
     """
-    faults = _named(require_run(run), unavailability(run))
+    faults = _with_fault_names(require_run(run), unavailability(run))
     if not isinstance(verdict, RunVerdict):
         raise WrongArgumentType("pass the run's verdict, as `analysis.check_run(run)` returns it")
     gaps, elected = leader_gaps(run), elections(run)
     changes = gaps[gaps["leader_before"].notna() & (gaps["t_leader"] >= 0)]
-    begun = _from_invocation(run.ops[run.ops["t_intended"].notna()])
+    open_loop_ops = _from_invocation(run.ops[run.ops["t_intended"].notna()])
     parts = [
-        *_shown_fault(verdict),
+        *_violations(verdict),
         _picture("What happened", overview(run)),
         _table("Faults, and what each cost", faults, FAULTS_NOTE) if len(faults) else "",
         *_durable_actors(run),
         _table("Operations", summary(run.ops), OPERATIONS_NOTE) if len(run.ops) else "",
-        _table("Open-loop operations, timed from when the client began them", summary(begun)) if len(begun) else "",
+        _table("Open-loop operations, timed from when the client began them", summary(open_loop_ops))
+        if len(open_loop_ops)
+        else "",
         _table("Operations by phase", summary(run, "phase"), PHASES_NOTE) if len(run.ops) and len(faults) else "",
         _table("Changes of leader", changes, CHANGES_NOTE) if len(changes) else "",
         _table("Elections", elected, ELECTIONS_NOTE) if len(elected) else "",
@@ -184,7 +188,7 @@ def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
         _picture("How far members were behind", plot_lag(run).figure) if len(run.samples) else "",
         _picture("What members used", resources(run)) if len(run.samples) else "",
         _table("Calls between processes", rpc_latency(run.rpcs)) if len(run.rpcs) else "",
-        _table("Conditions", pd.DataFrame(sorted(_facts(_readable(run.meta))), columns=["what", "value"])),
+        _table("Conditions", pd.DataFrame(sorted(_flattened(_readable(run.meta))), columns=["what", "value"])),
     ]
     title = str(run.meta.get("name", run.path.name))
     _write_page(path, title, conditions(run, named=False), _findings(run, verdict, faults), parts)
@@ -213,8 +217,9 @@ def _slowest_method(times: pd.DataFrame) -> str:
     row = times.iloc[0].to_dict()
     name = actor_name(row["key"], row["class_name"], row["method"])
     text = f"The slowest method is {name}: {number(row['mean_ms'])} ms a call, {main_phase(row)}."
-    if position := times["run_ms"].argmax():  # a busy store can hide the method whose own code is slow
-        row = times.iloc[position].to_dict()
+    # A busy store can hide the method whose own code is slow. Name that method too, unless it is row 0, named above.
+    if longest_run_row := times["run_ms"].argmax():
+        row = times.iloc[longest_run_row].to_dict()
         name = actor_name(row["key"], row["class_name"], row["method"])
         text += f" The longest in its own code is {name}: {number(row['run_ms'])} ms."
     return f"{text} The time in Ray's queue is not included."
@@ -234,13 +239,14 @@ def _most_restarts(restarts: pd.DataFrame) -> str:
     worst = restarts[restarts["key"] == restarts["key"].value_counts().idxmax()]
     name, others = actor_name(*worst.iloc[-1][["key", "class_name"]]), len(restarts) - len(worst)
     cost = f"{name} had {counted(len(worst), 'restart')}, which cost {worst['gap_ms'].sum() / 1000:,.1f} s."
+    # For each method, the number of crashes at which one of its calls was unfinished; the highest first.
     if len(suspects := worst["unfinished"].str.split(", ").explode().value_counts()):
         cost += f" At {suspects.iloc[0]} of them, a call of {suspects.index[0]} has no recorded answer."
         cost += " That call need not be the cause."
     return f"{cost} Other actors had {counted(others, 'restart')}." if others else cost
 
 
-def _named(run: Run, costs: pd.DataFrame) -> pd.DataFrame:
+def _with_fault_names(run: Run, costs: pd.DataFrame) -> pd.DataFrame:
     """Returns the faults' costs with each fault's name, as the pictures have it, and its end."""
     faults = run.faults
     names = list(map(fault_name, faults["kind"], faults["target"], faults["params"]))
@@ -275,6 +281,7 @@ def write_comparison(one: Run, other: Run, path: str | Path) -> None:
         findings = [("good", "No difference in latency that chance would not explain.")]
     facts = [conditions(run, named=False).split(", ") for run in runs.values()]
     if facts[0] != facts[1]:
+        # For each run, the facts that the other run does not have.
         differing = [", ".join(fact for fact in each if fact not in facts[1 - at]) for at, each in enumerate(facts)]
         findings.append(
             ("open", f"The runs had different conditions: {' against '.join(each or '-' for each in differing)}.")
@@ -320,7 +327,7 @@ def _findings(run: Run, verdict: RunVerdict, faults: pd.DataFrame) -> Iterator[t
     yield _longest_silence(run, faults)
 
 
-def _shown_fault(verdict: RunVerdict) -> Iterator[str]:
+def _violations(verdict: RunVerdict) -> Iterator[str]:
     """Renders the calls of each linearizability violation."""
     if verdict.judgement is not Judgement.ILLEGAL:
         return
@@ -343,8 +350,9 @@ def _longest_silence(run: Run, faults: pd.DataFrame) -> tuple[str, str]:
     earlier = faults if until is None else faults[faults["t_start"] < until]
     if earlier.empty:
         return tone, f"{text}, until {'the run ended' if until is None else f'{until / 1e9:.1f} s'}."
-    costly = earlier[earlier["gap_ms"] == longest["gap_ms"]]
-    fault = costly.iloc[0] if len(costly) else earlier.iloc[-1]
+    # Name the first fault whose own gap this is, or else the last fault that began before the gap ended.
+    with_this_gap = earlier[earlier["gap_ms"] == longest["gap_ms"]]
+    fault = with_this_gap.iloc[0] if len(with_this_gap) else earlier.iloc[-1]
     began_s, fault_s = (longest["last_ok_before"] or 0) / 1e9, fault["t_start"] / 1e9
     if began_s - fault_s < AT_ONCE_S:
         return tone, f"{text}, after “{fault['fault']}” at {fault_s:.1f} s."
@@ -386,6 +394,7 @@ def _table(title: str, frame: pd.DataFrame, note: str = "") -> str:
 
 def _head(name: str, is_number: bool) -> str:
     """Renders a column heading. A long one may wrap near its middle, to keep the table within the page."""
+    # The break comes after the first underscore from about the middle on; 0 means no break.
     cut = name.find("_", len(name) // 2 - 2, -2) + 1 if len(name) > HEAD_CHARACTERS else 0
     text = "<wbr>".join(html.escape(part) for part in (name[:cut], name[cut:]) if part)
     kind = "" if is_number else ' class="text"'
@@ -410,9 +419,10 @@ def _readable(meta: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in meta.items() if name not in INTERNAL} | {"recorded from": began} | lasted
 
 
-def _facts(meta: dict[str, Any], before: str = "") -> Iterator[tuple[str, str]]:
+def _flattened(meta: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
+    """Yields (name, value) for each entry that is not empty. A nested entry gets a name such as "versions.ray"."""
     for name, value in meta.items():
         if isinstance(value, dict):
-            yield from _facts(value, f"{before}{name}.")
+            yield from _flattened(value, f"{prefix}{name}.")
         elif value not in (None, "", [], ()):
-            yield f"{before}{name}", str(value)
+            yield f"{prefix}{name}", str(value)

@@ -36,7 +36,7 @@ LABEL_CHARACTERS: Final = 32
 ROW_PT: Final = 23
 """Height of a row of labels, each of two lines."""
 ROWS_MAX: Final = 3
-"""Rows of labels. Faults that need more are named by their colours, in the legend."""
+"""The most rows of labels. If the labels need more, none is drawn, and the legend names the faults by their colours."""
 NEARBY_NS: Final = 1_000_000_000
 """A fault's label shows a gap only if the gap began during the fault, or this soon after its start."""
 AXES_SHARE: Final = 0.85
@@ -80,6 +80,7 @@ def name_faults(axes: Axes, run: Run) -> int:
         shorten(fault_name(*row), LABEL_CHARACTERS, placeholder=" ...")
         for row in zip(faults["kind"], faults["target"], faults["params"], strict=True)
     ]
+    # The width of one character, as a time on the axis.
     character_ns = end * CHARACTER_WIDTH_EM * LABEL_PT / (AXES_SHARE * axes.bbox.width * PT_PER_INCH / axes.figure.dpi)
     # `leftmost_ns` holds where the leftmost label of each row begins; -inf while the row is empty.
     leftmost_ns, rows = [-math.inf] * ROWS_MAX, []

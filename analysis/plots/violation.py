@@ -2,11 +2,16 @@
 
 The input is the *failing prefix* that analysis/checker/search.py found: the calls for which no valid order exists.
 
-How to read it. One lane per client, more where its calls overlap. A bar reaches from a call's invocation to its return;
-one that ends in a tip is of unknown outcome and may take effect at any later time, or never. The red frame marks the
-call that fits no order: without its answer there is an order, with it there is none. The black frame marks one that
-contradicts it, where two calls are enough to see it. Time is not to scale: each bar is wide enough for its text, and
-long waits are cut short; which moment comes before which is exact, and ticks tell the times.
+How to read the picture:
+
+- Each client has one lane, or more where its calls overlap. A bar reaches from a call's invocation to its return.
+- A bar that ends in a tip is a call of unknown outcome, which may take effect at any later time, or never.
+- The red frame marks the call that fits no order: without its answer there is an order, with it there is none.
+- The black frame marks a call that contradicts the red one, if these two calls alone show the violation.
+- Time is not to scale: each bar is wide enough for its text, and long waits are cut short. The order of the *moments*
+  (invocations and returns) is exact, and ticks tell the times.
+
+`layout` chooses the calls and computes their places without matplotlib, and `timeline` draws that layout.
 """
 
 from __future__ import annotations
@@ -100,11 +105,12 @@ def layout(calls: Sequence[Call], *, calls_max: int = 30, is_smallest: bool = Tr
     by_time = sorted(calls, key=lambda call: call.invoked)
     last = last_returned(by_time)
     reason = why(by_time, is_smallest=is_smallest)
-    needed = {id(call) for call in reason.calls}
-    spare_count = max(calls_max - len(needed), 0)
-    others = [call for call in by_time if id(call) not in needed]
-    needed |= {id(call) for call in others[len(others) - min(spare_count, len(others)) :]}
-    shown = [call for call in by_time if id(call) in needed]
+    # Show the calls that the explanation mentions, and fill up to `calls_max` with the latest other calls.
+    shown_ids = {id(call) for call in reason.calls}
+    spare_count = max(calls_max - len(shown_ids), 0)
+    others = [call for call in by_time if id(call) not in shown_ids]
+    shown_ids |= {id(call) for call in others[len(others) - min(spare_count, len(others)) :]}
+    shown = [call for call in by_time if id(call) in shown_ids]
 
     with_key = len({call.key for call in shown}) > 1
     sub_lanes = lanes(shown)
@@ -144,16 +150,16 @@ def places(bars: Sequence[Bar]) -> tuple[dict[int, float], float]:
     moments = sorted({bar.begin for bar in bars} | {bar.end for bar in bars if bar.end is not None})
     scale = SCALED_WIDTH / max(moments[-1] - moments[0], 1)
     x: dict[int, float] = {}
-    before: int | None = None
+    previous: int | None = None
     for moment in moments:
         place = PADDING
-        if before is not None:
-            place = x[before] + min(max(MOMENT_GAP, (moment - before) * scale), WAIT_MAX)
+        if previous is not None:
+            place = x[previous] + min(max(MOMENT_GAP, (moment - previous) * scale), WAIT_MAX)
         for bar in bars:
             if bar.end == moment and bar.begin < moment:
                 place = max(place, x[bar.begin] + bar.width)
         x[moment] = place
-        before = moment
+        previous = moment
     edge = x[moments[-1]] + 2 * MOMENT_GAP
     edge = max([edge, *(x[bar.begin] + bar.width for bar in bars if bar.end is None or bar.end == bar.begin)])
     return x, edge + MOMENT_GAP
@@ -172,12 +178,12 @@ def unit_of(span_ns: int) -> tuple[str, int]:
 
 def timeline(calls: Sequence[Call], *, title: str = "", calls_max: int = 30, is_smallest: bool = True) -> Figure:
     """Draws the last `calls_max` calls of a failing prefix (`Verdict.failing`). Times must be in nanoseconds."""
-    made = layout(calls, calls_max=calls_max, is_smallest=is_smallest)
-    lane_count = max(lanes_of.stop for lanes_of in made.clients.values())
-    left = max(len(shortened(plain(client), NAME_SHOWN)) for client in made.clients) * CHARACTER + 0.35
-    plot_width = max(made.width, WIDTH_MIN - left)
+    plan = layout(calls, calls_max=calls_max, is_smallest=is_smallest)
+    lane_count = max(lanes_of.stop for lanes_of in plan.clients.values())
+    left = max(len(shortened(plain(client), NAME_SHOWN)) for client in plan.clients) * CHARACTER + 0.35
+    plot_width = max(plan.width, WIDTH_MIN - left)
     header = [
-        (line, weight) for text, weight in _header(made, title) for line in _wrapped(text, left + plot_width, weight)
+        (line, weight) for text, weight in _header(plan, title) for line in _wrapped(text, left + plot_width, weight)
     ]
     top, bottom = 0.25 + HEADER_LINE * len(header) + 0.15, 0.95
     width, height = left + plot_width + 0.2, top + LANE * lane_count + bottom
@@ -188,11 +194,11 @@ def timeline(calls: Sequence[Call], *, title: str = "", calls_max: int = 30, is_
     axes = figure.add_axes((left / width, bottom / height, plot_width / width, LANE * lane_count / height))
     axes.set_xlim(0, plot_width)
     axes.set_ylim(lane_count, 0)
-    _draw_clients(axes, made, plot_width)
-    for bar in made.bars:
-        _draw_bar(axes, bar, made, plot_width)
-    _draw_time(axes, made)
-    _draw_legend(figure, made)
+    _draw_clients(axes, plan, plot_width)
+    for bar in plan.bars:
+        _draw_bar(axes, bar, plan, plot_width)
+    _draw_time(axes, plan)
+    _draw_legend(figure, plan)
     return figure
 
 
@@ -233,12 +239,13 @@ def timeline_of(verdict: Verdict | OrderVerdict) -> Figure:
     return timeline(verdict.failing, title=title, is_smallest=verdict.is_smallest)
 
 
-def _header(made: Layout, title: str) -> list[tuple[str, str]]:
-    hidden = f" {made.hidden_count} other calls are not shown." if made.hidden_count else ""
-    return [(title, "bold"), (made.reason + hidden, "normal")] if title else [(made.reason + hidden, "normal")]
+def _header(plan: Layout, title: str) -> list[tuple[str, str]]:
+    hidden = f" {plan.hidden_count} other calls are not shown." if plan.hidden_count else ""
+    return [(title, "bold"), (plan.reason + hidden, "normal")] if title else [(plan.reason + hidden, "normal")]
 
 
 def _wrapped(text: str, width: float, weight: str) -> list[str]:
+    # 0.088 and 0.077 are the estimated widths of a character, in inches.
     count_max = int(width / (0.088 if weight == "bold" else 0.077))
     lines = [""]
     for word in text.split():
@@ -248,25 +255,25 @@ def _wrapped(text: str, width: float, weight: str) -> list[str]:
     return lines
 
 
-def _draw_clients(axes: Axes, made: Layout, width: float) -> None:
+def _draw_clients(axes: Axes, plan: Layout, width: float) -> None:
     axes.set_yticks(
-        [(lanes_of.start + lanes_of.stop) / 2 for lanes_of in made.clients.values()],
-        [shortened(plain(client), NAME_SHOWN) for client in made.clients],
+        [(lanes_of.start + lanes_of.stop) / 2 for lanes_of in plan.clients.values()],
+        [shortened(plain(client), NAME_SHOWN) for client in plan.clients],
         fontsize=FONT_SIZE + 0.5,
         parse_math=False,
     )
     axes.tick_params(axis="y", length=0)
-    for number, lanes_of in enumerate(made.clients.values()):
+    for number, lanes_of in enumerate(plan.clients.values()):
         shade = "#F4F4F4" if number % 2 == 0 else "white"
         axes.add_patch(Rectangle((0, lanes_of.start), width, len(lanes_of), facecolor=shade, zorder=0))
     for side in ("top", "right", "left"):
         axes.spines[side].set_visible(False)
 
 
-def _draw_bar(axes: Axes, bar: Bar, made: Layout, width: float) -> None:
-    left, half = made.x[bar.begin], BAR / LANE / 2
+def _draw_bar(axes: Axes, bar: Bar, plan: Layout, width: float) -> None:
+    left, half = plan.x[bar.begin], BAR / LANE / 2
     middle = bar.lane + 0.5
-    right = width - MOMENT_GAP if bar.end is None else made.x[bar.end]
+    right = width - MOMENT_GAP if bar.end is None else plan.x[bar.end]
     if bar.end == bar.begin:
         right = left + MOMENT_GAP
     tip = TIP if bar.end is None else 0.0
@@ -301,34 +308,34 @@ def _draw_bar(axes: Axes, bar: Bar, made: Layout, width: float) -> None:
     )
 
 
-def _draw_time(axes: Axes, made: Layout) -> None:
+def _draw_time(axes: Axes, plan: Layout) -> None:
     """Draws the ticks of the time axis, and a line at the moment from which no valid order exists."""
-    moments = sorted(made.x)
+    moments = sorted(plan.x)
     first, last = moments[0], moments[-1]
     unit, size = unit_of(last - first)
-    end = max((bar.end for bar in made.bars if bar.is_last and bar.end is not None), default=None)
+    end = max((bar.end for bar in plan.bars if bar.is_last and bar.end is not None), default=None)
     ticks = [] if end is None else [end]
     for moment in moments:
-        if all(abs(made.x[moment] - made.x[tick]) >= TICK_GAP for tick in ticks):
+        if all(abs(plan.x[moment] - plan.x[tick]) >= TICK_GAP for tick in ticks):
             ticks.append(moment)
     texts = [f"{(tick - first) / size:.4g}" for tick in ticks]
-    axes.set_xticks([made.x[tick] for tick in ticks], texts, fontsize=FONT_SIZE)
+    axes.set_xticks([plan.x[tick] for tick in ticks], texts, fontsize=FONT_SIZE)
     axes.set_xlabel(f"{unit} since the first call shown; the order is exact, distances are not", fontsize=FONT_SIZE)
     if end is not None:
-        axes.axvline(made.x[end], color=FRAME, linewidth=1.2, linestyle=(0, (4, 3)), zorder=1)
+        axes.axvline(plan.x[end], color=FRAME, linewidth=1.2, linestyle=(0, (4, 3)), zorder=1)
 
 
-def _draw_legend(figure: Figure, made: Layout) -> None:
-    ops = {bar.op for bar in made.bars}
+def _draw_legend(figure: Figure, plan: Layout) -> None:
+    ops = {bar.op for bar in plan.bars}
     handles = [
         Patch(facecolor=COLORS[op], edgecolor="#555555", linewidth=0.7, label=op.value) for op in Op if op in ops
     ]
-    if any(bar.end is None for bar in made.bars):
+    if any(bar.end is None for bar in plan.bars):
         open_label = "outcome unknown: any time after, or never"
         handles.append(Patch(facecolor="white", edgecolor="#555555", linestyle="--", label=open_label))
-    if any(bar.is_last for bar in made.bars):
-        last_label = "has no place" if made.is_smallest else "last return"
+    if any(bar.is_last for bar in plan.bars):
+        last_label = "has no place" if plan.is_smallest else "last return"
         handles.append(Patch(facecolor="white", edgecolor=FRAME, linewidth=2.5, label=last_label))
-    if any(bar.contradicts for bar in made.bars):
+    if any(bar.contradicts for bar in plan.bars):
         handles.append(Patch(facecolor="white", edgecolor="black", linewidth=2.0, label="contradicts it"))
     figure.legend(handles=handles, loc="lower left", ncols=len(handles), frameon=False, fontsize=FONT_SIZE)

@@ -15,6 +15,7 @@ from raft_actors.recording.schema import CALL_PHASES
 
 RESULTS: Final = "(results)"
 OTHERS: Final = "(other attributes)"
+"""Labels in place of an attribute's name: for stored results, and for bytes that a commit's row does not itemise."""
 P99_CALLS_MIN: Final = 100
 _CRASH_TYPES: Final = {
     **dict.fromkeys(["key", "class_name", "process"], "string"),
@@ -77,10 +78,10 @@ def attribute_writes(commits: Run | pd.DataFrame) -> pd.DataFrame:
         written = json.loads(text)
         written |= {OTHERS: total - sum(written.values()), RESULTS: results}
         rows += [(key, class_name, name, size_bytes) for name, size_bytes in written.items() if size_bytes]
-    each = pd.DataFrame(rows, columns=[*by, "bytes"]).astype({"bytes": "int64"})
-    table = each.groupby(by).agg(bytes=("bytes", "sum"), commits=("bytes", "size"))
+    writes = pd.DataFrame(rows, columns=[*by, "bytes"]).astype({"bytes": "int64"})
+    table = writes.groupby(by).agg(bytes=("bytes", "sum"), commits=("bytes", "size"))
     table = table.assign(
-        bytes_per_commit=table["bytes"] // table["commits"], share=table["bytes"] / each["bytes"].sum()
+        bytes_per_commit=table["bytes"] // table["commits"], share=table["bytes"] / writes["bytes"].sum()
     )
     return table.sort_values("bytes", ascending=False, kind="stable").reset_index()
 
@@ -104,25 +105,29 @@ def actor_crashes(run: Run) -> pd.DataFrame:
         ConfigError: `run` is not a run.
     """
     calls = require_run(run).calls
-    outcomes = calls.groupby(["process", "outcome"], observed=True).size().to_dict()
-    last = run.commits.groupby("process", observed=True)["last_checkpoint"].max().dropna().to_dict()
-    behind = calls[calls["write_behind"].fillna(False)].astype({"process": object})
-    unconfirmed = behind.loc[behind["checkpoint"] > behind["process"].map(last).fillna(0), "process"].value_counts()
+    outcome_counts = calls.groupby(["process", "outcome"], observed=True).size().to_dict()
+    # A process numbers its sets of changes (*checkpoints*). A call is unconfirmed if its checkpoint is higher than the
+    # last one that the process is known to have committed.
+    last_committed = run.commits.groupby("process", observed=True)["last_checkpoint"].max().dropna().to_dict()
+    write_behind = calls[calls["write_behind"].fillna(False)].astype({"process": object})
+    unconfirmed = write_behind.loc[
+        write_behind["checkpoint"] > write_behind["process"].map(last_committed).fillna(0), "process"
+    ].value_counts()
     unfinished = calls[calls["outcome"] == "unfinished"].groupby("process", observed=True)["method"]
-    methods = {process: ", ".join(names.unique()) for process, names in unfinished}
+    unfinished_methods = {process: ", ".join(names.unique()) for process, names in unfinished}
     rows = []
     for crashed in actor_processes(run.events, calls, run.commits):
-        if (new := crashed.successor) is None or not new.is_restart:
+        if (successor := crashed.successor) is None or not successor.is_restart:
             continue
         row: dict[str, Any] = {
             **{name: getattr(crashed, name) for name in ("key", "class_name", "process", "t_last_seen")},
-            "t_next_start": new.t_start,
-            "down_ms": (new.t_start - crashed.t_last_seen) / 1e6,
-            "load_ms": new.load_ms,
-            "gap_ms": ((new.t_loaded or new.t_last_seen) - crashed.t_last_seen) / 1e6,
-            **{outcome: outcomes.get((new.process, outcome), 0) for outcome in ("replayed", "interrupted")},
+            "t_next_start": successor.t_start,
+            "down_ms": (successor.t_start - crashed.t_last_seen) / 1e6,
+            "load_ms": successor.load_ms,
+            "gap_ms": ((successor.t_loaded or successor.t_last_seen) - crashed.t_last_seen) / 1e6,
+            **{outcome: outcome_counts.get((successor.process, outcome), 0) for outcome in ("replayed", "interrupted")},
             "unconfirmed": unconfirmed.get(crashed.process, 0),
-            "unfinished": methods.get(crashed.process),
+            "unfinished": unfinished_methods.get(crashed.process),
         }
         rows.append(row)
     table = pd.DataFrame(rows, columns=list(_CRASH_TYPES)).astype(_CRASH_TYPES)

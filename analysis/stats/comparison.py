@@ -2,10 +2,15 @@
 
 It does not check that both runs had the same machine and settings.
 
-A slow disk slows down all operations of a second, and often those of the following seconds. The block bootstrap (Efron)
-therefore resamples a few long blocks of whole seconds, not single operations. The spread is itself estimated from few
-blocks, so the interval uses Student's t. It is wide enough for all rows of a table together (Bonferroni): two runs of
-the same setup differ in no row in 95 of 100 tables.
+Latencies are not independent: a slow disk slows down all operations of a second, and often those of the following
+seconds. So the error of a quantile is estimated with a *block bootstrap* (Efron):
+
+1. Cut each run into `BLOCKS` blocks of whole seconds.
+2. Make `DRAWS` *draws*. A draw picks `BLOCKS` blocks at random, with repetition, and computes their quantile.
+3. The spread of these quantiles is the standard error.
+
+That spread is itself estimated from few blocks, so the confidence interval uses Student's t. The interval is wide
+enough for all rows of a table together (Bonferroni): two runs of the same setup differ in no row in 95 of 100 tables.
 """
 
 from __future__ import annotations
@@ -55,11 +60,13 @@ def compare(
             first, second = (sample.quantile(share) for sample in samples)
             error = math.hypot(*(sample.error(share, seed) for seed, sample in enumerate(samples)))
             rows.append((name, share, first, second, second / first, error))
-    found = pd.DataFrame(rows, columns=[by, "quantile", "one_ms", "other_ms", "ratio", "error"])
-    margin = np.exp(_student(ERRORS / max(1, found["error"].count())) * found.pop("error"))
-    found = found.assign(low=found["ratio"] / margin, high=found["ratio"] * margin)
-    verdicts = np.select([found["low"].isna(), found["low"] > 1, found["high"] < 1], VERDICTS[1:], VERDICTS[0])
-    return found.assign(verdict=verdicts)
+    table = pd.DataFrame(rows, columns=[by, "quantile", "one_ms", "other_ms", "ratio", "error"])
+    # The errors are those of logarithms, so the margin is a factor. The rows share the significance level equally.
+    margin = np.exp(_student(ERRORS / max(1, table["error"].count())) * table.pop("error"))
+    table = table.assign(low=table["ratio"] / margin, high=table["ratio"] * margin)
+    is_too_short, is_slower, is_faster = table["low"].isna(), table["low"] > 1, table["high"] < 1
+    verdicts = np.select([is_too_short, is_slower, is_faster], VERDICTS[1:], VERDICTS[0])
+    return table.assign(verdict=verdicts)
 
 
 def _student(errors: float) -> float:
@@ -75,7 +82,7 @@ def _acknowledged(run: Run | pd.DataFrame, by: str) -> pd.DataFrame:
 
 
 class _Sample:
-    """Latencies in ascending order, with cumulative counts per block."""
+    """The latencies of one group of operations in one run, in ascending order, prepared for the block bootstrap."""
 
     def __init__(self, ops: pd.DataFrame) -> None:
         ordered = ops.sort_values("latency_ms")
@@ -83,27 +90,31 @@ class _Sample:
         seconds, second_of = np.unique(ordered["t_invoke"].to_numpy() // 10**9, return_inverse=True)
         self._is_short = len(seconds) < BLOCKS
         block_of = second_of * BLOCKS // len(seconds)
-        self._counted: Any = np.array([np.cumsum(block_of == block) for block in range(BLOCKS)])
+        self._counts_up_to: Any = np.array([np.cumsum(block_of == block) for block in range(BLOCKS)])
+        """Element [b, i] is how many of the latencies 0 to i are in block b."""
 
     def quantile(self, share: float) -> float:
         """Returns the latency at this quantile, in ms; NaN if there are too few operations."""
         if not is_enough(len(self._latencies), share):
             return math.nan
-        return float(self._at(np.ones((1, BLOCKS), dtype="int64"), share)[0])
+        return float(self._quantile_of_draws(np.ones((1, BLOCKS), dtype="int64"), share)[0])
 
     def error(self, share: float, seed: int) -> float:
         """Returns the standard error of the quantile's logarithm; NaN if there is too little data."""
         if self._is_short or not is_enough(len(self._latencies), share):
             return math.nan
         draws = np.random.default_rng(seed).multinomial(BLOCKS, np.full(BLOCKS, 1 / BLOCKS), size=DRAWS)
-        return float(np.log(self._at(draws, share)).std() * math.sqrt(BLOCKS / (BLOCKS - 1)))
+        return float(np.log(self._quantile_of_draws(draws, share)).std() * math.sqrt(BLOCKS / (BLOCKS - 1)))
 
-    def _at(self, draws: Any, share: float) -> Any:
-        """Returns the `share` quantile of each draw. A draw holds how often each block was picked."""
-        wanted = share * (draws @ self._counted[:, -1])
+    def _quantile_of_draws(self, draws: Any, share: float) -> Any:
+        """Returns the `share` quantile of each draw. A draw says how often each block was picked: [2, 0, 1, 1, 1].
+
+        Bisects, in all draws at once, for the lowest latency at which the draw's count reaches the wanted rank.
+        """
+        wanted_rank = share * (draws @ self._counts_up_to[:, -1])
         low, high = np.zeros(len(draws), dtype="int64"), np.full(len(draws), len(self._latencies) - 1)
         while (low < high).any():
             middle = (low + high) // 2
-            is_there = (draws * self._counted[:, middle].T).sum(axis=1) >= wanted
-            low, high = np.where(is_there, low, middle + 1), np.where(is_there, middle, high)
+            reaches_rank = (draws * self._counts_up_to[:, middle].T).sum(axis=1) >= wanted_rank
+            low, high = np.where(reaches_rank, low, middle + 1), np.where(reaches_rank, middle, high)
         return self._latencies[low]

@@ -1,13 +1,17 @@
 """Measures, from a recorded run, how long the store was unavailable after each injected fault or change of leader.
 
 A *gap* is the time between two successive acknowledgements, counted from when a client first waited: idle time is no
-outage. The last gap ends with the run. An operation is *acknowledged* when the store has committed and computed it;
-that includes a rejection based on the key's contents, whose row names a term too. Writes and reads have separate gaps,
-because one kind may be answered while the other waits. Stale reads are in neither: any member answers them. A gap's
-resolution is the interval between attempts.
+outage. For example, a put is acknowledged at 1.0 s, the next put is invoked at 1.2 s, and a new leader acknowledges it
+at 1.9 s. That is a gap of 700 ms. The last gap ends with the run. A gap's resolution is the interval between attempts.
 
-`_Gaps` measures them all, once. A fault, a change of leader and the whole run each pick the longest gap of their
-period, so one outage has one length wherever it is shown.
+An operation is *acknowledged* when the store has committed and computed it. That includes a rejection based on the
+key's contents, such as a version mismatch, which is recognised by the term in its row.
+
+Writes and reads have separate gaps, because one kind may be answered while the other waits. Stale reads are in neither:
+any member answers them.
+
+`_Gaps` measures all gaps once. A fault (`unavailability`), a change of leader (`leader_gaps`) and the whole run
+(`longest_gap`) each pick the longest gap of their period, so one outage has one length wherever it is shown.
 """
 
 from __future__ import annotations
@@ -35,6 +39,7 @@ GAP: Final = {
     "write_gap_ms": "float64",
     "read_gap_ms": "float64",
 }
+"""The columns that describe a gap, with their dtypes."""
 OF_FAULT: Final = {
     "fault_id": "string",
     "kind": "string",
@@ -48,6 +53,7 @@ OF_FAULT: Final = {
     "n_unknown": "Int64",
     "n_not_done": "Int64",
 }
+"""The columns of `unavailability`."""
 OF_CHANGE: Final = {
     "term": "int64",
     "t_leader": "int64",
@@ -58,6 +64,7 @@ OF_CHANGE: Final = {
     "n_unknown": "int64",
     "n_not_done": "int64",
 }
+"""The columns of `leader_gaps`."""
 OPS_COLUMNS: Final = ("op", "status", "t_invoke", "t_return", "latency_ms", "term", "consistency")
 
 
@@ -88,30 +95,32 @@ def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataF
         ConfigError: `run` is not a run.
         RunError: A `leader` event has no member or term.
     """
-    ops, end = require_run(run).ops, run_end(run.ops, run.events, run.meta.get("t_end"))
+    ops, t_run_end = require_run(run).ops, run_end(run.ops, run.events, run.meta.get("t_end"))
     starts, ends = run.faults["t_start"], run.faults["t_end"].fillna(run.faults["t_start"])
-    ended = ops["t_return"].fillna(end)
-    events_ns, ops_ns = (clock_bound(run, name, "faults") for name in ("events", "ops"))
-    gaps, changes = _Gaps(ops, writes, end, clock_bound(run, "ops")), _leader_changes(ops, run.events)
+    op_ends = ops["t_return"].fillna(t_run_end)
+    events_skew_ns, ops_skew_ns = (clock_bound(run, name, "faults") for name in ("events", "ops"))
+    gaps, changes = _Gaps(ops, writes, t_run_end, clock_bound(run, "ops")), _leader_changes(ops, run.events)
     roles = run.events[run.events["kind"] == "role"]
     campaigns = roles.loc[detail(roles, "role").isin(CANDIDATES), "t_event"]
     elected = pd.Series([change.t_leader for change in changes], dtype="int64")
     committed = ops.loc[_is_acknowledged(ops), ["t_return", "term"]].dropna().astype("int64")
     rows = []
-    for start, over, fault in zip(starts.tolist(), ends.tolist(), run.faults.itertuples(), strict=True):
+    for start, fault_end, fault in zip(starts.tolist(), ends.tolist(), run.faults.itertuples(), strict=True):
         next_start: int = min(starts[starts > start], default=INT64_MAX)
-        limit = max(start, end) if next_start == INT64_MAX else next_start
-        answered = [change.t_answered for change in changes if start <= change.t_leader < limit]
-        until = min(next_start, max([over, *answered])) if answered else next_start
-        elect_ms = _first_ms(elected, start, limit, events_ns)
+        # A campaign, an election or a commit is attributed to this fault until the next fault, or the run's end.
+        search_end = max(start, t_run_end) if next_start == INT64_MAX else next_start
+        new_leaders_answered = [change.t_answered for change in changes if start <= change.t_leader < search_end]
+        period_end = min(next_start, max([fault_end, *new_leaders_answered])) if new_leaders_answered else next_start
+        elect_ms = _first_ms(elected, start, search_end, events_skew_ns)
         term_before = max((change.term for change in changes if change.t_leader < start), default=0)
         of_new_term = committed.loc[committed["term"] > term_before, "t_return"]
         # An operation that the next fault held up for most of its time is a cost of that fault.
-        is_own = (ops["t_invoke"] <= start) | ((ops["t_invoke"] + ended) // 2 <= next_start)
-        # The clocks of operations and faults differ by up to `ops_ns`, so count with both extremes.
-        surely, perhaps = (
-            _costs(ops[is_own & (ops["t_invoke"] + bound_ns <= until) & (ended >= start + bound_ns)])
-            for bound_ns in (ops_ns, -ops_ns)
+        is_own = (ops["t_invoke"] <= start) | ((ops["t_invoke"] + op_ends) // 2 <= next_start)
+        # The clocks of operations and faults differ by up to `ops_skew_ns`. So count with both extremes, and report
+        # a cost only if the two counts agree.
+        sure_costs, possible_costs = (
+            _costs(ops[is_own & (ops["t_invoke"] + bound_ns <= period_end) & (op_ends >= start + bound_ns)])
+            for bound_ns in (ops_skew_ns, -ops_skew_ns)
         )
         rows.append(
             {
@@ -119,11 +128,13 @@ def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataF
                 "kind": fault.kind,
                 "target": fault.target,
                 "t_start": start,
-                "detect_ms": _first_ms(campaigns, start, limit, events_ns),
+                "detect_ms": _first_ms(campaigns, start, search_end, events_skew_ns),
                 "elect_ms": elect_ms,
-                "first_commit_ms": math.nan if math.isnan(elect_ms) else _first_ms(of_new_term, start, limit, ops_ns),
-                **{name: cost if cost == perhaps[name] else None for name, cost in surely.items()},
-                **gaps.longest(start + 1, until),  # a gap that ended with the fault's start is not its gap
+                "first_commit_ms": math.nan
+                if math.isnan(elect_ms)
+                else _first_ms(of_new_term, start, search_end, ops_skew_ns),
+                **{name: cost if cost == possible_costs[name] else None for name, cost in sure_costs.items()},
+                **gaps.longest(start + 1, period_end),  # a gap that ended with the fault's start is not its gap
             }
         )
     return _table(rows, OF_FAULT)
@@ -167,14 +178,19 @@ def leader_gaps(
     ops, events = frame_of(ops, "ops", *OPS_COLUMNS), frame_of(events, "events", "t_event", "member", "kind", "details")
     reject_several_runs(ops, events)
     gaps, failed = _Gaps(ops, writes, run_end(ops, events, t_end), clock_bound_ns), ops[~_is_acknowledged(ops)]
-    rows, before = [], None
+    rows, previous_leader = [], None
     for change in _leader_changes(ops, events):
         gap = gaps.longest(change.t_begin, change.t_answered)
         began = INT64_MIN if gap["last_ok_before"] is None else gap["last_ok_before"]
         costs = _costs(failed[(failed["t_invoke"] <= change.t_answered) & (end_of(failed) >= began)])
-        who = {"term": change.term, "t_leader": change.t_leader, "leader_before": before, "leader_after": change.leader}
+        who = {
+            "term": change.term,
+            "t_leader": change.t_leader,
+            "leader_before": previous_leader,
+            "leader_after": change.leader,
+        }
         rows.append(who | gap | costs | {"recovered": change.t_answered < INT64_MAX})
-        before = change.leader
+        previous_leader = change.leader
     return _table(rows, OF_CHANGE)
 
 
@@ -216,23 +232,31 @@ class _LeaderChange:
     term: int
     leader: int
     t_leader: int
+    """When the member became leader, according to its event."""
     t_begin: int
+    """The start of the change's period in `leader_gaps`: the earlier of `t_leader` and `t_answered`."""
     t_answered: int
-    """The period of `leader_gaps` lasts from `t_begin` until then; `INT64_MAX` if nothing was acknowledged."""
+    """The end of that period: the first acknowledgement by this or a later leader; `INT64_MAX` if there is none."""
 
 
 def _leader_changes(ops: pd.DataFrame, events: pd.DataFrame) -> list[_LeaderChange]:
-    news = events[events["kind"] == "leader"]
-    news = news.assign(term=detail(news, "term")).sort_values("t_event", kind="stable")
-    if not all(type(term) is int and 0 <= term <= INT64_MAX for term in news["term"]) or news["member"].isna().any():
+    leader_events = events[events["kind"] == "leader"]
+    leader_events = leader_events.assign(term=detail(leader_events, "term")).sort_values("t_event", kind="stable")
+    if (
+        not all(type(term) is int and 0 <= term <= INT64_MAX for term in leader_events["term"])
+        or leader_events["member"].isna().any()
+    ):
         raise RunError("an event of kind leader needs its member, and `term` in its details; record both")
     ok = ops.loc[_is_acknowledged(ops) & ops["t_return"].notna(), ["t_invoke", "t_return", "term"]]
     invoked, returned, terms = ok.fillna({"term": -1}).to_numpy(dtype="int64").T
     changes = []
-    first_news = news.drop_duplicates("term").sort_values("term", kind="stable")
-    for term, member, t_leader in zip(first_news["term"], first_news["member"], first_news["t_event"], strict=True):
-        is_new = (terms >= term) | ((terms < 0) & (invoked >= t_leader))
-        answered = int(returned[is_new].min(initial=INT64_MAX))
+    first_of_each_term = leader_events.drop_duplicates("term").sort_values("term", kind="stable")
+    for term, member, t_leader in zip(
+        first_of_each_term["term"], first_of_each_term["member"], first_of_each_term["t_event"], strict=True
+    ):
+        # An answer without a term (-1) counts as the new leader's if the operation began after the election.
+        is_by_new_leader = (terms >= term) | ((terms < 0) & (invoked >= t_leader))
+        answered = int(returned[is_by_new_leader].min(initial=INT64_MAX))
         begin = min(t_leader, answered)
         changes.append(_LeaderChange(term=term, leader=member, t_leader=t_leader, t_begin=begin, t_answered=answered))
     return changes
@@ -245,19 +269,20 @@ class _Gaps:
         is_write = ops["op"].isin(list(writes))
         is_read = ~is_write & (ops["consistency"] != "stale")
         self._writes, self._reads = (_GapsOfKind(ops[is_kind], t_end) for is_kind in (is_write, is_read))
-        self._known_ms = 2 * clock_bound_ns / 1e6
-        """A shorter gap may be the skew between two clients' clocks."""
+        self._measurable_ms_min = 2 * clock_bound_ns / 1e6
+        """The shortest gap that is reported. A shorter gap may be only the skew between two clients' clocks."""
 
     def longest(self, start: int, until: int) -> dict[str, Any]:
         """Returns the columns of `GAP`: the period's longest gap, and how long writes and reads each waited then."""
         writes, reads = self._writes.longest(start, until), self._reads.longest(start, until)
+        # Keep the longer of the two gaps, and measure the other kind again, during that gap.
         if writes.lasted_ns >= max(1, reads.lasted_ns):
             reads = self._reads.longest(writes.begin + 1, writes.end)
         elif reads.lasted_ns:
             writes = self._writes.longest(reads.begin + 1, reads.end)
         longer = max(writes, reads, key=lambda gap: (gap.ms, gap.last_ok_before or 0))
         lengths = {"gap_ms": longer.ms, "write_gap_ms": writes.ms, "read_gap_ms": reads.ms}
-        known = {name: ms if ms > 0 and ms >= self._known_ms else math.nan for name, ms in lengths.items()}
+        known = {name: ms if ms > 0 and ms >= self._measurable_ms_min else math.nan for name, ms in lengths.items()}
         return known | {"last_ok_before": longer.last_ok_before, "first_ok_after": longer.first_ok_after}
 
 
@@ -268,7 +293,7 @@ class _Gap:
     begin: int
     end: int
     lasted_ns: int
-    """Its length by the period's end; 0 if no client waited."""
+    """The gap's length up to the period's end; 0 if no client waited."""
     last_ok_before: int | None
     first_ok_after: int | None
 
@@ -278,11 +303,16 @@ class _Gap:
 
 
 class _GapsOfKind:
-    """The gaps of some operations, in order: gap n ends with acknowledgement n, and one more with the run."""
+    """The gaps of the writes, or of the reads, in order. Gap n lasts from `_begins[n]` to `_ends[n]`.
+
+    Gap n ends with acknowledgement n, whose time is `_answered[n]`. One more gap ends with the run.
+    """
 
     def __init__(self, ops: pd.DataFrame, t_end: int) -> None:
         invoked, ended = np.sort(ops["t_invoke"].to_numpy(dtype="int64")), np.sort(end_of(ops).to_numpy())
         self._answered: Any = np.sort(ops.loc[_is_acknowledged(ops), "t_return"].dropna().to_numpy(dtype="int64"))
+        # A gap begins with the previous acknowledgement if an operation was in flight then. Otherwise the clients were
+        # idle, and the gap begins with the next invocation.
         previous = np.insert(self._answered, 0, INT64_MIN)
         in_flight = np.searchsorted(invoked, previous, "right") - np.searchsorted(ended, previous, "right")
         next_invoked = np.append(invoked, t_end)[np.searchsorted(invoked, previous)]

@@ -18,7 +18,8 @@ from raft_actors.analysis.stats.summary import quantiles_by
 
 CANDIDATES: Final = ("pre_candidate", "candidate")
 TOGETHER_NS: Final = 100_000_000
-"""The recorder asks all members at once, twice a second at most: samples that are closer belong together."""
+"""Samples that are at most this far apart belong to one *round*. The recorder samples all members at once, twice a
+second at most."""
 
 
 def elections(events: Run | pd.DataFrame, *, clock_bound_ns: int = 0) -> pd.DataFrame:
@@ -40,20 +41,33 @@ def elections(events: Run | pd.DataFrame, *, clock_bound_ns: int = 0) -> pd.Data
     roles = events[events["kind"] == "role"]
     roles = roles.assign(role=detail(roles, "role"), term=detail(roles, "term").astype("Int64"))
     roles["term"] += (roles["role"] == "pre_candidate").astype("Int64")  # a pre-vote asks for the next term
-    by, each = [*_run_of(events), "term"], [*_run_of(events), "member"]
+    per_term, per_member = [*_run_column(events), "term"], [*_run_column(events), "member"]
     roles = roles.sort_values("t_event", kind="stable")
-    stands = roles["role"].isin(CANDIDATES)
-    streak = (~stands).groupby([roles[name] for name in each], observed=True).cumsum()
-    began = roles.assign(streak=streak).groupby([*each, "streak", "term"], observed=True)["t_event"].transform("min")
-    roles["began"] = began.where(stands).groupby([roles[name] for name in each], observed=True).shift()
-    stood = roles[stands].groupby(by, observed=True)
-    won = roles[roles["role"] == "leader"].drop_duplicates(by).set_index(by)
-    found = pd.DataFrame({"t_start": stood["t_event"].min(), "candidates": stood["member"].nunique()})
-    found["t_start"] = won["began"].reindex(found.index).fillna(found["t_start"]).astype("int64")
-    found["leader"] = won["member"]
-    found["campaign_ms"] = ((won["t_event"] - found["t_start"]) / 1e6).astype("float64")
-    found["campaign_ms"] = found["campaign_ms"].where(found["campaign_ms"] >= 2 * clock_bound_ns / 1e6)
-    return found.reset_index().astype({"term": "int64"})
+    is_candidate = roles["role"].isin(CANDIDATES)
+    # Find when each winner began to campaign. A *streak* is one role event of a member that is no candidacy, and the
+    # candidacies that follow it. The events of one member, for example:
+    #
+    #   t_event  role           term  streak  campaign_starts  began
+    #   10       follower       1     1       10               -
+    #   50       pre_candidate  2     1       50               -
+    #   52       candidate      2     1       50               50
+    #   55       leader         2     2       55               50
+    streaks = (~is_candidate).groupby([roles[name] for name in per_member], observed=True).cumsum()
+    campaigns = roles.assign(streak=streaks).groupby([*per_member, "streak", "term"], observed=True)
+    campaign_starts = campaigns["t_event"].transform("min")
+    # `shift` moves each start down to the member's next event, so a "leader" row gets the start of its campaign.
+    roles["began"] = (
+        campaign_starts.where(is_candidate).groupby([roles[name] for name in per_member], observed=True).shift()
+    )
+    candidacies = roles[is_candidate].groupby(per_term, observed=True)
+    wins = roles[roles["role"] == "leader"].drop_duplicates(per_term).set_index(per_term)
+    table = pd.DataFrame({"t_start": candidacies["t_event"].min(), "candidates": candidacies["member"].nunique()})
+    # The winner's start replaces the first candidate's, in the terms that have a winner.
+    table["t_start"] = wins["began"].reindex(table.index).fillna(table["t_start"]).astype("int64")
+    table["leader"] = wins["member"]
+    table["campaign_ms"] = ((wins["t_event"] - table["t_start"]) / 1e6).astype("float64")
+    table["campaign_ms"] = table["campaign_ms"].where(table["campaign_ms"] >= 2 * clock_bound_ns / 1e6)
+    return table.reset_index().astype({"term": "int64"})
 
 
 def replication_lag(samples: Run | pd.DataFrame) -> pd.DataFrame:
@@ -67,23 +81,30 @@ def replication_lag(samples: Run | pd.DataFrame) -> pd.DataFrame:
         samples: A run, or its `samples`.
     """
     samples = frame_of(samples, "samples", "t_sample", "time", "member", "commit_index")
-    by = _run_of(samples)
-    known = samples[samples["commit_index"].notna()].sort_values([*by, "t_sample", "member"], ignore_index=True)
-    indexes = known["commit_index"].astype("int64").to_numpy()
-    newest = indexes.copy()
-    for rows in known.groupby(by, observed=True).indices.values() if by else [np.arange(len(known))]:
-        newest[rows] = _newest(known["t_sample"].to_numpy()[rows], indexes[rows])
-    behind = pd.Series(newest - indexes, index=known.index, dtype="Int64")
-    return known[[*by, "time", "t_sample", "member"]].assign(behind_entries=behind)
+    run_column = _run_column(samples)
+    with_index = samples[samples["commit_index"].notna()].sort_values(
+        [*run_column, "t_sample", "member"], ignore_index=True
+    )
+    indexes = with_index["commit_index"].astype("int64").to_numpy()
+    highest = indexes.copy()
+    rows_of_each_run = (
+        with_index.groupby(run_column, observed=True).indices.values() if run_column else [np.arange(len(with_index))]
+    )
+    for rows in rows_of_each_run:
+        highest[rows] = _highest_index_known(with_index["t_sample"].to_numpy()[rows], indexes[rows])
+    behind = pd.Series(highest - indexes, index=with_index.index, dtype="Int64")
+    return with_index[[*run_column, "time", "t_sample", "member"]].assign(behind_entries=behind)
 
 
-def _newest(times: Any, indexes: Any) -> Any:
+def _highest_index_known(times: Any, indexes: Any) -> Any:
     """Returns for each sample the largest index known by then, including the samples of the same round."""
-    return np.maximum.accumulate(indexes)[np.searchsorted(times, times + TOGETHER_NS, side="right") - 1]
+    highest_so_far = np.maximum.accumulate(indexes)
+    last_of_round = np.searchsorted(times, times + TOGETHER_NS, side="right") - 1
+    return highest_so_far[last_of_round]
 
 
-def _run_of(frame: pd.DataFrame) -> list[str]:
-    """Returns the column `run` if the frame joins several runs (`concat`), so that each is evaluated separately."""
+def _run_column(frame: pd.DataFrame) -> list[str]:
+    """Returns `["run"]` if the frame joins several runs (`concat`), else `[]`. Grouping by it keeps the runs apart."""
     return ["run"] if "run" in frame else []
 
 
@@ -104,10 +125,10 @@ def rpc_latency(rpcs: Run | pd.DataFrame, by: str | Sequence[str] = ("method", "
     by = columns_of(rpcs, by, "rpcs")
     outcomes = {outcome: rpcs["outcome"] == outcome for outcome in ("ok", "dropped", "unavailable")}
     groups = rpcs[[*by, "bytes"]].assign(**outcomes).groupby(by, observed=True, dropna=False, sort=True)
-    found = groups[[*outcomes, "bytes"]].sum()
-    found.insert(0, "count", groups.size())
-    quantiles = quantiles_by(rpcs["latency_ms"].where(outcomes["ok"]), groups.ngroup(), len(found))
-    return found.reset_index().assign(**quantiles)
+    table = groups[[*outcomes, "bytes"]].sum()
+    table.insert(0, "count", groups.size())
+    quantiles = quantiles_by(rpcs["latency_ms"].where(outcomes["ok"]), groups.ngroup(), len(table))
+    return table.reset_index().assign(**quantiles)
 
 
 def batch_sizes(rpcs: Run | pd.DataFrame) -> pd.DataFrame:
@@ -119,6 +140,6 @@ def batch_sizes(rpcs: Run | pd.DataFrame) -> pd.DataFrame:
     """
     rpcs = frame_of(rpcs, "rpcs", "operations")
     counts = rpcs.loc[rpcs["operations"] > 0, "operations"].astype("int64").value_counts().sort_index()
-    found = counts.rename_axis("operations").reset_index(name="count")
-    carried = (found["operations"] * found["count"]).cumsum()
-    return found.assign(share=carried / max(1, carried.max() if len(carried) else 0))
+    table = counts.rename_axis("operations").reset_index(name="count")
+    operations_so_far = (table["operations"] * table["count"]).cumsum()
+    return table.assign(share=operations_so_far / max(1, operations_so_far.max() if len(operations_so_far) else 0))

@@ -2,8 +2,8 @@
 
 analysis/plots/figures.py draws these spans.
 
-A member that is killed or paused records no event. These states come from the faults, and for a death that was not
-injected from the end of the member's samples.
+Roles come from the member's own events. But a member that is killed or paused records no event, so "down" and "paused"
+come from the injected faults. After a death that was not injected, the member is down from its last event or sample.
 """
 
 from __future__ import annotations
@@ -34,12 +34,14 @@ class Span(NamedTuple):
 
 def spans_of(run: Run, member: int, t_end: int) -> list[Span]:
     """Returns the member's states in order, from its first event until `t_end`."""
+    # Only the faults that hit this member's peer, and were neither rejected nor without effect.
     faults = run.faults[(run.faults["target"] == member) & (detail(run.faults, "only") != "server")]
     faults = faults[detail(faults, "refused").isna() & ~faults["fault_id"].isin(run.ineffective)]
     kills = faults.loc[faults["kind"].isin(KILLS), "t_start"].tolist()
     changes = [*_changes(run, member, kills), (t_end, "", None)]
     spans = [Span(begin, end, state, term) for (begin, state, term), (end, _, _) in pairwise(changes)]
     pauses = faults[faults["kind"] == "pause"]
+    # Cut each pause out of the spans, and put a span "paused" in its place.
     for begin, end in zip(pauses["t_start"], pauses["t_end"].fillna(t_end), strict=True):
         before = [span._replace(end=min(span.end, begin)) for span in spans]
         after = [span._replace(begin=max(span.begin, end)) for span in spans]
@@ -53,7 +55,9 @@ def _changes(run: Run, member: int, kills: list[int]) -> Iterator[tuple[int, str
     sampled = run.samples.loc[run.samples["member"] == member, "t_sample"]
     rows = zip(events["t_event"], *(detail(events, name) for name in ("state", "role", "term")), strict=True)
     is_up, is_killed, last_ns = False, False, 0
-    for at_ns, state, role, term in sorted([*rows, *((at, "killed", None, None) for at in kills)], key=lambda r: r[0]):
+    kill_rows = ((at_ns, "killed", None, None) for at_ns in kills)
+    # A row has either the peer's new `state`, such as "running", or its new `role` and `term`.
+    for at_ns, state, role, term in sorted([*rows, *kill_rows], key=lambda row: row[0]):
         if state == "running" and is_up:  # a new process: the one before died after it was last seen
             yield max([last_ns, *sampled[sampled < at_ns].tail(1)]), "down", None
         if state is not None:
@@ -63,5 +67,6 @@ def _changes(run: Run, member: int, kills: list[int]) -> Iterator[tuple[int, str
             is_up = True
             yield at_ns, str(role), term
         last_ns = at_ns
+    # A member whose samples end long before those of the others has died, and has not come back.
     if is_up and len(sampled) and run.samples["t_sample"].max() - max(last_ns, sampled.max()) > SILENT_NS:
         yield max(last_ns, sampled.max()), "down", None

@@ -65,6 +65,7 @@ def _regular_windows(ops: pd.DataFrame, window: str) -> tuple[Any, Any, pd.Datet
     ended = begun + (end_of(ops) - ops["t_invoke"]).to_numpy()
     if ops.empty:
         return ended, np.zeros(1, dtype="int64"), pd.DatetimeIndex(ops["time"])
+    # The first and the last label. With `+ 1`, an invocation exactly on an edge begins no window of length 0.
     first, last = (pd.Timestamp(at_ns, tz="UTC").ceil(step) for at_ns in (begun.min() + 1, ended.max()))
     index = pd.date_range(first, max(first, last), freq=step, name="time", unit="ns")
     return ended, np.array([begun.min(), *index[:-1].astype("int64"), ended.max()]), index
@@ -77,19 +78,23 @@ def edges_at_faults(run: Run, window: str) -> Any:
     if run.ops.empty:
         return np.zeros(1, dtype="int64")
     step_ns, last = pd.Timedelta(window).value, int(end_of(run.ops).max())
-    cuts = [int(run.ops["t_invoke"].min())]
+    fixed_edges = [int(run.ops["t_invoke"].min())]
     for start in run.faults["t_start"]:
-        if cuts[-1] + step_ns // 2 <= start <= last - step_ns // 2:
-            cuts.append(start)
-    edges = cuts[:1]
-    for begin, end in pairwise([*cuts, last]):
+        if fixed_edges[-1] + step_ns // 2 <= start <= last - step_ns // 2:
+            fixed_edges.append(start)
+    # Divide the time between two fixed edges into equal windows.
+    edges = fixed_edges[:1]
+    for begin, end in pairwise([*fixed_edges, last]):
         count = max(1, round((end - begin) / step_ns))
         edges += [begin + (end - begin) * (number + 1) // count for number in range(count)]
     return np.array(edges)
 
 
 def rate_between(edges: Any, ended: Any, names: pd.Series[Any]) -> pd.DataFrame:
-    """Returns how many of each name ended per second: a row for each window between two edges."""
+    """Returns the operations that ended per second: a row for each window between two edges, a column for each name.
+
+    `ended` has each operation's end, and `names` the label under which it is counted, such as its status.
+    """
     counts = names.groupby([_window_of(edges, ended), names], observed=True).size().unstack(fill_value=0)
     counts.columns = pd.Index(counts.columns.tolist(), name=names.name)
     seconds = pd.Series(np.diff(edges) / 1e9)

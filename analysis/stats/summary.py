@@ -21,11 +21,11 @@ from raft_actors.recording.schema import INT64_MAX
 QUANTILES: Final = {"p50_ms": 0.5, "p90_ms": 0.9, "p95_ms": 0.95, "p99_ms": 0.99, "p99.9_ms": 0.999, "max_ms": 1.0}
 PHASES: Final = ("steady", "during", "after")
 PERIODS: Final = ("phase", "leader", "term")
-"""Columns whose values follow one another in time; those of `op` or `client` occur side by side."""
+"""The columns of `ops` whose values divide a run into successive periods. Those of `op` or `client` overlap."""
 PAUSE_NS: Final = 1_000_000_000
 PAUSE_FACTOR: Final = 10
-"""A pause is longer than `PAUSE_NS`, and this many times longer than 9 of 10 intervals between a group's operations:
-a group that is merely rare has no pauses."""
+"""A group's idle time is a *pause* if it is longer than `PAUSE_NS`, and longer than this many times the p90 of the
+intervals between the group's invocations. So a group whose operations are merely rare has no pauses."""
 
 
 def summary(ops: Run | pd.DataFrame, by: str | Sequence[str] = "op", *, include_failed: bool = False) -> pd.DataFrame:
@@ -57,17 +57,17 @@ def summary(ops: Run | pd.DataFrame, by: str | Sequence[str] = "op", *, include_
     latencies = ops["latency_ms"] if include_failed else ops["latency_ms"].where(ops["status"] == "ok")
     outcomes = {status: ops["status"] == status for status in ("ok", "not_done", "unknown")}
     groups = ops[by].assign(took_ms=latencies, **outcomes).groupby(by, observed=True, dropna=False, sort=True)
-    found = groups.agg(
+    table = groups.agg(
         count=("ok", "size"), **{status: (status, "sum") for status in outcomes}, mean_ms=("took_ms", "mean")
     ).reset_index()
-    mean_ms, numbers = found.pop("mean_ms"), groups.ngroup()
-    found["active_s"] = _active_ns(ops, by, numbers.to_numpy(), len(found)) / 1e9
-    has_rate = (found["active_s"] > 0) & ((found["count"] > 1) | (found["ok"] == 0))
-    found["rate"] = (found["ok"] / found["active_s"]).where(has_rate)
-    quantiles = quantiles_by(latencies, numbers, len(found))
+    mean_ms, group_of_row = table.pop("mean_ms"), groups.ngroup()
+    table["active_s"] = _active_ns(ops, by, group_of_row.to_numpy(), len(table)) / 1e9
+    has_rate = (table["active_s"] > 0) & ((table["count"] > 1) | (table["ok"] == 0))
+    table["rate"] = (table["ok"] / table["active_s"]).where(has_rate)
+    quantiles = quantiles_by(latencies, group_of_row, len(table))
     measures = dict.fromkeys(["active_s", "rate", "mean_ms", *QUANTILES], "float64")
     counts = dict.fromkeys(("count", *outcomes), "int64")
-    return found.assign(mean_ms=mean_ms, **quantiles).astype(counts | measures)
+    return table.assign(mean_ms=mean_ms, **quantiles).astype(counts | measures)
 
 
 def grouped_ops(source: object, by: str | Sequence[str], *columns: str) -> tuple[pd.DataFrame, list[str]]:
@@ -79,27 +79,35 @@ def grouped_ops(source: object, by: str | Sequence[str], *columns: str) -> tuple
 
 
 def _active_ns(ops: pd.DataFrame, by: Sequence[str], groups: Any, group_count: int) -> Any:
-    """Returns the length of each group's stretches, as `summary` defines them. `groups` numbers each row's group."""
+    """Returns the total ns of each group's stretches, as `summary` defines them. `groups` numbers each row's group.
+
+    For example, gets run from 0 s to 5 s and from 20 s to 25 s, and nothing in between: two stretches, 10 s in all.
+    Each operation adds the time by which it extends its group's latest return, less the idle time before the operation
+    if it begins a new stretch.
+    """
     active, periods = np.zeros(group_count), [name for name in PERIODS if name in by]
     rows = ops[periods].assign(group=groups, begin=ops["t_invoke"], end=end_of(ops))
     runs = rows.groupby(pd.factorize(ops["run"])[0]) if "run" in ops else [(0, rows)]
     for _, of_run in runs:
         ordered = of_run.sort_values("begin", kind="stable", ignore_index=True)
         group, begin, end = (ordered.pop(name).astype("int64") for name in ("group", "begin", "end"))
-        period = pd.Series(0, index=ordered.index)
-        for name in periods:  # a null is no other period: an operation that failed has no leader
-            period += np.cumsum(np.diff(pd.factorize(ordered[name].ffill().bfill())[0], prepend=0) != 0)
-        reach = end.groupby(group).cummax()
-        reach_before = reach.groupby(group).shift()
-        idle = (begin - reach_before).clip(lower=0)
-        usual = quantiles_by(begin.groupby(group).diff(), group, group_count, {"p90": 0.9})["p90"][group]
-        is_pause = (idle > PAUSE_NS) & (idle > PAUSE_FACTOR * usual)
-        # In an outage a closed loop waits in an operation of another group, which spans most of the idle time.
-        stuck = np.searchsorted(begin, (reach_before + idle / 4)[is_pause], side="right") - 1
-        is_pause[is_pause] = end.cummax().to_numpy()[stuck] < (begin - idle / 4)[is_pause].to_numpy()
+        period = pd.Series(0, index=ordered.index)  # rises in each row in which one of the `periods` columns changes
+        for name in periods:
+            # A null takes its neighbour's value: an operation that failed has no leader, but begins no new period.
+            value_codes = pd.factorize(ordered[name].ffill().bfill())[0]
+            period += np.cumsum(np.diff(value_codes, prepend=0) != 0)
+        latest_end = end.groupby(group).cummax()
+        previous_end = latest_end.groupby(group).shift()
+        idle = (begin - previous_end).clip(lower=0)
+        usual_interval = quantiles_by(begin.groupby(group).diff(), group, group_count, {"p90": 0.9})["p90"][group]
+        is_pause = (idle > PAUSE_NS) & (idle > PAUSE_FACTOR * usual_interval)
+        # An outage is no pause. A client that waits for each answer sends no gets while its put hangs. So idle time
+        # remains a pause only if no operation, of any group, spans the middle half of the idle time.
+        last_begun_early = np.searchsorted(begin, (previous_end + idle / 4)[is_pause], side="right") - 1
+        is_pause[is_pause] = end.cummax().to_numpy()[last_begun_early] < (begin - idle / 4)[is_pause].to_numpy()
         begins_stretch = is_pause | (period.groupby(group).diff() > 0)
-        gained = reach - reach_before.fillna(begin) - idle.where(begins_stretch, 0)
-        active += np.bincount(group, weights=gained, minlength=group_count)
+        added_ns = latest_end - previous_end.fillna(begin) - idle.where(begins_stretch, 0)
+        active += np.bincount(group, weights=added_ns, minlength=group_count)
     return active
 
 
@@ -111,20 +119,24 @@ def end_of(ops: pd.DataFrame) -> pd.Series[int]:
 def quantiles_by(
     values: pd.Series[Any], groups: pd.Series[int], group_count: int, quantiles: Mapping[str, float] = QUANTILES
 ) -> dict[str, Any]:
-    """Maps each quantile's name to the nearest rank of every group, NaN for a group with too few values. Sorts all
-    groups at once, because sorting 25,000 groups one by one takes minutes."""
-    is_there = values.notna()
-    of_group, known = groups[is_there].to_numpy(), values[is_there].to_numpy(dtype="float64")
-    ordered = known[np.lexsort((known, of_group))]
+    """Maps each quantile's name to an array with that quantile (nearest rank) of each group; NaN for too few values.
+
+    `groups` numbers each value's group, from 0. All groups are sorted at once, because sorting 25,000 groups one by one
+    takes minutes.
+    """
+    has_value = values.notna()
+    of_group, known = groups[has_value].to_numpy(), values[has_value].to_numpy(dtype="float64")
+    ordered = known[np.lexsort((known, of_group))]  # by group, and within a group by value
     sizes = np.bincount(of_group, minlength=group_count)
-    begins = np.cumsum(sizes) - sizes
-    found = {}
+    group_starts = np.cumsum(sizes) - sizes
+    by_name = {}
     for name, share in quantiles.items():
+        # Ranks count from 0. Rounding keeps a floating-point error, as in 0.07 * 100, from raising a rank.
         ranks = np.maximum(np.ceil(np.round(share * sizes, 6)).astype("int64") - 1, 0)
-        found[name] = np.full(group_count, math.nan)
+        by_name[name] = np.full(group_count, math.nan)
         is_known = is_enough(sizes, share)
-        found[name][is_known] = ordered[(begins + ranks)[is_known]]
-    return found
+        by_name[name][is_known] = ordered[(group_starts + ranks)[is_known]]
+    return by_name
 
 
 def is_enough(count: Any, share: float) -> Any:
@@ -169,7 +181,7 @@ def phases(
     spans = list(zip(faults["t_start"], faults["t_end"].fillna(faults["t_start"]), strict=True))
     after_ns = pd.Timedelta(after).value
 
-    def found(margin_ns: int) -> tuple[Any, Any]:
+    def during_and_after(margin_ns: int) -> tuple[Any, Any]:
         """Returns which operations are "during" and "after" by this margin. A negative margin admits near misses."""
         is_after, is_during = np.zeros(len(ops), dtype=bool), np.zeros(len(ops), dtype=bool)
         for start, end in spans:
@@ -177,8 +189,9 @@ def phases(
             is_during |= (begun <= end - margin_ns) & (ended >= start + margin_ns)
         return is_during, is_after
 
-    (surely_during, surely_after), (maybe_during, maybe_after) = found(clock_bound_ns), found(-clock_bound_ns)
+    surely_during, surely_after = during_and_after(clock_bound_ns)
+    maybe_during, maybe_after = during_and_after(-clock_bound_ns)
     cases = [surely_during, maybe_during, surely_after, maybe_after]
-    codes = np.select(cases, [1, -1, 2, -1], 0)
+    codes = np.select(cases, [1, -1, 2, -1], 0)  # the first true case gives an index into `PHASES`, or -1 for null
     kinds = pd.CategoricalDtype(pd.Index(PHASES), ordered=True)
     return pd.Series(pd.Categorical.from_codes(codes, dtype=kinds), index=ops.index, name="phase")
