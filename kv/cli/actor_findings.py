@@ -22,7 +22,7 @@ from raft_actors.kv.durable_actors.listing import ListedActor, listed_actors
 from raft_actors.network.actors import head_timeout
 
 EVENT_S: Final = 3600
-"""Seconds for which an event is repeated. Unlike a warning about the class, an event needs no new actor to pass."""
+"""Seconds for which a warning about a one-time event is still shown. A warning about a class does not expire."""
 KEYS_NAMED: Final = 3
 
 
@@ -34,13 +34,13 @@ def start_findings(group: str, timeout_s: float) -> tuple[list[str], list[str]]:
         for report in read_reports(group):
             if time.monotonic() >= until_s:
                 break
-            _judge(report, problems, risks)
-        else:
+            _add_findings(report, problems, risks)
+        else:  # all reports were read in time
             return problems, risks
     return problems, [*risks, "Ray's head did not answer in time, so a durable actor's crash loop may be missing here"]
 
 
-def _judge(report: StartReport, problems: list[str], risks: list[str]) -> None:
+def _add_findings(report: StartReport, problems: list[str], risks: list[str]) -> None:
     actor = f"durable actor {report.key!r} ({report.class_name})"
     if report.failure is not None and not report.is_dead():
         problems.append(f"{actor} could not load its state, and tries again at each call: {cell(report.failure)}")
@@ -70,12 +70,14 @@ def logged_warnings(group: str, timeout_s: float) -> list[str]:
 
 
 def current_warnings(actor: ListedActor) -> dict[str, LoggedWarning]:
+    """Returns the actor's warnings by name, without those about events that are older than `EVENT_S`."""
     since_s = time.time() - EVENT_S
     return {name: each for name, each in actor.notes.warnings.items() if not each.is_event or each.time_s > since_s}
 
 
 def _sentences(actors: Iterable[ListedActor]) -> list[str]:
-    """A pool of 100 actors of one class gets one sentence for each warning, not 100."""
+    """Returns a sentence for each distinct warning, so that 100 actors with the same warning share one sentence."""
+    # The actors' warnings by actor key, grouped by the text of an event or by the name of any other warning.
     alike = defaultdict[str, dict[str, LoggedWarning]](dict)
     for actor in actors:
         for name, warning in current_warnings(actor).items():

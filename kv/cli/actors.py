@@ -19,7 +19,7 @@ from raft_actors.kv.durable_actors.listing import describe_actors, listed_actors
 
 COLUMNS: Final = ("key", "class_name", "version", "status", "restarts", "size", "quota_use", "last_commit")
 PREVIEW_BITS_MAX: Final = 1024
-"""Python refuses to print a very long integer."""
+"""A longer integer is shown only by its size, because Python refuses to print a very long integer."""
 PREVIEW_CHARACTERS_MAX: Final = 60
 
 
@@ -88,7 +88,8 @@ def actor(common: Common, key: str, deletes: bool, shows_values: bool, allow_pic
 
 
 def _description(store: kv.Client, key: str, output: str) -> str:
-    """Raises `NotFound`."""
+    """Renders the actor's summary, attributes and warnings. Raises `NotFound` if there is no such actor."""
+    # The listing is by prefix, so its first actor may have a longer key.
     if (listed := next(listed_actors(store, key), None)) is None or listed.key != key:
         raise kv.errors.NotFound(key)
     values, sizes = read_with_sizes(store, key)

@@ -36,6 +36,7 @@ def archive() -> None:
 
 
 def _path_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Adds STORAGE_PATH, --storage-option and the global options. The command receives the first two as `**where`."""
     return command_options(click.argument("storage_path")(storage_option(function)))
 
 
@@ -54,7 +55,7 @@ def list_points(common: Common, **where: Any) -> None:
         say(_describe(span))
     if report.owners:
         say(describe_settings(report))
-    say(_outlook(report))
+    say(_restore_forecast(report))
 
 
 @archive.command()
@@ -90,8 +91,8 @@ def verify(common: Common, **where: Any) -> None:
         report = kv.admin.verify_archive(common.name, **where, progress=advance)
     _show_points(common, report)
     if report.flaws:
-        raise click.ClickException(f"The archive at {report.uri} is damaged. {_outlook(report)}")
-    say(f"The archive at {report.uri} is intact ({report.size_bytes:,} bytes). {_outlook(report)}")
+        raise click.ClickException(f"The archive at {report.uri} is damaged. {_restore_forecast(report)}")
+    say(f"The archive at {report.uri} is intact ({report.size_bytes:,} bytes). {_restore_forecast(report)}")
 
 
 @archive.command()
@@ -147,7 +148,8 @@ def _describe(span: kv.admin.ArchiveSpan) -> str:
     return f"Restorable: any time from {span.start.isoformat()} to {end} (owner {span.owner})."
 
 
-def _outlook(report: kv.admin.ArchiveReport) -> str:
+def _restore_forecast(report: kv.admin.ArchiveReport) -> str:
+    """Returns a sentence on what a restore from this archive would do."""
     if report.newest is not None:
         return f"A restore would use the restore point {report.newest}."
     if report.latest_intact is not None:

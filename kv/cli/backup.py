@@ -79,7 +79,7 @@ def save(common: Common, file: str, force: bool, storage_options: dict[str, str]
         with _scratch_directory() as folder:
             path = os.path.join(folder, "backup")
             _save(common, path)
-            with _disk(file), open(path, "rb") as backup:
+            with _reporting_write_errors(file), open(path, "rb") as backup:
                 shutil.copyfileobj(backup, sys.stdout.buffer)
         return
     saved = _save(common, file, force=force, storage_options=storage_options)
@@ -119,10 +119,11 @@ def restore(common: Common, file: str, **options: Any) -> None:
         path = file
         if file == "-":  # a restore reads the file twice
             path = os.path.join(stack.enter_context(_scratch_directory()), "stdin")
-            with _disk(path), open(path, "wb") as archive:
-                shutil.copyfileobj(stdin(), archive)
+            with _reporting_write_errors(path), open(path, "wb") as spooled:
+                shutil.copyfileobj(stdin(), spooled)
         stack.enter_context(common.connected())
-        of_both_buckets = {"storage_options": options.pop("storage_options")}  # the file's, and the archive's
+        # --storage-option applies both to the bucket that holds FILE and to the bucket of the new store's archive.
+        of_both_buckets = {"storage_options": options.pop("storage_options")}
         size_bytes = _restore(common, path, start_arguments(common, options) | of_both_buckets)
         say(f"Store {common.name!r} is restored, with {size_bytes:,} bytes of state, and accepts requests.")
         _wait_for_members(common)
@@ -156,33 +157,34 @@ def dump(common: Common, file: str, force: bool, backup: str | None, storage_opt
 
 
 def _dump(common: Common, file: str, force: bool, backup: str | None, storage_options: dict[str, str] | None) -> None:
+    """Dumps `backup`, or else a new backup of the running store, to stdout or a local file that appears only whole."""
     if file != "-" and not force and os.path.lexists(file):
         raise click.ClickException(f"{file} exists: give another name, or --force to overwrite it.")
     with _scratch_directory(file) as folder:
         if backup is None:
             backup = os.path.join(folder, "backup")
             _save(common, backup)
-        with open_backup(backup, storage_options) as reader, _disk(file):
+        with open_backup(backup, storage_options) as reader, _reporting_write_errors(file):
             lines = map(str.encode, dump_lines(SavedStore(reader)))
             if file == "-":
                 sys.stdout.buffer.writelines(lines)
                 return
-            descriptor, part = tempfile.mkstemp(dir=folder)  # readable by its owner alone, like a backup
-            with open(descriptor, "wb") as whole:
-                whole.writelines(lines)
-                whole.flush()
+            descriptor, temporary_path = tempfile.mkstemp(dir=folder)  # readable by its owner alone, like a backup
+            with open(descriptor, "wb") as temporary:
+                temporary.writelines(lines)
+                temporary.flush()
                 os.fsync(descriptor)
-            os.replace(part, file)
+            os.replace(temporary_path, file)
 
 
 def _scratch_directory(file: str = "-") -> tempfile.TemporaryDirectory[str]:
     """Creates a private directory for unfinished files: next to FILE, or for `-` in the temporary directory."""
-    with _disk(file):
+    with _reporting_write_errors(file):
         return tempfile.TemporaryDirectory(prefix="raft-kv-", dir=None if file == "-" else os.path.dirname(file) or ".")
 
 
 @contextmanager
-def _disk(file: str) -> Iterator[None]:
+def _reporting_write_errors(file: str) -> Iterator[None]:
     """Turns an `OSError` while writing FILE into a one-sentence error."""
     try:
         yield
@@ -240,7 +242,7 @@ def recover(common: Common, member: int | None, from_archive: bool, yes: bool, *
       raft-kv --name prod recover --from 0 --force-new-cluster
       raft-kv --name prod recover --from-archive
     """
-    if from_archive == (member is not None):
+    if from_archive == (member is not None):  # both, or neither
         raise click.UsageError("Give either --from ID, to recover from a member's data, or --from-archive.")
     if from_archive and any(value for name, value in options.items() if name != "force_new_cluster"):
         raise click.UsageError(

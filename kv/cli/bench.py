@@ -3,6 +3,8 @@
 A closed loop starts an operation when another one completes, so it sends less to a slow store and measures capacity. An
 open loop starts operations on a schedule, as independent users do. Latency is then measured from the scheduled time, so
 it includes the time that an operation had to wait because the store stalled.
+
+`load` generates the calls of a workload, and `recorded` takes them from a recorded run. `play` sends and times them.
 """
 
 from __future__ import annotations
@@ -98,17 +100,18 @@ def recorded(path: Path, prefix: str) -> list[PlannedCall]:
 
 def play(store: kv.Client, calls: Iterable[PlannedCall], outstanding_max: int, seconds: float) -> Played:
     """Makes calls for `seconds`, at most `outstanding_max` in flight. Raises the first failure if none succeeded."""
-    begin: dict[str, Callable[[PlannedCall], Future[Any]]] = {
+    submitters: dict[str, Callable[[PlannedCall], Future[Any]]] = {
         "put": lambda call: store.submit_put(call.key, "x" * call.value_bytes),
         "get": lambda call: store.submit_get(call.key),
         "append": lambda call: store.submit_append(call.key, "x" * call.value_bytes),
         "delete": lambda call: store.submit_delete(call.key),
     }
+    # Each call in flight holds one slot, which `on_done` releases.
     slots, failures = threading.Semaphore(outstanding_max), list[BaseException]()
     latencies_ms: defaultdict[str, list[float]] = defaultdict(list)
     failed: Counter[str] = Counter()
 
-    def ended(operation: str, since_s: float, future: Future[Any]) -> None:
+    def on_done(operation: str, since_s: float, future: Future[Any]) -> None:
         if (failure := future.exception()) is None:
             latencies_ms[operation].append((time.perf_counter() - since_s) * 1000)
         else:
@@ -116,29 +119,30 @@ def play(store: kv.Client, calls: Iterable[PlannedCall], outstanding_max: int, s
             failures[:] = failures or [failure]  # keeps only the first failure
         slots.release()
 
-    first_s = time.perf_counter()
+    began_s = time.perf_counter()
     for call in calls:
-        due_s = time.perf_counter() if call.due_s is None else first_s + call.due_s
-        if due_s > first_s + seconds or (failures and not latencies_ms):
+        due_s = time.perf_counter() if call.due_s is None else began_s + call.due_s
+        # Stop when the time is up, or if calls have failed and none has succeeded.
+        if due_s > began_s + seconds or (failures and not latencies_ms):
             break
         time.sleep(max(0.0, due_s - time.perf_counter()))
         slots.acquire()
         since_s = time.perf_counter() if call.due_s is None else due_s
         # If the run is recorded, the client stores this scheduled time with the operation.
-        due = DUE_NS.set(None if call.due_s is None else round(due_s * 1e9))
+        due_token = DUE_NS.set(None if call.due_s is None else round(due_s * 1e9))
         try:
-            future = begin[call.operation](call)
+            future = submitters[call.operation](call)
         except kv.OperationError as rejection:  # treated like a call that fails after it was sent
             future = Future()
             future.set_exception(rejection)
         finally:
-            DUE_NS.reset(due)
-        future.add_done_callback(partial(ended, call.operation, since_s))
-    for _ in range(outstanding_max):
+            DUE_NS.reset(due_token)
+        future.add_done_callback(partial(on_done, call.operation, since_s))
+    for _ in range(outstanding_max):  # taking all slots waits for the calls in flight
         slots.acquire()
     if failures and not latencies_ms:
         raise failures[0]
-    return Played(dict(latencies_ms), failed, time.perf_counter() - first_s)
+    return Played(dict(latencies_ms), failed, time.perf_counter() - began_s)
 
 
 @click.command()
@@ -207,7 +211,7 @@ def bench(
     """
     prefix = f"raft-kv-bench/{secrets.token_hex(4)}/"
     keys = [f"{prefix}{number}" for number in range(max(1, min(KEYS_MAX, DATA_BYTES_MAX // value_bytes)))]
-    loads: list[tuple[str, Iterable[PlannedCall], int]] = []
+    loads: list[tuple[str, Iterable[PlannedCall], int]] = []  # (name, calls, most calls in flight)
     if replay is not None:
         try:
             calls = recorded(replay, prefix)

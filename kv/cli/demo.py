@@ -1,6 +1,13 @@
 """`raft-kv demo`: loads real data, kills the leader, restarts the store, deletes its disks, and checks for lost data.
 
-`run_demo` is the sequence of steps; the demo_*.py files have their parts.
+`run_demo` is the sequence of steps:
+
+1. Start a store that records its run, and load the test data (demo_setup.py).
+2. Kill the leader while clients read and write (`_work_through_a_kill`).
+3. Kill a durable actor during its calls (demo_actor.py).
+4. Restart the store, and kill a worker that holds a job (demo_jobs.py).
+5. On a cluster of one machine, delete the store's data and restore it from the archive (demo_loss.py).
+6. Read all data back, and check the recorded run for linearizability.
 
 Progress goes to stderr, measurements and findings to stdout. The exit code is 0 only if every acknowledged write was
 found exactly once, and every job was done.
@@ -196,17 +203,17 @@ def run_demo(
                 "remains."
             )
             lose(name, data_dir)
-            at_once = kv.ArchiveConfig(take_over=True)  # skips the 30 s wait for the owner
-            store = stack.enter_context(start(storage_path=folder, archive=at_once))
+            take_over = kv.ArchiveConfig(take_over=True)  # skips the 30 s wait for the owner
+            store = stack.enter_context(start(storage_path=folder, archive=take_over))
         say("Reading all data back.")
         faults = [*faults_of(store, words, workers), *jobs.faults(), *tickets.faults()]
         store.close()
         kv.shutdown(name, flush=False)
     if temporary is not None and not faults:
         shutil.rmtree(temporary)
-    is_in_order = show_run(run_path)
+    has_no_violation = show_run(run_path)
     click.echo(f"{jobs}\n{tickets}")
-    return max(show_verdict(words, workers, faults, data_dir), int(not is_in_order))
+    return max(show_verdict(words, workers, faults, data_dir), int(not has_no_violation))
 
 
 def _load(store: kv.Client, words: Mapping[str, int]) -> None:
@@ -222,47 +229,47 @@ def _work_through_a_kill(name: str, clients: Sequence[DemoClient], seconds: floa
     """Runs the clients for `seconds`, and kills the leader's process halfway through."""
     view = LiveView(clients, run_s)
     with (
-        StatusPoller(name) as watch,
+        StatusPoller(name) as poller,
         view.live or nullcontext(),
         ThreadPoolExecutor(len(clients), thread_name_prefix="demo") as threads,
     ):
-        at_work = [threads.submit(client.run) for client in clients]
+        client_runs = [threads.submit(client.run) for client in clients]
 
         def run_until(until_s: float, done: Callable[[kv.types.Status], bool] = lambda _: False) -> None:
-            while time.monotonic() < until_s and not done(watch.latest):
-                view.show(watch.latest)
-                _raise_failure(at_work, POLL_S)
+            while time.monotonic() < until_s and not done(poller.latest):
+                view.show(poller.latest)
+                _raise_failure(client_runs, POLL_S)
 
         try:
             began_s = time.monotonic()
             run_until(began_s + seconds / 2)
-            killed = _kill(name, watch)
+            killed = _kill(name, poller)
             peer = f"member {killed.member}, peer process {killed.pid}"
             view.say(f"Killed the leader of term {killed.term} with SIGKILL ({peer}).")
             run_until(time.monotonic() + NEW_LEADER_S, killed.is_replaced)
-            new = watch.wait_for(killed.is_replaced, "a new leader", timeout_s=0.0)
+            status = poller.wait_for(killed.is_replaced, "a new leader", timeout_s=0.0)
             # No duration is shown, because polling the status waits for the dead member. The recorded run has it.
-            view.say(f"Member {new.leader} is the new leader. (This display lags; exact times follow at the end.)")
+            view.say(f"Member {status.leader} is the new leader. (This display lags; exact times follow at the end.)")
             run_until(began_s + seconds)
             run_until(time.monotonic() + RESTART_S, killed.is_back)  # a busy machine needs longer than the clients work
         finally:
             for client in clients:
                 client.stop.set()
-        for work in at_work:
+        for work in client_runs:
             work.result()
     for client in clients:
         client.store.close()
 
 
-def _raise_failure(at_work: Sequence[Future[None]], within_s: float) -> None:
+def _raise_failure(client_runs: Sequence[Future[None]], within_s: float) -> None:
     """Waits `within_s` seconds, but raises a client's exception as soon as one fails."""
-    for work in wait(at_work, within_s, FIRST_EXCEPTION).done:
+    for work in wait(client_runs, within_s, FIRST_EXCEPTION).done:
         work.result()
 
 
-def _kill(name: str, watch: StatusPoller) -> Killed:
+def _kill(name: str, poller: StatusPoller) -> Killed:
     """Kills the leader's process, and records the kill in the run."""
-    status = watch.wait_for(lambda status: status.leader is not None, "a leader", NEW_LEADER_S)
+    status = poller.wait_for(lambda status: status.leader is not None, "a leader", NEW_LEADER_S)
     recorder = find_recorder(name)
     killed = kill_leader(status)
     if recorder is not None:

@@ -112,4 +112,5 @@ def _wait_until_drained(jobs: kv.types.Queue, at_work: list[Any]) -> None:
         with suppress(kv.Timeout):
             jobs.join(timeout_s=POLL_S)
             return
-        ray.get(ray.wait(at_work, timeout=0)[0])
+        ended, _ = ray.wait(at_work, timeout=0)
+        ray.get(ended)  # raises if a worker has failed

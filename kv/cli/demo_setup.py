@@ -139,7 +139,9 @@ class StatusPoller:
         self._name = name
         self._latest = kv.status(name)
         self._failure: Exception | None = None
+        """The exception that ended the polling thread."""
         self._changed = threading.Condition()
+        """Notified after each change of `_latest` or `_failure`."""
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"watch-{name}", daemon=True)
         self._thread.start()
@@ -277,23 +279,23 @@ class DemoClient:
         return f"demo/{kind}/{self.rng.randrange(KEYS)}"
 
     def _do(self, op: Op, key: str) -> None:
-        number = f"{self.number}-{len(self.calls)}"
-        value: Hashable = {Op.PUT: number, Op.APPEND: (number,)}.get(op, UNSEEN)
+        op_id = f"{self.number}-{len(self.calls)}"
+        value: Hashable = {Op.PUT: op_id, Op.APPEND: (op_id,)}.get(op, UNSEEN)
         invoked, outcome = time.monotonic_ns(), Outcome.OK
         result: Found | Written | None = None
         try:
             match op:
                 case Op.PUT:
-                    result = Written(version=self.store.put(key, number))
+                    result = Written(version=self.store.put(key, op_id))
                 case Op.APPEND:
-                    result = Written(version=self.store.append(key, [number]))
+                    result = Written(version=self.store.append(key, [op_id]))
                 case _:
                     result = seen(self.store.get_versioned(key))
         except kv.OperationError as failure:
             outcome = Outcome(failure.outcome)
         self.calls.append(
             Call(
-                op_id=number,
+                op_id=op_id,
                 client=f"client-{self.number}",
                 op=op,
                 key=key,
@@ -329,11 +331,12 @@ def faults_of(store: kv.Client, words: Mapping[str, int], clients: Sequence[Demo
             calls.append(call)
         elif isinstance(call.result, Found) and call.result.value != words[call.key]:
             yield f"{call.key}: loaded with {words[call.key]}, read as {call.result.value}"
+    # End each key's history with a read of its final value, which the recorded writes must then explain.
     for key in sorted({call.key for call in calls}):
         now_ns = time.monotonic_ns()
-        there = seen(store.get_versioned(key, timeout_s=CALL_TIMEOUT_S))
-        at = {"invoked": now_ns, "returned": now_ns}
-        calls.append(Call(op_id=key, client="last", op=Op.GET, key=key, outcome=Outcome.OK, result=there, **at))
+        final = seen(store.get_versioned(key, timeout_s=CALL_TIMEOUT_S))
+        times = {"invoked": now_ns, "returned": now_ns}
+        calls.append(Call(op_id=key, client="last", op=Op.GET, key=key, outcome=Outcome.OK, result=final, **times))
     for verdict in judge(calls):
         if verdict.judgement is not Judgement.OK:
             yield f"{verdict.key}: no order of the writes to this key explains the values that were read\n{verdict}"

@@ -2,6 +2,10 @@
 
 `examine` checks the nodes' versions and disks, the members, the quota, the archive, the durable actors and Ray's
 security settings. It changes nothing, and returns `Findings`, which main.py prints.
+
+All checks share one timeout, so that the doctor finishes even if a part of the cluster hangs. The steps that only call
+running actors come first, each with `STEP_SHARE` of the timeout. Then two Ray tasks run on each node: the *survey*
+looks for the members' data directories, and `inspect_node` reads versions and measures the disk.
 """
 
 from __future__ import annotations
@@ -63,7 +67,7 @@ STEP_SHARE: Final = 1 / 8
 processes, and get all the remaining time."""
 STEP_S: Final = STEP_SHARE * EXAMINE_TIMEOUT_S
 SURVEY_SHARE: Final = 2 / 3
-"""The share of that remaining time for the first of the two tasks on each node."""
+"""The share of that remaining time for the survey of the nodes. `inspect_node` gets the rest."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -74,6 +78,7 @@ class Findings:
 
     group: str
     runs: bool = False
+    """Whether the store is running."""
     knows_data_dir: bool = True
     """False if the keeper, which reports `data_dir`, does not answer."""
     data_dir: str | None = None
@@ -144,6 +149,7 @@ def _examine_ray(found: Findings) -> None:
 
 
 def _examine_group(found: Findings, timeout_s: float) -> None:
+    """Finds out whether the store is running, and asks its keeper for the store's options."""
     try:
         options = group_options(found.group, timeout_s)
     except UnknownStore:
@@ -251,7 +257,7 @@ def _ms(action: Callable[[], object]) -> float:
 def _examine_members(found: Findings, nodes: Sequence[RayNode], step_s: float = STEP_S) -> None:
     """Takes two steps: asks for the status, and measures round trips. `_add_member_problems` completes the rows."""
     members = group_status(found.group, step_s)
-    actor_s = step_s / max(1, 2 * len(members))
+    actor_s = step_s / max(1, 2 * len(members))  # each member has two actors to call: its peer and its server
     for member in members:
         member_id = MemberId(member.id)
         row = {
@@ -259,6 +265,7 @@ def _examine_members(found: Findings, nodes: Sequence[RayNode], step_s: float = 
             "node": member.node,
             "state": member.state,
             "role": member.role,
+            # An actor that reported no pid has not answered, and is not called again.
             "peer_ms": member.pid and _round_trip_ms(peer_name(found.group, member_id), "get_state", actor_s),
             "server_ms": member.server_pid and _round_trip_ms(server_name(found.group, member_id), "status", actor_s),
             "fsync_ms": None,
@@ -274,7 +281,9 @@ def _examine_members(found: Findings, nodes: Sequence[RayNode], step_s: float = 
         if member.warning is not None:
             (found.risks if member.pressure == "low" else found.problems).append(member.warning)
     found.problems.extend({member.keeper_failure for member in members if member.keeper_failure})
-    found.problems.extend(filter(None, [memory_problem([each for each in members if each.memory_kill != each.error])]))
+    # A kill by Ray's memory monitor that is a member's current error is reported with that member instead.
+    with_other_error = [each for each in members if each.memory_kill != each.error]
+    found.problems.extend(filter(None, [memory_problem(with_other_error)]))
     risks = (risk(members) for risk in (low_priority, dropped_archive, archive_loss, retention_warning))
     found.risks.extend(filter(None, risks))
     crowded = shared_machine(found.group, members, nodes, has_placement=found.has_placement)
@@ -331,7 +340,10 @@ def quota_risks(group: str, members: Sequence[MemberStatus]) -> list[str]:
 
 
 def member_problems(group: str, row: dict[str, Any], *, searched: bool = True) -> list[str]:
-    """`searched` says whether the member's data directory would have been found if it exists."""
+    """Returns a sentence for each problem in a member's row.
+
+    `searched` says whether the member's data directory would have been found if it exists.
+    """
     problems, restart = [], shell_command(group, f"restart-member {row['member']}")
     if row["state"] == "unreachable":
         where = f" on node {row['node']}" if row["node"] else ""

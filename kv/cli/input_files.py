@@ -51,6 +51,7 @@ BLANKS: Final = ("keep", "strip")
 SINGLE_QUOTED: Final = re.compile(r"\s*'.*'\s*")
 
 Pairs: TypeAlias = Iterator[tuple[str, object]]
+"""The (key, value) pairs of a file. A reader, such as `_read_csv`, returns a description of the format and these."""
 
 
 class BadLine(RaftActorsError, ValueError):
@@ -112,7 +113,7 @@ class InputFile:
             )
         self._is_csv = input_format == "csv"
         self._values_are_json = layout.values_are_json and self._is_csv
-        with self._blaming(1):
+        with self._errors_at_line(1):
             understood, self._pairs = _READERS[input_format](self._lines, layout)
         self.understood = understood
         """A short description of how the first line was interpreted."""
@@ -136,7 +137,7 @@ class InputFile:
         lines, before_bytes = self._lines, 0
         while True:
             # A quoted field may span lines, so an error names the record's first line.
-            with self._blaming(lines.number + 1 if self._is_csv else None):
+            with self._errors_at_line(lines.number + 1 if self._is_csv else None):
                 found = next(self._pairs, None)
                 if found is None:
                     return
@@ -155,7 +156,8 @@ class InputFile:
             )
 
     @contextmanager
-    def _blaming(self, line: int | None) -> Iterator[None]:
+    def _errors_at_line(self, line: int | None) -> Iterator[None]:
+        """Turns a parsing error in the block into a `BadLine` at `line`, or with None at the line read last."""
         try:
             yield
         except (ValueError, csv.Error, RecursionError) as failure:
@@ -186,10 +188,11 @@ class _Lines:
     def __init__(self, source: BinaryIO) -> None:
         self._source = source
         self._peeked = b""
+        """The line that `peek` has read and that is not consumed yet; empty if there is none."""
         self.number = 0
         self.read_bytes = 0
         self.warnings: dict[str, tuple[int, int]] = {}
-        """The first line and the number of lines, by warning."""
+        """Maps each warning to the number of the first line that caused it, and to how many lines did."""
 
     def warn(self, warning: str) -> None:
         """Counts a warning about the current line."""
@@ -235,7 +238,7 @@ class _Lines:
 
 def _read_csv(lines: _Lines, layout: FileLayout) -> tuple[str, Pairs]:
     csv.field_size_limit(LINE_BYTES_MAX)  # the default, 128 KiB, is less than a store's largest value
-    while (first := lines.peek()) and not first.strip("\r\n"):
+    while (first := lines.peek()) and not first.strip("\r\n"):  # skip empty lines before the first record
         next(lines)
     delimiter = layout.delimiter or _default_delimiter(first)
     names = _header(first, delimiter, layout.columns) if first and not layout.first_is_data else None
@@ -261,8 +264,12 @@ class _Field(NamedTuple):
 
 
 def _records(lines: _Lines, delimiter: str, blanks: str | None) -> Iterator[list[_Field]]:
-    """Yields the records that are not empty. Python's reader does not report quotes, so this finds them in the text."""
-    consumed: list[str] = []
+    """Yields the records that are not empty, and tells for each field whether it was quoted.
+
+    Python's reader does not report quotes. So this function keeps the record's raw text, and steps through it field by
+    field.
+    """
+    consumed: list[str] = []  # the raw lines of the current record
 
     def remembered() -> Iterator[str]:
         for line in lines:
@@ -270,13 +277,14 @@ def _records(lines: _Lines, delimiter: str, blanks: str | None) -> Iterator[list
             yield line
 
     for texts in csv.reader(remembered(), delimiter=delimiter, strict=True, skipinitialspace=blanks == "strip"):
-        raw, at, fields = "".join(consumed), 0, []
+        raw, offset, fields = "".join(consumed), 0, []
         consumed.clear()
         for text in texts:
-            while blanks == "strip" and raw.startswith(" ", at):
-                at += 1
-            is_quoted = raw.startswith('"', at)
-            at += len(text) + (text.count('"') + 2 if is_quoted else 0) + len(delimiter)
+            while blanks == "strip" and raw.startswith(" ", offset):
+                offset += 1
+            is_quoted = raw.startswith('"', offset)
+            # In the raw text, a quoted field has two enclosing quotes, and each quote inside it is doubled.
+            offset += len(text) + (text.count('"') + 2 if is_quoted else 0) + len(delimiter)
             fields.append(_Field(text, is_quoted))
         if fields:
             yield fields
@@ -375,7 +383,7 @@ def _json_pair(found: object, lines: _Lines) -> tuple[str, object]:
             case {"key": str(key), **rest} if not rest:
                 return key, found["value"]
             case {"key": str(key), "ttl_s": ttl_s, **rest} if not rest:
-                key_ttl_ms(ttl_s)
+                key_ttl_ms(ttl_s)  # only to reject an invalid time to live
                 return ExpiringKey(key, ttl_s), found["value"]
             case {"queue": str(name), **rest} if rest.keys() <= set(ItemDetails._fields):
                 return QueueName(name, _checked_details(ItemDetails(**rest))), found["value"]
@@ -385,7 +393,7 @@ def _json_pair(found: object, lines: _Lines) -> tuple[str, object]:
 
 
 def _checked_details(details: ItemDetails) -> ItemDetails:
-    """The client checks the key and the delay."""
+    """Returns a queue item's details, after checking `tries` and `error`. The client checks the key and the delay."""
     if type(details.tries) is not int or not 0 <= details.tries <= TRIES_MAX:
         raise ValueError(f'"tries" must be a whole number from 0 to {TRIES_MAX}')
     if not isinstance(details.error, str | None):
@@ -440,6 +448,7 @@ _READERS: Final[dict[str, Callable[[_Lines, FileLayout], tuple[str, Pairs]]]] = 
 # -- dumps ------------------------------------------------------------------------------------------------------------
 
 MARK: Final = "raft-kv dump"
+"""The first field of a dump's first line, where its value is the format's version, and of its last line (`END`)."""
 VERSION: Final = 2
 END: Final = {MARK: "end"}
 
@@ -464,11 +473,11 @@ def dump_lines(store: SavedStore) -> Iterator[str]:
                 f"the export stopped, because the value of key {key!r} cannot be decoded: {broken}. To export the "
                 "other keys, delete this key with `raft-kv delete`"
             ) from broken
-        yield f"{json_text({**_head(key), 'version': found.version, 'value': to_json_types(value)})}\n"
+        yield f"{json_text({**_identifying_fields(key), 'version': found.version, 'value': to_json_types(value)})}\n"
     yield f"{json_text(END)}\n"
 
 
-def _head(key: str) -> dict[str, object]:
+def _identifying_fields(key: str) -> dict[str, object]:
     """Returns the fields of a line that say what its value is."""
     if isinstance(key, QueueName):
         details = key.details._asdict().items()

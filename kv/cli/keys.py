@@ -408,7 +408,7 @@ def locks(common: Common, prefix: str) -> None:
         contenders, has_more = _first_contenders(store, prefix)
     if has_more:
         say(f"Only the first {CONTENDERS_MAX:,} holders and waiters are shown. Give a PREFIX to see others.")
-    common.show(list(map(_row, contenders)), LOCK_COLUMNS)
+    common.show(list(map(_contender_row, contenders)), LOCK_COLUMNS)
 
 
 def _first_contenders(store: Client, prefix: str) -> tuple[list[Contender], bool]:
@@ -440,10 +440,12 @@ def unlock(common: Common, lock: str, lease_id: int | None) -> None:
     """
     with common.store() as store:
         contenders, has_more = _first_contenders(store, lock)
-        line = [contender for contender in contenders if contender.name == lock.encode()]
-        wanted = [each for each in line if (each.holds if lease_id is None else each.lease_id == lease_id)]
-        is_cut = has_more and len(line) == len(contenders)
-        if is_cut and (line[-1].holds if lease_id is None else not wanted):
+        of_lock = [contender for contender in contenders if contender.name == lock.encode()]
+        wanted = [each for each in of_lock if (each.holds if lease_id is None else each.lease_id == lease_id)]
+        # The listing is by prefix, and limited. If all of it is about this lock, more contenders may follow. That
+        # matters if the last one listed is still a holder, or if the contender with --id was not listed.
+        may_be_cut_off = has_more and len(of_lock) == len(contenders)
+        if may_be_cut_off and (of_lock[-1].holds if lease_id is None else not wanted):
             raise click.ClickException(
                 f"Nothing was released: {lock!r} has more holders and waiters than the {CONTENDERS_MAX:,} that can be "
                 "listed. Release them one at a time, with an --id from `raft-kv locks`."
@@ -455,7 +457,7 @@ def unlock(common: Common, lock: str, lease_id: int | None) -> None:
             "holders."
         )
     for contender in ended:
-        row = _row(contender)
+        row = _contender_row(contender)
         say(f"Released {lock!r} from {row['label']}, process {row['process']} on {row['host']}.")
 
 
@@ -503,7 +505,7 @@ def queue(common: Common, queue: str, retry_dead: bool, drop_dead: bool, item: i
             return
         if retry_dead or drop_dead:
             count = (jobs.retry_dead if retry_dead else jobs.drop_dead)(item, timeout_s=timeout_s)
-            if item is not None and not count:
+            if item is not None and not count:  # `_dead_letter` raises if the reason is that there is no such item
                 key = _dead_letter(jobs, item).key
                 raise click.ClickException(
                     f"Dead letter {item} was not retried, because an unfinished item in the queue has the same key, "
@@ -560,7 +562,7 @@ def _holder_row(contender: Contender) -> dict[str, Any]:
     }
 
 
-def _row(contender: Contender) -> dict[str, Any]:
+def _contender_row(contender: Contender) -> dict[str, Any]:
     name = contender.name.removeprefix(BARRIER).decode("utf-8", "replace")
     if not contender.name:
         state = "lease"

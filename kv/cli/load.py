@@ -56,16 +56,24 @@ class LoadStopped(RaftActorsError):
 
 
 class _Pipeline:
-    """The batch being filled, the batches in flight (oldest first), and the outcomes of the finished batches."""
+    """Writes a file's items to the store in batches, and counts the outcomes.
+
+    Keys collect in a batch, which is sent when it is full. Up to `OPEN_MAX` batches are in flight at once. Queue items
+    and settings must keep their order, so they are sent only after all earlier batches have ended, and are waited for.
+    After the first failure, nothing more is sent.
+    """
 
     def __init__(self, store: Client, timeout_s: float | UseDefault | None, written: Callable[[int], None]) -> None:
         self._store = store
         self._timeout_s = timeout_s
         self._on_written = written
+        """Called after each acknowledged write, with the number of bytes of the file that it covers."""
         self._batch: dict[str, InputItem] = {}
+        """The batch being filled, by key."""
         self._batch_bytes = 0
-        self._open: deque[tuple[dict[str, InputItem], Future[Any]]] = deque()
-        self._queued: list[InputItem] = []
+        self._in_flight: deque[tuple[dict[str, InputItem], Future[Any]]] = deque()
+        """The batches that were sent and are not counted yet, oldest first."""
+        self._queue_items: list[InputItem] = []
         """Queue items not yet sent, all for the same queue."""
         self.counts = {"written": 0, "unknown": 0, "not_written": 0}
         self.failure: str | None = None
@@ -78,33 +86,34 @@ class _Pipeline:
             self._send_now([item], partial(self._store_settings, item.key, item.value))
             return
         if isinstance(item.key, QueueName):
-            size_bytes = sum(before.size_bytes for before in self._queued) + item.size_bytes
-            is_other = bool(self._queued) and self._queued[0].key != item.key
-            if is_other or len(self._queued) >= BATCH_COUNT_MAX or size_bytes > BATCH_BYTES_MAX:
+            size_bytes = sum(before.size_bytes for before in self._queue_items) + item.size_bytes
+            is_other_queue = bool(self._queue_items) and self._queue_items[0].key != item.key
+            if is_other_queue or len(self._queue_items) >= BATCH_COUNT_MAX or size_bytes > BATCH_BYTES_MAX:
                 self.finish()
-            self._queued.append(item)
+            self._queue_items.append(item)
             return
         full = len(self._batch) >= BATCH_COUNT_MAX or self._batch_bytes + item.size_bytes > BATCH_BYTES_MAX
         if full or item.key in self._batch:
-            self._send()
-        while any(item.key in batch for batch, _ in self._open):
+            self._send_batch()
+        while any(item.key in batch for batch, _ in self._in_flight):
             self._finish_oldest()
         self._batch[item.key] = item
         self._batch_bytes += item.size_bytes
 
     def finish(self) -> None:
         """Sends the rest and waits for each batch to end or time out. Keys go first: a queue item may need them."""
-        self._send()
-        while self._open:
+        self._send_batch()
+        while self._in_flight:
             self._finish_oldest()
         self._enqueue()
 
     def give_up(self) -> None:
         """Counts the batches in flight as unknown, without waiting for them."""
-        self.counts["unknown"] += sum(len(batch) for batch, _ in self._open)
+        self.counts["unknown"] += sum(len(batch) for batch, _ in self._in_flight)
 
-    def _send(self) -> None:
-        while len(self._open) >= OPEN_MAX:
+    def _send_batch(self) -> None:
+        """Sends the batch being filled, as soon as fewer than `OPEN_MAX` batches are in flight."""
+        while len(self._in_flight) >= OPEN_MAX:
             self._finish_oldest()
         batch, self._batch, self._batch_bytes = self._batch, {}, 0
         if not batch or self.failure is not None:
@@ -114,7 +123,7 @@ class _Pipeline:
         except OperationError:
             self._one_by_one(batch)
             return
-        self._open.append((batch, future))
+        self._in_flight.append((batch, future))
 
     def _submit(self, batch: Mapping[str, InputItem]) -> Future[Any]:
         """Sends a put_many; or a commit, in which each key has a time to live of its own."""
@@ -129,7 +138,7 @@ class _Pipeline:
 
     def _enqueue(self) -> None:
         """Sends the pending queue items and waits for the answer, so that items keep their order."""
-        items, self._queued = self._queued, []
+        items, self._queue_items = self._queue_items, []
         if items:
             rows = [(item.value, item.key.details) for item in items if isinstance(item.key, QueueName)]
             self._send_now(items, partial(self._store.queue(str(items[0].key))._load, rows))
@@ -142,30 +151,32 @@ class _Pipeline:
             self._store.queue(str(name))._load([])
 
     def _send_now(self, items: list[InputItem], send: Callable[[], object]) -> None:
+        """Calls `send`, which writes the items and waits for the answer, and counts the outcome."""
         if self.failure is not None:
             return
         try:
             send()
         except OperationError as failure:
-            self._failed(items, failure)
+            self._count_failed(items, failure)
         except KeyboardInterrupt:
             self.counts["unknown"] += len(items)
             raise
         else:
-            self._written(items)
+            self._count_written(items)
 
     def _finish_oldest(self) -> None:
-        batch, future = self._open[0]
+        """Waits for the oldest batch in flight, and counts its outcome."""
+        batch, future = self._in_flight[0]
         failure = future.exception()
-        self._open.popleft()  # only now: Ctrl-C during the wait must find the batch in flight
+        self._in_flight.popleft()  # only now: Ctrl-C during the wait must find the batch in flight
         items = list(batch.values())
         match failure:
             case None:
-                self._written(items)
+                self._count_written(items)
             case OperationRejected():
                 self._one_by_one(batch)
             case OperationError():
-                self._failed(items, failure)
+                self._count_failed(items, failure)
             case _:
                 raise failure
 
@@ -177,18 +188,18 @@ class _Pipeline:
             try:
                 self._store.put(item.key, item.value, ttl_s=item.ttl_s, timeout_s=self._timeout_s)
             except OperationError as rejection:
-                self._failed([item], rejection)
+                self._count_failed([item], rejection)
             except KeyboardInterrupt:
                 self.counts["unknown"] += 1
                 raise
             else:
-                self._written([item])
+                self._count_written([item])
 
-    def _written(self, items: Sequence[InputItem]) -> None:
+    def _count_written(self, items: Sequence[InputItem]) -> None:
         self.counts["written"] += len(items)
         self._on_written(sum(item.size_bytes for item in items))
 
-    def _failed(self, items: Sequence[InputItem], failure: OperationError) -> None:
+    def _count_failed(self, items: Sequence[InputItem], failure: OperationError) -> None:
         self.counts["unknown" if failure.outcome == "unknown" else "not_written"] += len(items)
         self.failure = self.failure or f"{items[0].place}: {failure}"
 

@@ -269,9 +269,14 @@ def status(common: Common) -> None:
     """
     with common.connected():
         found = kv.status(common.name, timeout_s=common.timeout_s)
-        running = (found.keeper_phase and ask(keeper_name(common.name), "options", timeout_s=KEEPER_TIMEOUT_S)) or {}
-        hint = _recovery_hint(found, has_archive=bool(running.get("storage_path")))
-        crowded = shared_machine(common.name, found.members, live_nodes(), has_placement=bool(running.get("placement")))
+        # Only a keeper that has answered, and so has a phase, is asked for the options.
+        store_options = (
+            found.keeper_phase and ask(keeper_name(common.name), "options", timeout_s=KEEPER_TIMEOUT_S)
+        ) or {}
+        hint = _recovery_hint(found, has_archive=bool(store_options.get("storage_path")))
+        crowded = shared_machine(
+            common.name, found.members, live_nodes(), has_placement=bool(store_options.get("placement"))
+        )
     superseded = next(filter(None, (member.superseded for member in found.members)), None)
     with preserve_exit_code(0 if found.has_quorum and not superseded else NO):
         common.show(found.rows(), STATUS_COLUMNS)
@@ -285,6 +290,7 @@ def status(common: Common) -> None:
             say(sentence)
         if found.settings:
             say(_describe_repair_settings(found.settings))
+        # Only a member that considers itself the leader reports the archive's settings. The highest term is current.
         if leaders := [member for member in found.members if member.retain_s is not None]:
             say(describe_settings(max(leaders, key=lambda member: member.term or 0)))
         if sentence := retention_warning(found.members):
@@ -344,7 +350,7 @@ def restart_member(common: Common, member_ids: Sequence[int]) -> None:
                 f"Store {common.name!r} has no member {unknown[0]}. Run `raft-kv status` to list its members."
             )
         before = [_restart(common, member_id) for member_id in member_ids]
-        after = [_restarted(common, each) for each in before]
+        after = [_wait_for_restart(common, each) for each in before]
     common.show([each.row() for each in after], STATUS_COLUMNS)
     if down := [each for each in after if each.state != "running"]:
         reasons = (f"member {each.id} is {each.state} ({each.error or 'no error reported'})" for each in down)
@@ -355,7 +361,7 @@ def restart_member(common: Common, member_ids: Sequence[int]) -> None:
 
 def _restart(common: Common, member_id: int) -> MemberStatus:
     """Makes the member's process exit, so that Ray restarts it. Returns the member's previous status."""
-    before = _member(common.name, member_id)
+    before = _member_status(common.name, member_id)
     peer = find_actor(peer_name(common.name, MemberId(member_id)))
     if peer is None:
         raise click.ClickException(
@@ -368,18 +374,18 @@ def _restart(common: Common, member_id: int) -> MemberStatus:
     return before
 
 
-def _restarted(common: Common, before: MemberStatus) -> MemberStatus:
+def _wait_for_restart(common: Common, before: MemberStatus) -> MemberStatus:
     """Returns the member's status once its new process is up, or on timeout."""
     deadline_s = time.monotonic() + (common.timeout or RESTART_TIMEOUT_S)
     while True:
-        after = _member(common.name, before.id)
+        after = _member_status(common.name, before.id)
         settled = after.pid not in (None, before.pid) and after.state != "starting"
         if settled or time.monotonic() > deadline_s:
             return after
         time.sleep(POLL_S)
 
 
-def _member(name: str, member_id: int) -> MemberStatus:
+def _member_status(name: str, member_id: int) -> MemberStatus:
     found = [member for member in kv.status(name).members if member.id == member_id]
     return found[0] if found else MemberStatus(id=member_id)
 
@@ -566,16 +572,16 @@ def _with_progress(change: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _change(
-    common: Common, change: Callable[..., Any], member_id: int | None, timeout_s: float = TIMEOUT_S, **how: Any
+    common: Common, change: Callable[..., Any], member_id: int | None, timeout_s: float = TIMEOUT_S, **options: Any
 ) -> Any:
     """Makes a membership change and prints the resulting members. The user's --timeout overrides `timeout_s`."""
     with common.connected():
         members = kv.membership(common.name)
-        done = change(members, member_id, timeout_s=common.timeout or timeout_s, **how)
+        result = change(members, member_id, timeout_s=common.timeout or timeout_s, **options)
         rows = _rows(common, members)
     common.show(rows, MEMBER_COLUMNS)
     say(losses(sum(row["is"] == "voter" for row in rows)))
-    return done
+    return result
 
 
 def _rows(common: Common, members: Members) -> list[dict[str, Any]]:

@@ -131,7 +131,7 @@ class DataCommand(click.Command):
         ctx.ignore_unknown_options = True
         ctx.help_option_names = ["--help"]
         options = {name for parameter in self.get_params(ctx) for name in parameter.opts}
-        for word in takewhile("--".__ne__, args):
+        for word in takewhile("--".__ne__, args):  # the words before `--`
             name = word.partition("=")[0]
             if word.startswith("--") and name not in options:
                 message = f"No such option {name!r}. To pass it as a key or value, put '--' before it."
@@ -157,6 +157,7 @@ def _timeout(context: click.Context, parameter: click.Parameter, value: float | 
 
 
 def _options(expose_value: bool) -> tuple[Callable[[Any], Any], ...]:
+    """Returns the global options as decorators. With `expose_value`, click also passes their values as arguments."""
     return (
         click.option(
             "--address",
@@ -191,14 +192,14 @@ def _options(expose_value: bool) -> tuple[Callable[[Any], Any], ...]:
     )
 
 
-def _all(options: Sequence[Callable[[Any], Any]], function: Callable[..., Any]) -> Callable[..., Any]:
+def _with_options(options: Sequence[Callable[[Any], Any]], function: Callable[..., Any]) -> Callable[..., Any]:
     """Applies the options to the function, like decorators written in this order."""
     return functools.reduce(lambda made, option: option(made), reversed(options), function)
 
 
 def root_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Adds the common options to the root group, where they appear in the context's parameters."""
-    return _all(_options(expose_value=True), function)
+    return _with_options(_options(expose_value=True), function)
 
 
 def command_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -209,7 +210,7 @@ def command_options(function: Callable[..., Any]) -> Callable[..., Any]:
     def invoked(context: click.Context, /, *arguments: Any, **options: Any) -> Any:
         return function(Common(**context.ensure_object(dict)), *arguments, **options)
 
-    return _all(_options(expose_value=False), invoked)
+    return _with_options(_options(expose_value=False), invoked)
 
 
 def _storage_options(
@@ -217,9 +218,8 @@ def _storage_options(
 ) -> dict[str, str] | None:
     pairs = [value.partition("=") for value in values]
     if not all(name and equals for name, equals, _ in pairs):
-        raise click.BadParameter(
-            "give NAME=VALUE, such as region=us-east-1", context, parameter
-        )  # not echoed: it may be a secret
+        # The message does not repeat the given value, which may be a secret.
+        raise click.BadParameter("give NAME=VALUE, such as region=us-east-1", context, parameter)
     return {name: value for name, _, value in pairs} or None
 
 
@@ -277,7 +277,7 @@ def start_options(members_default: str) -> Callable[[Callable[..., Any]], Callab
         ),
         unsafe_data_dir_option,
     )
-    return functools.partial(_all, options)
+    return functools.partial(_with_options, options)
 
 
 def archive_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -306,7 +306,7 @@ def archive_options(function: Callable[..., Any]) -> Callable[..., Any]:
             "store stops serving requests.",
         ),
     )
-    return _all(options, function)
+    return _with_options(options, function)
 
 
 def archive_arguments(given: Mapping[str, Any]) -> dict[str, Any]:

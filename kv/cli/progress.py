@@ -35,7 +35,9 @@ class ProgressLog:
 
     def __init__(self) -> None:
         self._logged = ""
+        """The report that was logged last."""
         self._next_s = math.inf
+        """The earliest time for another line about the same phase."""
 
     def accepts(self, report: str, now_s: float) -> bool:
         """Returns whether the latest report should be logged now. Call it for each new report, and periodically."""

@@ -54,30 +54,31 @@ def connect_to_ray(address: str, timeout_s: float | None = None) -> None:
     require_linux()
     probe_s = PROBE_S if timeout_s is None else max(timeout_s, SILENCE_S_MIN)
     from_environment = os.environ.get("RAY_ADDRESS", "") if address == "auto" else ""
-    named = from_environment or address
-    label = f"{named!r}" + (" ($RAY_ADDRESS)" if from_environment else "")
-    if named == "local" or "://" in named:
+    requested = from_environment or address
+    label = f"{requested!r}" + (" ($RAY_ADDRESS)" if from_environment else "")
+    if requested == "local" or "://" in requested:
         raise NoRay(
             f"{label} is not the address of a running cluster. Give --address HOST:PORT, as printed by `ray start "
             "--head`. Ray Client (ray://) is not supported."
         )
-    if (found := _on_this_machine(probe_s) if named == "auto" else named) is not None:
-        if named == "auto":
-            label = f"{found!r} (on this machine)"
-        _require_grpc(found, label, probe_s)
-        _ask(found, label, probe_s, ray_sends=named == "auto")
+    head_address = _on_this_machine(probe_s) if requested == "auto" else requested
+    if head_address is not None:  # None: only `ray.init` can find the head, so it is not probed
+        if requested == "auto":
+            label = f"{head_address!r} (on this machine)"
+        _require_grpc(head_address, label, probe_s)
+        _require_access(head_address, label, probe_s, init_sends_token=requested == "auto")
     ray_internals.hide_token_hints()
     try:
-        ray.init(address=named, namespace=NAMESPACE, log_to_driver=False, logging_level=logging.WARNING)
+        ray.init(address=requested, namespace=NAMESPACE, log_to_driver=False, logging_level=logging.WARNING)
     except (OSError, RuntimeError, ValueError, RayError) as failure:
         raise NoRay(f"Cannot connect to the Ray cluster at {label}: {_cause(failure)}") from failure
 
 
 def disconnect_from_ray() -> None:
-    """Disconnects from the cluster. If the head does not respond, stays connected, and `exiting_promptly` exits."""
+    """Disconnects from the cluster, unless the head does not respond. `exiting_promptly` then ends the process."""
     with suppress(HeadUnreachable):
         with head_timeout(silence_s=SILENCE_S_MIN):
-            actor_names()
+            actor_names()  # only a test of whether the head responds
         ray.shutdown()
 
 
@@ -100,7 +101,7 @@ def create_token_quietly() -> None:
 
     Raises `NoRay` if the token cannot be saved.
     """
-    if ray_internals.TOKEN_SETUP.find() is None:  # its warning must not be silenced below
+    if ray_internals.TOKEN_SETUP.find() is None:  # looked up here, so that a warning about it is not silenced below
         return
     try:
         with _ray_is_silent():
@@ -186,10 +187,10 @@ def _speaks_plain_http2(connection: socket.socket) -> bool:
     return len(frame) == FRAME_HEADER_BYTES and frame[3] == SETTINGS
 
 
-def _ask(address: str, label: str, probe_s: float, *, ray_sends: bool) -> None:
+def _require_access(address: str, label: str, probe_s: float, *, init_sends_token: bool) -> None:
     """Raises `NoRay` unless the head at `address` accepts this process with its current token, or lack of one.
 
-    `ray_sends` is True if `ray.init` will send a token that it finds, even without $RAY_AUTH_MODE.
+    `init_sends_token` is True if `ray.init` will send a token that it finds, even without $RAY_AUTH_MODE.
     """
     source = token_source(os.environ, Path.home())
     sends = sends_token(os.environ)
@@ -198,14 +199,14 @@ def _ask(address: str, label: str, probe_s: float, *, ray_sends: bool) -> None:
             "Ray's token authentication is enabled, but there is no token on this machine. Copy ~/.ray/auth_token "
             "from the cluster's head node, or run `export RAY_AUTH_MODE=disabled` if the cluster uses no token."
         )
-    if ray_internals.HEAD_PROBE.find() is None:
+    if ray_internals.HEAD_PROBE.find() is None:  # this release of Ray lacks the internal call that the probe uses
         return
     try:
         with _ray_is_silent():
             nodes = ray_internals.node_addresses(address, probe_s)
     except AuthenticationError as rejection:
-        if ray_sends and not sends and source is not None and "RAY_AUTH_MODE" not in os.environ:
-            return
+        if init_sends_token and not sends and source is not None and "RAY_AUTH_MODE" not in os.environ:
+            return  # the probe sent no token, but `ray.init` will send the one in `source`
         if sends:
             what = (  # a cluster without authentication rejects every token since 2.61
                 f"rejected the token in {source}. Copy ~/.ray/auth_token from its head node, or run `export "
@@ -257,7 +258,7 @@ def _ray_is_silent() -> Iterator[None]:
 
 
 def _host_and_port(address: str) -> tuple[str, int]:
-    """Raises ValueError."""
+    """Splits HOST:PORT. Raises ValueError for anything else."""
     parts = urlsplit(f"//{address}")
     if parts.hostname is None or parts.port is None:
         raise ValueError("an address is HOST:PORT")

@@ -3,8 +3,8 @@
 The `raft-kv` commands use this for `--format`, for `--json` values and for dumps.
 
 Stored values round-trip exactly. JSON covers None, bool, int, finite floats, str, list and dict. Any other value
-becomes an object with a single name that begins with `kv:`. docs/internals/formats.md has the table; the meaning of a
-name never changes.
+becomes an object with a single name, its *tag*, that begins with `kv:`. For example, the tuple `(1, 2)` becomes
+`{"kv:tuple": [1, 2]}`. docs/internals/formats.md has the table; the meaning of a tag never changes.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def to_json_types(value: Any) -> Any:
         return {TUPLE: [to_json_types(element) for element in value]}
     if kind is dict and all(type(name) is str for name in value):
         pairs = {name: to_json_types(element) for name, element in value.items()}
-        return {DICT: [list(pair) for pair in pairs.items()]} if _is_marked(list(pairs)) else pairs
+        return {DICT: [list(pair) for pair in pairs.items()]} if _is_tagged(list(pairs)) else pairs
     if kind is bytes:
         return {BYTES: _base64(value)}
     if kind is Encoded and value.kind is ValueKind.OPAQUE:
@@ -87,7 +87,8 @@ def read_json(text: str, *, pickles: bool = False) -> Any:
     return (_WITH_PICKLES if pickles else _WITHOUT_PICKLES).decode(text)
 
 
-def _is_marked(names: Sequence[str]) -> bool:
+def _is_tagged(names: Sequence[str]) -> bool:
+    """Whether a JSON object with these names is a tagged value."""
     return len(names) == 1 and names[0].startswith(PREFIX)
 
 
@@ -132,7 +133,7 @@ _READERS: Final[Mapping[str, tuple[type, Callable[[Any], Any]]]] = {
     PICKLE: (str, lambda body: Encoded(bytes((ValueKind.OPAQUE,)) + _of_base64(body))),
 }
 """Maps each tag to the type that its body must have and the function that parses the body."""
-_NOT_HERE: Final = {
+_REJECTIONS: Final = {
     PICKLE: (
         "a pickled value can be loaded only as part of a complete `raft-kv dump`, because unpickling can run "
         "arbitrary code"
@@ -144,25 +145,27 @@ _NOT_HERE: Final = {
 
 
 def _object(pairs: list[tuple[str, Any]], *, rejected: frozenset[str]) -> Any:
-    if not _is_marked([name for name, _ in pairs]):
+    """Converts a parsed JSON object to a dict, or to the value that its tag stands for. `rejected` tags raise."""
+    if not _is_tagged([name for name, _ in pairs]):
         return _dict(pairs)
-    [(mark, body)] = pairs
-    if mark in rejected:
-        raise ValueError(_NOT_HERE[mark])
-    kind, read = _READERS.get(mark, (None, None))
+    [(tag, body)] = pairs
+    if tag in rejected:
+        raise ValueError(_REJECTIONS[tag])
+    kind, read = _READERS.get(tag, (None, None))
     try:
         if read is not None and type(body) is kind:
             return read(body)
     except (ValueError, struct.error):
         pass
     raise ValueError(
-        f"the content of {mark!r} is not a value that this version of raft-actors knows; correct it, or upgrade "
+        f"the content of {tag!r} is not a value that this version of raft-actors knows; correct it, or upgrade "
         "raft-actors"
     )
 
 
 def _finite(text: str) -> float:
     value = float(text)
+    # Python would silently read 1e999 as infinity, and 1e-999 as 0.
     if math.isinf(value) or (value == 0 and _NONZERO.match(text)):
         raise ValueError("a number is too large or too small for a float; write it as a string")
     return value
@@ -238,6 +241,7 @@ def pages_text(
     lines, widths = [list(columns)], [0] * len(columns)
     for rows in chain(pages, [()]):  # an empty table still has its header
         lines += [[cell(row.get(column), characters_max) for column in columns] for row in rows]
+        # `zip` yields, for each column, its width so far and then its cells on this page.
         widths = [max(width, *map(len, texts), 0) for width, *texts in zip(widths, *lines, strict=True)]
         padded = ("  ".join(map(str.ljust, line, widths)).rstrip() for line in lines)
         yield "".join(f"{line}\n" for line in padded)

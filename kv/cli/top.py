@@ -1,6 +1,10 @@
 """`raft-kv top`: a live view of a running store, like `htop` for a machine.
 
-It polls the members' status, and computes rates and latencies from the difference between two polls.
+It polls the members' status, and computes rates and latencies from the difference between two polls. A server counts
+its requests in a histogram, with a bucket for each latency in `BOUNDS_S` and one for anything slower. `headline`
+computes the numbers of the whole store, and `members` a row for each member.
+
+The demo and progress.py use the display too (`live_screen`, `screen`).
 """
 
 from __future__ import annotations
@@ -114,10 +118,10 @@ def _answered_between(before: Sample, now: Sample, kinds: Sequence[str]) -> tupl
     earlier = {row.member_id: row.server for row in before.rows}
     counts, operations = [0] * (len(BOUNDS_S) + 1), 0
     for row, kind in product(now.rows, kinds):
-        then = earlier.get(row.member_id)
-        if row.server is None or then is None or then["pid"] != row.server["pid"]:
-            continue
-        new, old = row.server["requests"][kind], then["requests"][kind]
+        server_before = earlier.get(row.member_id)
+        if row.server is None or server_before is None or server_before["pid"] != row.server["pid"]:
+            continue  # the counters of a server that is absent or has restarted cannot be subtracted
+        new, old = row.server["requests"][kind], server_before["requests"][kind]
         counts = [total + a - b for total, a, b in zip(counts, new["counts"], old["counts"], strict=True)]
         operations += new["operations"] - old["operations"]
     return counts, operations
@@ -190,13 +194,13 @@ def screen(title: str, *parts: Sequence[Mapping[str, Any]] | str) -> Group:
 
 def _screen(name: str, head: Mapping[str, Any], rows: Sequence[Mapping[str, Any]]) -> Group:
     leads = "no leader" if head["leader"] is None else f"leader: member {head['leader']}"
-    done = [
+    operation_rows = [
         {"operations": kind, **{column: head[f"{kind}_{column}"] for column in ("per_s", "p50_ms", "p99_ms")}}
         for kind in ("writes", "reads")
     ]
-    state = "   ".join(f"{what.replace('_', ' ')} {head[what]:,}" for what in list(head)[FIRST_GAUGE_INDEX:])
+    gauges = "   ".join(f"{what.replace('_', ' ')} {head[what]:,}" for what in list(head)[FIRST_GAUGE_INDEX:])
     title = f"store {name}   {leads}, term {head['term']}, {head['running']} members running"
-    return screen(title, done, rows, state)
+    return screen(title, operation_rows, rows, gauges)
 
 
 def _table(rows: Sequence[Mapping[str, Any]]) -> Table:
