@@ -64,6 +64,7 @@ class Keeper(Supervisor):
         super().__init__(options, ray_ports(options))
         self._relays = Relays(options.group, options.release_key)
         self._stopped_again = threading.Event()
+        """Set by each call of `stop`, which postpones `end_forgotten`."""
         self._recorded = False
         """Whether a recorder has been seen. The caller of `start` creates the recorder after the first write."""
         self._recorder_until_s = time.monotonic() + RECORDER_S_MAX

@@ -9,6 +9,16 @@ keeper restores the archive. To write to the archive, the start acquires ownersh
 The keeper never calls the bucket, because its node may lack the credentials or the mount. The *restorer*, an actor on a
 member's node, makes those calls (cluster/restore). Nothing is decided while any member has an actor: the group is
 running then, and its own keeper would take the archive away from it.
+
+`ArchiveStart` has one method for each step:
+
+1. `review` reads the local data and the archive, and makes a preliminary `Decision`. It changes neither.
+2. `acquire` acquires ownership, and checks that the decision is still the same.
+3. `apply` downloads the archive if that was decided, and *quarantines* (renames) the outdated directories.
+4. `poll` is called once the members run, until the generation is *restorable*: the archive holds a snapshot for it.
+
+A *cluster* is one Raft history, with an id of its own. A restore creates a new cluster, so the nodes may hold
+directories of several clusters. A `Held` is a node with one directory on it, and a `Holds` is that directory's content.
 """
 
 from __future__ import annotations
@@ -60,7 +70,9 @@ STEP_S_MAX: Final = 600.0
 READ_S: Final = 120.0
 """Seconds that a node may take to read its data directories. A node that takes longer is asked again."""
 ASK_S: Final = 1.0
+"""Seconds to wait for the restorer's progress message, or for a probe's result."""
 RELEASE_S: Final = 5.0
+"""Seconds that the restorer may take to release ownership before it is killed."""
 
 
 class LocalState(NamedTuple):
@@ -69,10 +81,12 @@ class LocalState(NamedTuple):
     directories: Mapping[bytes | None, list[Held]]
     """The directories by cluster id. Unreadable directories are under the key None."""
     clusters: list[LocalData]
+    """A summary of each cluster that has a readable directory."""
     is_opaque: bool
     """Whether so many directories are unreadable that they could be a majority of the group, possibly one that is still
     in use. The members that open those directories will report the cause."""
     survivors: list[Survivor]
+    """The directories whose log a recovery may continue from."""
 
 
 def local_state(
@@ -86,6 +100,7 @@ def local_state(
             cluster_id = bytes.fromhex(holds.cluster)
             directories.setdefault(cluster_id, []).append(each)
             logs = readable.setdefault(cluster_id, {})
+            # Of two copies of one directory, keep the copy with the newer log.
             logs[each[1].directory_id] = max(holds, logs.get(each[1].directory_id, holds), key=lambda holds: holds.last)
         else:
             directories.setdefault(None, []).append(each)
@@ -97,7 +112,8 @@ def local_state(
 
 
 def _survivors(held: Sequence[Held], contents: Sequence[Holds | str]) -> Iterator[Survivor]:
-    """Skips a member that was removed, or that has stopped after a failure, because its state may have diverged."""
+    """Yields the directories that a recovery may continue from. Skips a member that was removed, or that has stopped
+    after a failure, because its state may have diverged."""
     for position, ((_, found), holds) in enumerate(zip(held, contents, strict=True)):
         if isinstance(holds, str) or holds.cluster is None or holds.configuration is None:
             continue
@@ -119,7 +135,8 @@ def _local_data(
     assert newest.configuration is not None, "a directory of a cluster has a configuration"
     voters = {member.directory_id for member in newest.configuration.voters()}
     needed = majority(len(voters))
-    # A leader's log is at least as up to date as those of a majority (Raft §5.4.1).
+    # A leader's log is at least as up to date as those of a majority (Raft §5.4.1). So if three voters' logs end at 5,
+    # 7 and 9, then the next leader's log ends at 7 or later, and `last` is 7.
     ends = sorted(holds.last for directory_id, holds in logs.items() if directory_id in voters)
     is_known = len(ends) >= needed  # a majority holds every committed entry
     return LocalData(
@@ -154,8 +171,10 @@ class ReviewFindings(NamedTuple):
 
     reports: Sequence[NodeReport]
     held: Sequence[Held]
+    """All directories with data. `Survivor.position` is an index into this list."""
     local: LocalState
     outdated: Sequence[Held]
+    """The directories to quarantine."""
     decision: Decision
     """Preliminary, until `acquire` replaces it."""
 
@@ -170,7 +189,9 @@ class DeadlineExtension:
         self.total_s = 0.0
         self._clock = clock
         self._seen: set[Hashable] = set()
+        """The states that the current step has been in."""
         self._checked_s = self._advanced_s = clock()
+        """When `note` was last called, and when it last saw progress."""
 
     def begin(self) -> None:
         """Begins a step. The time since the previous step is not excused."""
@@ -207,7 +228,7 @@ class ArchiveStart:
         self._now_s, self._poll_s = ports.clock.now_s, ports.pace.restorer_s
         self._is_recovery = is_recovery
         self._searched: set[str] = set()
-        """Ids of the nodes that were alive when the lost majority was last found to be missing."""
+        """Ids of the nodes on which `search_for_replaced_majority` has last searched in vain."""
         # `restore_from` may name another group's archive, so only the restorer knows that archive's full path.
         self._uri = location.storage_path if options.archive is None else location.uri(options.group)
         self._earlier_starts: Mapping[str, EntryId] = {}
@@ -216,23 +237,27 @@ class ArchiveStart:
         """The `Restorer` actor, which dies with the keeper. It outlives `apply` only for a new, empty group, to
         hold ownership of the archive until `begin_new_group`."""
         self._probed: set[str] = set()
-        """Ids of the nodes that have just passed the start's probe."""
+        """Ids of the nodes that have just passed the start's *probe*, a test of their access to the bucket."""
         self._checks: dict[str, tuple[Any, float]] = {}
         """By the id of a new member's node: the probe that is running for that node, and when the probe began."""
         self._demands: dict[MemberId, Any] = {}
+        """For each member whose labels match no node: the pending task that asks Ray's autoscaler for such a node."""
         self._waited_for: str | None = None
         """What the previous attempt waited for. The next attempt keeps showing it, so that progress does not
         flicker."""
         self._minority_until_s: float | None = None
+        """When the wait for the rest of the members' data ends; None until that wait has begun."""
         self.extension: Final = DeadlineExtension(self._now_s)
         self.progress: str | None = None
         """What the start is waiting for; None if the start is not waiting on the archive."""
         self._findings: ReviewFindings | None = None
         """None if the members start without a decision about the archive."""
         self.decision: Decision | None = None
+        """The decision that `apply` has carried out; None until then."""
         self.cluster: str | None = None
         """The id of the cluster that `apply` has made the archive's newest generation, in hexadecimal."""
         self.warnings: list[str] = []
+        """Sentences that the caller of `start` logs."""
         self.is_pending = False
         """Whether the start must still wait for the new generation. `why_pending` lists the reasons."""
 
@@ -278,6 +303,9 @@ class ArchiveStart:
             if isinstance(holds, str) and holds.startswith(NOT_READ):
                 raise Undecided(f"member {found.member_id} on node {node.address}: {holds}")
         local = local_state(held, contents, options.members, replaced_cluster)
+        # Local data is opened as it is if the group has no archive of its own (only `restore_from`), or if too much of
+        # the data is unreadable to compare it. A restore point in the group's own archive (`own_point`) overrides the
+        # latter.
         if held and (self._archive is None or (local.is_opaque and options.own_point is None)):
             self._require_same_origin(contents, [data.cluster_id for data in local.clusters if data.has_majority])
             return self._open_unchecked(reports, local)
@@ -286,6 +314,7 @@ class ArchiveStart:
         ]
         nodes = _distinct([node for node, _ in resumable]) or self._first_nodes(options, reports)
         preview = self._preview(nodes, local, may_resume=bool(resumable))
+        # A retried job passes the same restore point again. Such a *repetition* is an ordinary start.
         goes_back = options.own_point is not None and not preview.is_repetition
         self._require_same_origin(contents, [preview.cluster_id])
         if preview.is_repetition:
@@ -297,12 +326,15 @@ class ArchiveStart:
             if self._is_recovery:  # the keeper has waited for dead nodes, but a survivor may be slow or still locked
                 if None in local.directories or not all(report.answered for report in reports):
                     self._wait_for_a_majority(reports)
+            # A minority of the data was found. The rest may still come, and may be newer than the archive.
             elif held and not resumable and not goes_back:
                 self._wait_for_a_majority(reports)
             restored = replace(options, members=preview.members)
+            # The restorer must run on the restored member's node, which is the survivor's node if there is one.
             source = [] if preview.survivor is None else [held[preview.survivor.position][0]]
-            if (first := _distinct([*source, *self._first_nodes(restored, reports)])) != nodes:
-                preview = self._preview(first, local, may_resume=False)
+            restored_nodes = _distinct([*source, *self._first_nodes(restored, reports)])
+            if restored_nodes != nodes:
+                preview = self._preview(restored_nodes, local, may_resume=False)
         elif preview.action is Action.CREATE and options.restore_point is not None:
             raise admission.nothing_to_resume(options, reports)
         outdated = outdated_directories(local, preview)
@@ -370,11 +402,11 @@ class ArchiveStart:
             yield
         except BaseException as failure:
             self.release()
-            is_here = (
+            is_owned_by_this_ray_cluster = (
                 isinstance(failure, ArchiveInUse)
                 and failure.details.get("about") == self._restorers.about_this_cluster()
             )
-            if self._is_recovery and is_here:
+            if self._is_recovery and is_owned_by_this_ray_cluster:
                 raise Undecided(
                     f"the lost members still write to {self._uri}, although Ray reports their nodes dead: the recovery "
                     "continues once those machines or their processes have stopped"
@@ -495,6 +527,8 @@ class ArchiveStart:
         raise Undecided(self.progress)
 
     def _wait_for_a_majority(self, reports: Sequence[NodeReport]) -> None:
+        """Waits for more nodes and raises `Undecided`, so that the next check looks at their data. Returns only once
+        `MINORITY_S` have passed since the first call."""
         if self._minority_until_s is None:
             self._minority_until_s = self._now_s() + MINORITY_S
         if self._now_s() < self._minority_until_s:
@@ -610,6 +644,7 @@ class ArchiveStart:
         ):
             return None
         now_s = self._now_s()
+        # Forget the probes whose results were never fetched, because they are outdated by now.
         self._checks = {each: check for each, check in self._checks.items() if now_s < check[1] + 2 * probing.PROBE_S}
         if node.node_id not in self._checks:
             ref = self._restorers.begin_probe(node, members_nodes[0], self._options)

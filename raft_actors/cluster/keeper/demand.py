@@ -36,13 +36,17 @@ class MachineDemand:
         self.status: str | None = None
         """Says that a machine is missing, and what the keeper does about that. None if no machine is missing."""
         self._task: object | None = None
+        """The task that is the demand; None while the keeper asks for no machine."""
         self._is_renewed = False
+        """Whether the running check has called `renew`."""
         self._voters: Set[DirectoryId | None] = frozenset()
+        """The plan's `remaining_voters`. When they change, the shortage is a new one, and the pauses begin anew."""
         self._known: Set[str] | None = None
         """The ids of the live nodes when the keeper last asked; None while it expects no machine."""
         self._useless: set[str] = set()
         """The ids of the useless machines that are alive."""
         self._pause_s = self._paused_at_s = 0.0
+        """The length of the latest pause (0 before the first useless machine), and when that pause began."""
 
     def renew(self, plan: RepairPlan, nodes: Sequence[RayNode]) -> None:
         """Makes the demand match the plan. Call this before starting members: a task that is still pending when a
@@ -85,6 +89,7 @@ class MachineDemand:
             self._task = None
 
     def _note_useless_machine(self, shortage: MachineShortage) -> None:
+        """Begins a pause if a node has joined since the keeper asked, and that node cannot take a member."""
         self._useless &= shortage.unfit.keys()
         if self._known is not None and (new := min(shortage.unfit.keys() - self._known, default=None)):
             self._known = None  # until the keeper asks again, new nodes have come for someone else
@@ -94,6 +99,6 @@ class MachineDemand:
             self._paused_at_s = self._now_s()
 
     def _is_paused(self) -> bool:
-        if self._pause_s <= PAUSE_S and not self._useless:  # the first one may only have been preempted
+        if self._pause_s <= PAUSE_S and not self._useless:  # the only useless machine is gone: perhaps preempted
             return False
         return len(self._useless) >= USELESS_MAX or self._now_s() < self._paused_at_s + self._pause_s

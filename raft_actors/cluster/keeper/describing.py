@@ -22,6 +22,7 @@ from raft_actors.protocol.entries import decode_genesis
 
 
 def ask_members(context: KeeperContext) -> Answers:
+    """Asks every peer to describe itself, updates `context.state` from the answers, and returns the answers."""
     state, actors = context.state, context.ports.actors
     descriptions = actors.describe()
     unsettled = [member_id for member_id, each in descriptions.items() if each is None or plan.is_empty(each)]
@@ -41,8 +42,9 @@ def ask_members(context: KeeperContext) -> Answers:
 def _update_configuration(state: KeeperState, answers: Answers) -> None:
     """Takes the newest configuration of the members that answer, unless it is older than the known configuration.
 
-    A learner that has just joined, or a removed member, knows only an old configuration. But the known configuration
-    may have been truncated from the log, so a running majority is believed.
+    An older configuration usually comes from a learner that has just joined, or from a removed member, and is ignored.
+    But it is taken if a majority of its voters runs, because the known configuration may have been truncated from the
+    log.
     """
     descriptions = answers.descriptions
     configuration, record = plan.newest_configuration(descriptions), plan.record_of(descriptions)

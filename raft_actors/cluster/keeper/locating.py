@@ -58,8 +58,9 @@ def _unlisted(context: KeeperContext, answers: Answers, reports: Sequence[NodeRe
 
 
 def _take_newer_configuration(context: KeeperContext, answers: Answers, unlisted: Sequence[Held]) -> None:
-    """The members may have moved since the known configuration. For example, a Ray cluster restarts, and the first node
-    to join has only the directory of a member that was removed long ago."""
+    """Adopts a newer configuration from the `unlisted` directories, because the members may have moved since the known
+    one. For example, a Ray cluster restarts, and the first node to join has only the directory of a member that was
+    removed long ago."""
     state = context.state
     for holds in context.ports.nodes.read_contents(unlisted):
         cluster, index = state.configuration_id
@@ -113,7 +114,7 @@ def _reason_not_to_open(
     On such a copy, the member would have forgotten votes and entries that the other members rely on.
     """
     (holds,) = context.ports.nodes.read_contents([held])
-    acknowledged = context.reconciler.held.get(member.directory_id, 0)
+    acknowledged = context.reconciler.acknowledged.get(member.directory_id, 0)
     if not isinstance(holds, str) and holds.last.index < acknowledged:
         return placement.old_directory(held, holds.last.index, acknowledged)
     return context.surveyor.reason_to_delay(member.member_id, reports)

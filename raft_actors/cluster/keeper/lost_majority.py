@@ -45,6 +45,8 @@ def lost_voters(state: KeeperState, answers: Answers) -> list[MemberId]:
 
 
 def _may_be_recovered(state: KeeperState) -> bool:
+    """Whether the keeper may recover this group at all. That needs an archive which holds the group's data, and with a
+    `placement` it needs `recover_after_s` too."""
     options = state.options
     if options.archive is None or (options.placement is not None and not options.recovers_by_itself):
         return False

@@ -88,6 +88,7 @@ _OF_PEER: Final = {
     "raft_log_syncs_total": "log_syncs",
     "raft_log_sync_seconds_total": "log_sync_s",
 }
+"""The metrics that are copied from a peer's status, each with the name of its field there."""
 
 Sample = tuple[str, dict[str, str], float]
 """Name, labels without the group, and value. A counter's value is its total since the member's process started."""
@@ -222,5 +223,6 @@ class MetricsExport:
         # An earlier keeper may have exported a member's first value, but not this keeper's own repairs.
         before = self._counted.get(key, value if "member" in labels else 0)
         self._counted[key] = value
-        if more := value - before if value >= before else value:  # a lower value means the member restarted
-            metric.inc(more, tags)
+        growth = value - before if value >= before else value  # a lower value means the member restarted
+        if growth:
+            metric.inc(growth, tags)

@@ -2,7 +2,10 @@
 
 These functions have no side effects: bootstrap.py and reconciler.py take the steps. A *check* is one pass of the
 keeper's loop (check.py). A *slot* is a member's number in the configuration, and is *empty* while it has no data
-directory. A *learner* receives the log, but does not vote yet.
+directory. A *learner* receives the log, but does not vote yet. `descriptions` are the peers' answers in this check.
+
+The first half of the file interprets those answers during a start. For example, if all members are empty, `new_genesis`
+computes the *genesis*, the record of the group's first configuration. The second half is for a running group.
 
 The log is the source of truth. An empty slot needs a member, a learner should become a voter, and no member should run
 on a directory that the configuration does not list. For example, a user replaces member 2, which empties slot 2. In the
@@ -93,25 +96,25 @@ def of_the_present_cluster(descriptions: Descriptions, cluster: str | None = Non
     records = {
         each["genesis"]: decode_genesis(each["genesis"]) for each in descriptions.values() if each and each["genesis"]
     }
-    over = {
+    superseded = {
         record
         for record, genesis in records.items()
         if cluster not in (None, genesis.cluster_id.hex())
         or (cluster is None and any(supersedes(other, genesis) for other in records.values() if other is not genesis))
     }
-    left = records.keys() - over
-    if len(left) > 1:
-        present = _in_most_slots(left, descriptions)
+    candidates = records.keys() - superseded
+    if len(candidates) > 1:
+        present = _in_most_slots(candidates, descriptions)
         if present is None:
-            ids = " and ".join(sorted(records[record].cluster_id.hex() for record in left))
+            ids = " and ".join(sorted(records[record].cluster_id.hex() for record in candidates))
             is_settled = all(each and each["state"] != PeerState.STARTING.value for each in descriptions.values())
             raise (RuntimeError if is_settled else Undecided)(
                 f"the members' data directories belong to unrelated Raft clusters (ids {ids}), so the store cannot "
                 "start: keep the directories of one cluster, and move the others out of data_dir"
             )
-        over = records.keys() - {present}
+        superseded = records.keys() - {present}
     return {
-        member_id: {**each, "genesis": None, "configuration": None} if each and each["genesis"] in over else each
+        member_id: {**each, "genesis": None, "configuration": None} if each and each["genesis"] in superseded else each
         for member_id, each in descriptions.items()
     }
 
@@ -121,11 +124,11 @@ def _in_most_slots(records: Collection[bytes], descriptions: Descriptions) -> by
     running = Counter(dict.fromkeys(records, 0))
     slots: set[MemberId] = set()
     for record in records:
-        of_it = {member_id: each for member_id, each in descriptions.items() if each and each["genesis"] == record}
-        configuration = newest_configuration(of_it)
+        of_cluster = {member_id: each for member_id, each in descriptions.items() if each and each["genesis"] == record}
+        configuration = newest_configuration(of_cluster)
         for member in () if configuration is None else configuration.voters():
             slots.add(member.member_id)
-            each = of_it.get(member.member_id)
+            each = of_cluster.get(member.member_id)
             if each is not None and each["directory_id"] == member.directory_id:
                 running[record] += each["state"] == PeerState.RUNNING.value
     ((record, count),) = running.most_common(1)
@@ -146,12 +149,14 @@ def require_enough_answers(reports: Sequence[NodeReport]) -> None:
     the members holds every acknowledged write.
     """
     has_data = any(found.directory_id is not None and not found.empty for report in reports for found in report.found)
-    ill = next((report for report in reports if report.problem and (report.answered or not has_data)), None)
-    if ill is not None:
-        raise (RuntimeError if ill.answered or ill.has_raised else Undecided)(ill.problem)
+    # A problem that a node has reported always blocks the start. A silent node blocks it only if no data was found.
+    blocking = next((report for report in reports if report.problem and (report.answered or not has_data)), None)
+    if blocking is not None:
+        raise (RuntimeError if blocking.answered or blocking.has_raised else Undecided)(blocking.problem)
 
 
 def record_of(descriptions: Descriptions) -> bytes | None:
+    """Returns the encoded genesis of the first member that holds one, or None."""
     return next(
         (each["genesis"] for each in descriptions.values() if each is not None and each["genesis"] is not None), None
     )
@@ -269,6 +274,7 @@ def is_stray(member: Member, description: PeerDescription | None) -> bool:
 
 
 def is_empty(description: PeerDescription | None) -> bool:
+    """Whether the peer has answered that its directory holds no genesis and no log."""
     return description is not None and description["state"] == PeerState.UNINITIALISED.value
 
 
@@ -285,8 +291,8 @@ def leaves(
     pod would be stopped with SIGKILL, and its followers would lose their leader. A member that leaves first transfers
     leadership and closes its log.
 
-    Voters stay if the voters running elsewhere are not a majority. Absent members may return before the node stops, and
-    a voter that is killed loses no vote or acknowledged entry.
+    Voters stay while the majority depends on other voters that are absent, because those may return before the node
+    stops. A voter that is killed loses no vote or acknowledged entry.
     """
     draining = {node.node_id for node in nodes if node.draining}
     here: Mapping[MemberId, PeerDescription] = {
@@ -301,9 +307,10 @@ def leaves(
         and here[member.member_id]["directory_id"] == member.directory_id
         and here[member.member_id]["state"] == PeerState.RUNNING.value
     ]
-    needed = {member.member_id for member in voters}
-    if needed and len(successors) < majority(len(needed)) <= len(needed.difference(going)):
-        going = [member_id for member_id in going if member_id not in needed]
+    voter_ids = {member.member_id for member in voters}
+    # The voters on other nodes would be a majority, but too few of them run now.
+    if voter_ids and len(successors) < majority(len(voter_ids)) <= len(voter_ids.difference(going)):
+        going = [member_id for member_id in going if member_id not in voter_ids]
     return going, successors
 
 
@@ -321,6 +328,7 @@ class LivenessTracker:
 
     def __init__(self) -> None:
         self._since_ms: dict[DirectoryId, int] = {}
+        """By directory: when the member's silence began, as of the last check."""
 
     def across_leaders(self, view: Membership, now_ms: int) -> Membership:
         """Returns the view with `silent_ms` of members that have not answered this leader yet counted across leaders.
@@ -334,9 +342,10 @@ class LivenessTracker:
         if member.directory_id is None or member.silent_ms is None:
             return member
         since_ms = now_ms - member.silent_ms
-        if not member.has_answered:
+        if not member.has_answered:  # the silence may have begun under an earlier leader
             since_ms = min(since_ms, before.get(member.directory_id, since_ms))
-        if not member.has_answered or member.silent_ms >= OWN_COUNT_MS_MIN:  # else it may answer long after this check
+        # A member that answers now is not remembered, because its last answer may come long after this check.
+        if not member.has_answered or member.silent_ms >= OWN_COUNT_MS_MIN:
             self._since_ms[member.directory_id] = since_ms
         return member if member.silent_ms < OWN_COUNT_MS_MIN else replace(member, silent_ms=now_ms - since_ms)
 
@@ -350,8 +359,9 @@ class Seen:
     directory_id: DirectoryId | None
     for_s: float
     """Seconds for which the keeper has seen the peer in this state."""
-    answered: bool
-    """Whether the peer has ever answered, or was created by an earlier keeper."""
+    is_past_startup: bool
+    """False only while a peer that this keeper has created has yet to give its first answer. Such a peer may be silent
+    for `NEWCOMER_S_MAX`, and any other peer for `SILENT_S_MAX`."""
     in_the_way: bool
     """Whether the peer's node is draining, or a caller has requested a different node for this slot."""
 
@@ -419,13 +429,14 @@ def _has_caught_up(member: MemberView, promotion_lag_max: int) -> bool:
 
 
 def _for_empty_slot(member_id: MemberId, seen: Seen | None) -> AddMember | Fill | End | None:
+    """Returns the next step towards filling this slot, or None to wait for its peer. `seen` is None without actors."""
     if seen is None:
         return Fill(member_id)
     if seen.in_the_way:
         return End(member_id, "the member is being moved to another node")
     match seen.state:
         case None:
-            timeout_s = SILENT_S_MAX if seen.answered else NEWCOMER_S_MAX
+            timeout_s = SILENT_S_MAX if seen.is_past_startup else NEWCOMER_S_MAX
             return End(member_id, "the member does not answer") if seen.for_s >= timeout_s else None
         case PeerState.STARTING:
             return End(member_id, "the member did not start in time") if seen.for_s >= NEWCOMER_S_MAX else None
@@ -453,7 +464,8 @@ def lost_voters(view: Membership, silent_s: float) -> list[MemberView]:
     targets = {move.target for move in view.moves}
     slots = [member for member in view.members if member.voter or member.member_id not in targets]
     missing = len(voters) + sum(not member.voter for member in slots)
-    return [] if missing > (len(slots) - 1) // 2 else voters
+    largest_minority = (len(slots) - 1) // 2
+    return [] if missing > largest_minority else voters
 
 
 def _is_silent(member: MemberView, for_s: float) -> bool:

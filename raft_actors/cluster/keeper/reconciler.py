@@ -1,10 +1,21 @@
 """The part of the keeper that adds and removes members, following the configuration that the leader confirms.
 
-A *slot* is a member's number in the configuration, and is *empty* while it has no data directory. A *peer* is the actor
-that runs Raft for a member. Each pass of the keeper's loop (a *check*) ends with `reconcile`, which does this:
+A *slot* is a member's number in the configuration, and is *empty* while it has no data directory. For example, member
+2's machine dies. The reconciler asks the leader to empty slot 2, and creates new actors for slot 2 on a free machine.
+In later passes of the keeper's loop (*checks*), it adds their directory as a non-voting *learner*, and promotes that
+learner to a voter.
 
-1. From the peers' answers (`descriptions`), it derives where each peer runs (`sites`) and in which state (`seen`).
-2. It asks the leader for the membership (`view`).
+The reconciler compares what *should* run with what *does* run. The code uses the same four names throughout:
+
+    view          what should run: the configuration, as the leader has just confirmed it (`Membership`)
+    descriptions  what each peer has said about itself in this check; None for a peer that has not answered
+    sites         where each member's actors run: the machine, and whether Ray is about to stop (*drain*) it
+    seen          in which state each peer is, and for how long it has been so (`plan.Seen`)
+
+Each check of a running group calls `reconcile`, which does this:
+
+1. It derives `sites` and `seen` from the `descriptions`.
+2. It asks the leader for the `view`.
 3. repairs.py decides which member moves or is replaced, and on which node. plan.py lists the routine steps, such as
    filling an empty slot or promoting a learner.
 4. It asks the leader for the most urgent change, and returns to step 2 until no change is due.
@@ -63,6 +74,7 @@ NODE_REQUEST_TTL_S: Final = 10.0
 CHANGES_MAX: Final = 20
 """How often one check asks the leader for the membership, in order to make the next change."""
 CHANGING: Final = "the keeper cannot change the members"
+"""The name under which `Failures` records the exceptions of creating and killing actors."""
 REPORT_TTL_S: Final = 5.0
 """Seconds for which a node's report is used to choose nodes."""
 FREE_REPORT_TTL_S: Final = 600.0
@@ -73,6 +85,7 @@ WhyUnfit: TypeAlias = Callable[[RayNode, Sequence[RayNode]], str | None]
 
 
 def no_repairs() -> dict[str, int]:
+    """Returns a count of 0 for each kind of repair."""
     return dict.fromkeys(get_args(repairs.RepairKind), 0)
 
 
@@ -86,42 +99,53 @@ class Reconciler:
         self, options: GroupOptions, ports: KeeperPorts, failures: Failures, why_unfit: WhyUnfit | None = None
     ) -> None:
         self._why_unfit = why_unfit
+        """Checks that a node can reach the archive. None if the start involves no archive."""
         self._failures = failures
+        """The keeper's record of exceptions, which `status` shows."""
         self._options = options
         self._actors = ports.actors
         self._ports = ports
         self._nodes: Sequence[RayNode] = ()
+        """Ray's live nodes, as of the beginning of `reconcile`."""
         self._known_indexes: set[int] = set()
-        """The indexes of the configurations that this check has observed or created. After anybody else's change, its
-        observations are outdated: if this keeper has stalled, a member's id may belong to another member by now."""
+        """The log indexes of the configurations that this check has observed or created. Any other index means that
+        somebody else has changed the members since, so a member's id may belong to another member by now."""
         self._node_requests: dict[MemberId, tuple[str | None, float]] = {}
+        """By slot: the node that a user has asked for (None: any node), and when the user last asked."""
         self._states: dict[MemberId, tuple[PeerState | None, float]] = {}
         """The state of each peer at the last check, and when that state was first seen (monotonic seconds)."""
         self._answered: set[MemberId] = set()
+        """The members whose present actors have answered this reconciler at least once."""
         self._is_persistent: dict[MemberId, bool] = {}
         """By slot: whether the disk of its last member that answered outlives its container."""
         self._tried_nodes: dict[MemberId, str] = {}
-        """Id of the node last tried for each slot that has no voter yet."""
+        """By slot: the id of the node on which this keeper has created a new member that does not vote yet."""
         self._failures_by_node: Counter[str] = Counter()
+        """By node id: how many new members have failed to start there. The choice of a node considers this count."""
         self._liveness = plan.LivenessTracker()
+        """Adds up each member's silence across changes of the leader."""
         self._lost: frozenset[DirectoryId] = frozenset()
+        """The members that had been silent for too long at the last check. A member is replaced for its silence only if
+        two checks in a row agree, because a leader that has stalled briefly sees all members as silent."""
         self._reports: dict[str, tuple[NodeReport, float]] = {}
-        """By node id: the node's last report, and when the report arrived."""
+        """By node id: the node's last report on its disk and its directories, and when the report arrived."""
         self.repair_counts = no_repairs()
         """How many repairs of each kind this keeper has made."""
-        self._before: tuple[int, Sequence[plan.Step]] | None = None
-        """The configuration's index and the steps at the end of the last check."""
+        self._last_index_and_steps: tuple[int, Sequence[plan.Step]] | None = None
+        """The configuration's index and the steps of the last check. If both repeat, no progress was made."""
         self.pause_s = self._ports.pace.idle_s
         """How long the keeper may wait before its next check."""
-        self.held: dict[DirectoryId, int] = {}
+        self.acknowledged: dict[DirectoryId, int] = {}
         """For each directory, the highest committed index that a leader knew it to hold. A directory never loses
-        committed entries, so a directory with a shorter log is an outdated copy."""
+        committed entries, so locating.py takes a directory with a shorter log for an outdated copy."""
         self.leader: MemberId | None = None
         """The leader that answered last."""
         self.notes: dict[MemberId, str] = {}
-        """Why an empty slot is not filled yet."""
+        """By empty slot: why the slot is not filled yet, for the user who waits for it."""
         self.demand = MachineDemand(options.group, ports)
+        """The request to Ray's autoscaler for another machine."""
         self._zone_risk: str | None = None
+        """The last warning that one zone has a majority of the members, so that the warning is not repeated."""
 
     def request_node(self, member_id: MemberId, node: str | None) -> None:
         """Notes that a user waits for this empty slot to be filled on `node`; None: on any node."""
@@ -142,6 +166,9 @@ class Reconciler:
 
         `options` include the settings from the log. `descriptions` must have been collected before this call, so that
         they predate the membership that is fetched here. `gone` holds the members whose node is dead.
+
+        `spread_before_recovery` is the number of machines that the members were on before the group lost its majority
+        and was recovered, or 0 if that has not happened. The members are moved until they are on as many again.
         """
         self._options = options
         self._nodes = self._ports.nodes.live()  # the check began seconds ago, and a drain's deadline is nearer now
@@ -149,15 +176,16 @@ class Reconciler:
         seen = {
             member_id: self._seen(member_id, descriptions.get(member_id), site) for member_id, site in sites.items()
         }
+        # A member that still runs on a draining node has only seconds left, so the next check must follow at once.
         is_urgent = any(site.is_draining and descriptions.get(member_id) for member_id, site in sites.items())
         lag_max = options.config.core().promotion_lag_max
         self._known_indexes = {each["configuration_index"] or 0 for each in descriptions.values() if each is not None}
         # One change follows the other at once, because a check takes seconds while a new member starts.
         for _ in range(CHANGES_MAX):
-            if (view := self.learn(descriptions)) is None:
+            if (view := self.learn(descriptions)) is None:  # no leader answers, so nothing can change
                 self.pause_s = BUSY_S if is_urgent else self.pause_s
                 return frozenset()
-            if view.index not in self._known_indexes:
+            if view.index not in self._known_indexes:  # `sites` and `seen` are outdated: observe again
                 self.pause_s = BUSY_S
                 return frozenset()
             view = self._liveness.across_leaders(view, int(self._ports.clock.now_s() * 1000))
@@ -180,6 +208,7 @@ class Reconciler:
     def _decide(
         self, view: Membership, sites: Mapping[MemberId, repairs.Site], spread_before_recovery: int
     ) -> repairs.RepairPlan:
+        """Asks repairs.py for the next repair. Surveys the nodes first, but only if a node has to be chosen."""
         situation = repairs.Situation(
             options=self._options,
             view=view,
@@ -208,26 +237,31 @@ class Reconciler:
             self._zone_risk = risk
 
     def _pace(self, steps: Sequence[plan.Step], view: Membership, *, is_urgent: bool) -> None:
+        """Sets `pause_s`: short while the members change, and longer while the keeper can only wait."""
         is_settled = view.committed and all(member.voter for member in view.members) and not view.moves
-        if is_urgent or (not is_settled and (view.index, steps) != self._before):
+        if is_urgent or (not is_settled and (view.index, steps) != self._last_index_and_steps):
             self.pause_s = BUSY_S
-        elif steps:
+        elif steps:  # for example, no node is free for an empty slot: back off
             self.pause_s = min(2 * self.pause_s, self._ports.pace.idle_s)
-        else:
+        else:  # nothing to do, but a learner may be catching up, or a replacement may be due
             self.pause_s = self._ports.pace.idle_s if is_settled and not self._lost else CATCHING_UP_S
-        self._before = view.index, steps
+        self._last_index_and_steps = view.index, steps
 
     def learn(self, descriptions: Descriptions) -> Membership | None:
-        """Returns the leader's current view of the membership and updates `held`. Skips peers that have just failed to
-        answer, and peers of a superseded cluster."""
-        able = {
+        """Returns the leader's current view of the membership, or None if no leader answers. Updates `acknowledged`.
+
+        Does not ask peers that have just failed to answer, or that run on data which a restore has replaced.
+        """
+        responsive = {
             member_id for member_id, each in descriptions.items() if each is not None and not plan.is_superseded(each)
         }
-        view = self._actors.membership(able)
+        view = self._actors.membership(responsive)
         if view is not None:
             self.leader = view.leader
-            self.held = {
-                member.directory_id: max(view.commit_index - (member.lag or 0), self.held.get(member.directory_id, 0))
+            self.acknowledged = {
+                member.directory_id: max(
+                    view.commit_index - (member.lag or 0), self.acknowledged.get(member.directory_id, 0)
+                )
                 for member in view.members
                 if member.directory_id is not None
             }
@@ -243,6 +277,7 @@ class Reconciler:
             address = description["node"]
         elif actor := self._actors.state(member_id) or next(iter(self._actors.misplaced.get(member_id, ())), None):
             matching = [each for each in self._nodes if takes(each, actor.pin)]  # where Ray may place the actor
+            # Prefer the node that Ray has assigned to the actor, and then a node that is not draining.
             node = min(matching, key=lambda each: (each.node_id != actor.node_id, each.draining), default=None)
             address = node_of(actor, {})
         address = address if node is None else node.address
@@ -255,7 +290,8 @@ class Reconciler:
         for member in view.members:
             description = descriptions.get(member.member_id)
             if description is not None and member.directory_id and description["directory_id"] == member.directory_id:
-                known[member.member_id] = description["goes_with"] is None  # no container or pod takes the data with it
+                # `goes_with` names the container or pod whose end deletes the data; None if the disk outlives them.
+                known[member.member_id] = description["goes_with"] is None
         known = {target: known[source] for source, target in view.moves if source in known} | known
         for member_id, each in descriptions.items():
             if each is not None and each["state"] in (PeerState.RUNNING.value, PeerState.RECOVERING.value):
@@ -275,17 +311,20 @@ class Reconciler:
         site, peer = sites.get(member.member_id, repairs.Site()), seen.get(member.member_id)
         is_persistent = self._is_persistent.get(member.member_id)
         if member.directory_id is None:
+            # The site of an empty slot is that of the new member that is starting for it. A peer that runs is the
+            # slot's previous member, and will be killed, as will a peer that is in the way.
             is_new = peer and not peer.in_the_way and peer.state not in (PeerState.RUNNING, PeerState.RECOVERING)
             return replace(site if is_new else repairs.Site(), is_persistent=is_persistent)
-        is_there = peer is not None and peer.directory_id == member.directory_id
+        has_own_directory = peer is not None and peer.directory_id == member.directory_id
         return replace(
             site,
-            is_running=is_there and peer is not None and peer.state is PeerState.RUNNING,
-            is_gone=member.member_id in gone and not is_there,
+            is_running=has_own_directory and peer is not None and peer.state is PeerState.RUNNING,
+            is_gone=member.member_id in gone and not has_own_directory,
             is_persistent=is_persistent,
         )
 
     def _seen(self, member_id: MemberId, description: PeerDescription | None, site: repairs.Site) -> plan.Seen:
+        """Returns the peer's state and its duration, by which plan.py decides when to give up on the peer."""
         now_s = self._ports.clock.now_s()
         state = None if description is None else PeerState(description["state"])
         before, since_s = self._states.get(member_id, (state, now_s))
@@ -295,24 +334,23 @@ class Reconciler:
         if description is not None:
             self._answered.add(member_id)
         if member_id not in self._actors.peers:  # a server without its peer is useless, and blocks its actor name
-            return plan.Seen(state=None, directory_id=None, for_s=float("inf"), answered=True, in_the_way=False)
+            return plan.Seen(state=None, directory_id=None, for_s=float("inf"), is_past_startup=True, in_the_way=False)
         return plan.Seen(
             state=state,
             directory_id=None if description is None else description["directory_id"],
             for_s=now_s - since_s,
-            # Only a peer that this keeper is starting counts as one that has yet to give its first answer.
-            answered=member_id in self._answered or member_id not in self._tried_nodes,
+            is_past_startup=member_id in self._answered or member_id not in self._tried_nodes,
             in_the_way=site.is_draining or self._is_in_the_way(member_id, description),
         )
 
     def _is_in_the_way(self, member_id: MemberId, description: PeerDescription | None) -> bool:
         """Whether this peer, if its slot is empty, is on another node than the user or the keeper has chosen."""
         requests = self._requests()
-        if member_id not in requests:
+        if member_id not in requests:  # no user waits for this slot, so the keeper has chosen the node
             return plan.is_empty(description) and self._has_outlived_its_node(member_id)
-        if (requested_node := requests[member_id]) is None:
+        if (requested_node := requests[member_id]) is None:  # the user accepts any node
             return False
-        if description is None:
+        if description is None:  # the node is stale: only a peer that is still starting is given more time
             return member_id in self._answered
         return not any(names(requested_node, node) for node in self._nodes if node.node_id == description["node_id"])
 
@@ -320,10 +358,12 @@ class Reconciler:
         """Whether Ray has moved the peer to a node that took over a dead node's address. The keeper has not chosen that
         node: it may have another member, or the wrong kind of disk."""
         actor = self._actors.state(member_id)
-        earlier = {self._tried_nodes.get(member_id), *(() if actor is None else actor.ran_on)}
-        return not earlier <= {None, *(node.node_id for node in self._nodes)}
+        earlier_nodes = {self._tried_nodes.get(member_id), *(() if actor is None else actor.ran_on)}
+        dead_nodes = earlier_nodes - {None, *(node.node_id for node in self._nodes)}
+        return bool(dead_nodes)
 
     def _requests(self) -> dict[MemberId, str | None]:
+        """Returns the users' requests that have not expired: by slot, the requested node, or None for any node."""
         now_s, requests = self._ports.clock.now_s(), {**self._node_requests}  # other threads add requests
         return {each: node for each, (node, at_s) in requests.items() if now_s - at_s < NODE_REQUEST_TTL_S}
 
@@ -332,17 +372,18 @@ class Reconciler:
         nodes = [node for node in self._nodes if not node.draining]
         self._reports = {node.node_id: self._reports[node.node_id] for node in nodes if node.node_id in self._reports}
 
-        def is_known(node: RayNode) -> bool:
+        def has_fresh_report(node: RayNode) -> bool:
             report, at_s = self._reports.get(node.node_id, (None, -math.inf))
             is_free = report is not None and report.problem is None and node.address not in occupied
             return self._ports.clock.now_s() < at_s + (FREE_REPORT_TTL_S if is_free else REPORT_TTL_S)
 
-        if unknown := [node for node in nodes if not is_known(node)]:
-            self._survey(unknown)
+        if stale := [node for node in nodes if not has_fresh_report(node)]:
+            self._survey(stale)
         return [report for report, _ in self._reports.values() if report.problem is None]
 
     def _survey(self, nodes: Sequence[RayNode]) -> Sequence[NodeReport]:
-        """Also checks that a member could start on each node, because a failed start would use up a drain's notice."""
+        """Asks each node for the group's directories, and stores the reports. Also checks that a member could start on
+        each node, because a failed start would use up the few seconds that a drain leaves."""
         reports = self._ports.nodes.survey(nodes)
         unfit = self._ports.nodes.preflight([report.node for report in reports if report.problem is None])
         reports = [replace(each, problem=each.problem or unfit.get(each.node.address)) for each in reports]
@@ -350,14 +391,17 @@ class Reconciler:
         return reports
 
     def _why_empty(self, member_id: MemberId, description: PeerDescription | None) -> str:
+        """Returns the note for an empty slot: how far its new member has come."""
         if member_id not in self._actors.members:
             return "creating an empty data directory"
         if description is None:
             return "Ray has not started the member yet"
         if description["error"] is not None:
             return str(description["error"])
-        held = PeerState(description["state"]) in (PeerState.RUNNING, PeerState.RECOVERING)
-        return "the member's previous process is being stopped" if held else f"the new member is {description['state']}"
+        is_previous_member = PeerState(description["state"]) in (PeerState.RUNNING, PeerState.RECOVERING)
+        if is_previous_member:
+            return "the member's previous process is being stopped"
+        return f"the new member is {description['state']}"
 
     # -- steps ----------------------------------------------------------------------------------------------------
 
@@ -372,12 +416,12 @@ class Reconciler:
             answer = self._change(repair.change, view)
             if isinstance(answer, ChangeStarted):
                 self.report(repair.kind, repair.reason)
-            return answer is not None  # a new leader rejects changes for a moment
+            return answer is not None  # also after a rejection, because a new leader rejects changes for a moment
         change = next((step for step in steps if not isinstance(step, plan.Fill | plan.End)), None)
         if change is None:
-            return not view.committed
+            return not view.committed  # once the last change is committed, another change may be due
         has_started = isinstance(self._change(change, view), ChangeStarted)
-        if has_started and isinstance(change, RemoveMember):  # the other steps only fill a slot that is already empty
+        if has_started and isinstance(change, RemoveMember):  # only a removal counts as a repair
             member = next(member for member in view.members if member.directory_id == change.directory_id)
             why = f"it is a learner that has not answered for {(member.silent_ms or 0) / 1000:.0f} s"
             self.report("replace", f"member {member.member_id} is removed, because {why}")
@@ -427,15 +471,18 @@ class Reconciler:
         return answer
 
     def _end(self, member_id: MemberId, why: str) -> None:
+        """Kills the member's actors, and forgets what was observed of them."""
         LOG.warning("store=%s member=%s the keeper stops the member's actors: %s", self._options.group, member_id, why)
         state, _ = self._states.pop(member_id, (None, 0.0))
         self._answered.discard(member_id)
         node_id = self._tried_nodes.pop(member_id, None)
+        # A new member that has opened its empty directory has started well, so its node is not to blame.
         if node_id is not None and state is not PeerState.UNINITIALISED:
             self._failures_by_node[node_id] += 1
         self._actors.end(member_id)
 
-    def _why_homeless(self, member_id: MemberId) -> str:
+    def _why_no_node(self, member_id: MemberId) -> str:
+        """Returns the note for an empty slot for which repairs.py has found no node."""
         requested_node = self._requests().get(member_id)
         nodes = [node for node in self._nodes if requested_node is None or names(requested_node, node)]
         for node in nodes:
@@ -447,7 +494,7 @@ class Reconciler:
     def _fill(self, member_id: MemberId, node: RayNode | None, descriptions: Descriptions) -> None:
         """Creates the actors for an empty slot, on an empty directory on this node."""
         if node is None:
-            self.notes[member_id] = self._why_homeless(member_id)
+            self.notes[member_id] = self._why_no_node(member_id)
             return
         taken = {each["node_id"] for other, each in descriptions.items() if each is not None and other != member_id}
         members_nodes = [each for each in self._nodes if each.node_id in taken and not each.draining]

@@ -54,7 +54,7 @@ def watch_majority(context: KeeperContext, answers: Answers) -> str | None:
 
 
 def begin(context: KeeperContext, answers: Answers, reason: str, abandoned_cluster: str | None = None) -> None:
-    """Only records the decision. The next check acts on the record, whether or not the keeper crashes before it."""
+    """Begins a recovery by recording it. The next check acts on the record, even if the keeper crashes first."""
     state, previous = context.state, context.state.recovery
     number, spread = 1 if previous is None else previous.number + 1, spread_before_the_loss(state, answers)
     record = RecoveryRecord(number=number, reason=reason, spread=spread, abandoned_cluster=abandoned_cluster)

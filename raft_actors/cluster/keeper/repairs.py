@@ -9,6 +9,7 @@ For example, Ray drains the node of member 2. The keeper adds the empty slot 3 a
 
 A member can be several of these at once:
 
+    answering   a voter that has answered the leader within the last second
     draining    Ray has announced that the member's machine will stop
     gone        its node is dead, and its directory is on no live node
     doomed      draining or gone
@@ -111,7 +112,8 @@ class Situation:
     lost_before: Collection[DirectoryId] = ()
     """`RepairPlan.lost` of the previous check. A leader that has stalled briefly sees all members as silent."""
     spread_before_recovery: int = 0
-    """The spread of the group that this keeper has recovered. A recovery begins a new log, without a target spread."""
+    """The spread that the group had before it lost its majority and was recovered; 0 if it was not recovered. It is
+    passed here because a recovery begins a new log, which has no `target_spread`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,17 +163,19 @@ def needs_survey(situation: Situation) -> bool:
 
 
 class _Planner:
-    """Builds the result of one call of `decide`."""
+    """Builds the result of one call of `decide`. The head of the file defines the words for the members' conditions."""
 
     def __init__(self, situation: Situation) -> None:
         self._situation = situation
         self._options, self._view = situation.options, situation.view
         self._annotations = Annotations.decode(self._view.annotations)
+        """What the keeper has recorded in the log: the target spread, and the dynamic settings."""
         self._members = {member.member_id: member for member in self._view.members}
         self._voters = [member for member in self._view.members if member.voter]
         self._targets = dict(self._view.moves)
         """The target of each move in progress, by source."""
         self._may_move = self._options.placement is None
+        """False if the user's `placement` says where each member runs."""
         self._draining = [member for member in self._voters if self._site(member.member_id).is_draining]
         self._answering = [member for member in self._voters if self._answers(member)]
         self._staying = [member for member in self._answering if not self._is_doomed(member.member_id)]
@@ -206,9 +210,10 @@ class _Planner:
     # -- the repairs, most urgent first -------------------------------------------------------------------------------
 
     def _repairs(self) -> Iterator[Repair]:
+        """Yields every repair that is possible now. The caller takes only the first."""
         yield from self._finish_moves()
         for repair in chain(self._shrink(), self._cancel_moves(), self._move_off_draining_nodes(), self._replace()):
-            if self._annotations.target_spread == 0:
+            if self._annotations.target_spread == 0:  # record the spread before the first repair can reduce it
                 yield self._record(f"the members are spread over {self._spread()} machines", self._spread())
             yield repair
         yield from self._restore_spread()
@@ -230,6 +235,7 @@ class _Planner:
                 yield from self._removal("finish_move", source, f"member {move.target} succeeds it")
 
     def _cancel_moves(self) -> Iterator[Repair]:
+        """Removes the target of a move that has become unnecessary or impossible, unless the target already votes."""
         for move in self._view.moves:
             if not self._members[move.target].voter and not self._is_still_wanted(move):
                 reason = f"member {move.source} no longer has to move, or has nowhere to go"
@@ -257,6 +263,7 @@ class _Planner:
                 yield self._move("move", source, f"Ray is draining its node {self._site(source).address}")
 
     def _replace(self) -> Iterator[Repair]:
+        """Empties the slot of a doomed learner or a lost voter. A later step fills the slot on another node."""
         for member in self._view.members:
             member_id, site = member.member_id, self._site(member.member_id)
             if member.directory_id is None:
@@ -273,6 +280,7 @@ class _Planner:
                 yield from self._removal("replace", member, reason, keep_slot=True)
 
     def _restore_spread(self) -> Iterator[Repair]:
+        """Once all members are staying voters, moves members off shared machines until the target spread is reached."""
         if len(self._staying) < len(self._view.members) or self._view.moves:
             return
         if not self._annotations.target_spread:
@@ -283,6 +291,7 @@ class _Planner:
         if self._spread() >= self._target_spread():
             yield self._record(f"all members vote, and are spread over {self._spread()} machines", 0)
             return
+        # Move the highest id first, and the leader last.
         for member in sorted(
             self._voters, key=lambda member: (member.member_id == self._view.leader, -member.member_id)
         ):
@@ -316,6 +325,7 @@ class _Planner:
     # -- leadership, and leaving a draining node ----------------------------------------------------------------------
 
     def _next_leader(self, repair: Repair | None) -> MemberView | None:
+        """Returns the voter that should take over, if the leader is draining or `repair` removes the leader."""
         leader = self._members.get(self._view.leader)
         is_draining = self._may_move and leader in self._draining
         if not is_draining and (repair is None or not self._removes_leader(repair)):
@@ -332,6 +342,7 @@ class _Planner:
         return leader is not None and removed == leader.directory_id
 
     def _must_leave(self, member_id: MemberId) -> bool:
+        """Whether this draining voter should stop now, instead of waiting for its successor."""
         is_late = self._stops_in_s(member_id) < LEAVE_S
         if self._has_staying_majority():
             awaits_machine = LAUNCH_S < self._stops_in_s(member_id) < math.inf and self._lacks_a_machine()
@@ -360,11 +371,13 @@ class _Planner:
             self._homes[member_id] = node
 
     def _successor_home(self, source: MemberId) -> RayNode | None:
+        """Returns the node for the member that will take over from `source`, or None if no node fits."""
         if self._is_doomed(source):
             return self._best_node(source, self._suitable(source), may_share=self._would_lose_majority())
         return self._spread_home(source)
 
     def _spread_home(self, source: MemberId) -> RayNode | None:
+        """Returns a node on a free machine for a member that moves only to restore the spread, or None."""
         failures = self._situation.failures
         reports = [each for each in self._suitable(source) if failures.get(each.node.node_id, 0) < FAILURES_MAX]
         reports = [each for each in reports if each.node.address != self._site(source).address]
@@ -372,17 +385,24 @@ class _Planner:
         return self._best_node(source, reports, may_share=False, occupied=others) if self._may_move else None
 
     def _home_for_empty_slot(self, member_id: MemberId) -> RayNode | None:
-        """A slot that a repair has emptied follows the rules for repairs. A user's choice is never overruled."""
+        """Returns the node for an empty slot that is not the target of a move, or None.
+
+        A slot that a user has emptied or added may share a machine. A slot that a repair has emptied (so a target
+        spread is recorded) must keep that spread.
+        """
         if member_id in self._situation.requests or not self._annotations.target_spread:
             return self._best_node(member_id, self._situation.reports, may_share=True)
         return self._replacement_home(member_id, self._target_spread())
 
     def _can_replace(self, member: MemberView) -> bool:
+        """Whether a node is ready for this member's replacement. The source of a move already has a successor."""
         if member.member_id in self._targets:
             return False
         return self._replacement_home(member.member_id, max(self._spread(), self._target_spread())) is not None
 
     def _replacement_home(self, member_id: MemberId, spread: int) -> RayNode | None:
+        """Returns the node for this member's replacement, or None. The replacement may share a machine only if the
+        other members are already on `spread` machines."""
         others = self._occupied(without=member_id)
         may_share = len({node.address for node in others}) >= spread
         return self._best_node(member_id, self._suitable(member_id), may_share=may_share, occupied=others)
@@ -431,6 +451,7 @@ class _Planner:
     # -- asking for a machine -----------------------------------------------------------------------------------------
 
     def _shortage(self) -> MachineShortage | None:
+        """Returns the shortage if the group lacks a machine, and no live node can supply one. Otherwise None."""
         if not self._lacks_a_machine():
             return None
         kept, used = self._kept_machines(), {node.node_id for node in self._occupied()}
@@ -444,6 +465,7 @@ class _Planner:
         return MachineShortage(unfit)
 
     def _lacks_a_machine(self) -> bool:
+        """Whether the members would be left on fewer machines than the spread that the keeper wants to keep."""
         if not self._may_move or self._options.replace_after_s == math.inf:
             return False
         spread = self._target_spread() if self._view.moves else max(self._spread(), self._target_spread())
@@ -457,7 +479,10 @@ class _Planner:
         return {*(self._site(member_id).address or member_id for member_id in members), *chosen}
 
     def _needs_machine(self, member: MemberView) -> bool:
-        """A machine that came long before a replacement is due would be idle, and the autoscaler would remove it."""
+        """Whether this slot is empty, or its member is doomed and can soon be moved or replaced.
+
+        A machine that came long before a replacement is due would be idle, and the autoscaler would remove it.
+        """
         is_due_soon = (member.silent_ms or 0) / 1000 + GRACE_S >= (self._options.replace_after_s or 0)
         can_go = is_due_soon or member.member_id in self._unmoved()
         return member.directory_id is None or (self._is_doomed(member.member_id) and can_go)
@@ -481,7 +506,11 @@ class _Planner:
         return self._site(member_id).is_draining or self._site(member_id).is_gone
 
     def _answers(self, member: MemberView) -> bool:
-        """A new leader counts silence from its election, so at first even a dead member has hardly been silent."""
+        """Whether the member has answered the leader recently.
+
+        A new leader counts silence from its election, so at first even a dead member has hardly been silent. So the
+        member must also have answered this leader or the keeper.
+        """
         is_recent = member.silent_ms is not None and member.silent_ms < plan.ANSWERING_MS_MAX
         return is_recent and (member.has_answered or self._site(member.member_id).is_running)
 
@@ -529,7 +558,7 @@ class _Planner:
     def _would_lose_majority(self) -> bool:
         """Whether the drains would take the majority, even after the new members that have a node so far have
         joined."""
-        outcomes = []
+        outcomes = []  # for each future voter: whether it outlasts the drains
         for member in self._view.members:
             member_id = member.member_id
             if member_id in self._targets.values():

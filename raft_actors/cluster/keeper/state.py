@@ -80,7 +80,8 @@ class Answers:
         return plan.is_stray(member, self.descriptions.get(member.member_id))
 
     def does_majority_run(self, configuration: Configuration | None, slow: Iterable[MemberId] = ()) -> bool:
-        """A member in `slow` that has not answered is taken to run."""
+        """Whether a majority of the configuration's voters runs, each on its own directory. A member in `slow` that has
+        not answered is taken to run."""
         running = {
             member_id
             for member_id, each in self.descriptions.items()
@@ -147,11 +148,15 @@ class Health:
     is_away: bool = False
     """Whether any member failed to answer."""
     failed: Sequence[MemberId] = ()
+    """The failing members that prevent the group from starting."""
     stopped: Sequence[MemberId] = ()
+    """The members that report a permanent failure."""
     crashes: Mapping[MemberId, str] = field(default_factory=dict)
+    """By member: how its peer or its server has crashed."""
     failure_count: int = 0
     """The total number of exceptions that the members in `failed` have reported."""
     rounds: int = 0
+    """How many checks have asked the members so far."""
 
 
 @dataclass(kw_only=True)
@@ -170,6 +175,7 @@ class KeeperState:
     cluster: str | None = None
     """The id of the cluster that this start has resumed or restored from its archive, in hexadecimal."""
     recorded_settings: SettingsRecord | None = None
+    """The copy of the log's dynamic settings that is stored on Ray's head."""
     is_start_recorded: bool = False
     """Whether Ray's head says that the group has started under this keeper, perhaps in an earlier process."""
     is_restorable: bool = False
@@ -199,15 +205,18 @@ class KeeperState:
     leaving: frozenset[MemberId] = frozenset()
     """The voters that should leave their draining nodes now, because no successor will be ready in time."""
     rejection: RaftActorsError | None = None
+    """The error with which the keeper has rejected the start."""
 
     # -- only reported
     health: Health = field(default_factory=Health)
     waiting_for: Mapping[MemberId, str] = field(default_factory=dict)
+    """By member: why the member is not running."""
     problem: str | None = None
     """Why the last check could not be completed."""
     advice: str | None = None
     """What a person can do about the voters without data, as of the last check (advice.py)."""
     placement_risks: Sequence[str] = ()
+    """Warnings about the failures that a new group would not survive, such as two members on one machine."""
     excused_s: float = 0.0
     """The part of the wait for lost nodes that does not count towards a start's timeout."""
 
@@ -267,5 +276,5 @@ class KeeperState:
         has_specific_reason = self.waiting_for.get(member_id) not in (None, plan.NOT_CREATED)
         if why is None:
             self.waiting_for = {each: reason for each, reason in self.waiting_for.items() if each != member_id}
-        elif not (why in (SILENT, plan.NOT_CREATED) and has_specific_reason):
+        elif not (why in (SILENT, plan.NOT_CREATED) and has_specific_reason):  # a vague reason hides no specific one
             self.waiting_for = {**self.waiting_for, member_id: why}

@@ -40,6 +40,7 @@ SHUTTING_DOWN: Final = (
     "the store is being shut down: wait for the shutdown, or shut it down again if it was interrupted"
 )
 CHECKING: Final = "the keeper cannot check the members"
+"""The name under which `Failures` records the exceptions that end a check."""
 
 
 class Supervisor:

@@ -43,6 +43,7 @@ class Miss(NamedTuple):
     last_s: float
 
     def is_resting(self, now_s: float) -> bool:
+        """Whether surveys skip this node: it has shown nothing for `EAGER_S`, and its next probe is not due."""
         return self.last_s - self.first_s >= EAGER_S and now_s < self.last_s + REST_S
 
 
@@ -56,6 +57,7 @@ class NodeSurveyor:
         self._last_search: object = None
         """The last survey's target and nodes."""
         self._began_s = -math.inf
+        """When `begin_if_due` last allowed a survey."""
         self._misses: dict[str, Miss] = {}
         """By node id: the nodes without a member on which the surveys for `_target` have found nothing."""
         self._delayed_since_s: dict[MemberId, float] = {}

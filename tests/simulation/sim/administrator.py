@@ -130,7 +130,9 @@ class Administrator:
                 since_us = now_us
             self._since[number] = ((state, directory_id), since_us)
             for_s = (now_us - since_us) / SECOND_US
-            seen[number] = Seen(state=state, directory_id=directory_id, for_s=for_s, answered=True, in_the_way=False)
+            seen[number] = Seen(
+                state=state, directory_id=directory_id, for_s=for_s, is_past_startup=True, in_the_way=False
+            )
         return seen
 
     def _state_of(self, member: FaultyMember) -> PeerState | None:

@@ -293,7 +293,7 @@ def test_an_old_copy_is_not_started_in_the_place_of_what_is_gone(played: FakeRay
     played.place()
     played.last_index = 7
     keeper = KeeperOnFakeRay(played)
-    keeper.context.reconciler.held = {directory_id(2): 8}
+    keeper.context.reconciler.acknowledged = {directory_id(2): 8}
     assert keeper.run_check() == {0: "a", 1: "b"}
     assert "ends at entry 7" in keeper.waits_for()[2]
     played.last_index = 8

@@ -65,11 +65,11 @@ def view(*members: MemberView, committed: bool = True) -> Membership:
 def says(
     state: PeerState | None, directory: DirectoryId | None = None, *, for_s: float = 0.0, in_the_way: bool = False
 ) -> Seen:
-    return Seen(state=state, directory_id=directory, for_s=for_s, answered=True, in_the_way=in_the_way)
+    return Seen(state=state, directory_id=directory, for_s=for_s, is_past_startup=True, in_the_way=in_the_way)
 
 
 def silent(seconds: float, *, answered: bool = True) -> Seen:
-    return Seen(state=None, directory_id=None, for_s=seconds, answered=answered, in_the_way=False)
+    return Seen(state=None, directory_id=None, for_s=seconds, is_past_startup=answered, in_the_way=False)
 
 
 def steps(membership: Membership, **seen: Seen) -> list[Step]:
