@@ -106,6 +106,9 @@ def majority(voter_count: int) -> int:
 
 
 def majority_reached(values: Sequence[int]) -> int:
-    """The highest number that a majority of the voters has reached; `values` holds one number for each voter."""
+    """The highest number that a majority of the voters has reached; `values` holds one number for each voter.
+
+    For example, if three voters have stored the entries up to 9, 7 and 4, a majority has reached 7.
+    """
     ranked = sorted(values, reverse=True)
     return ranked[majority(len(ranked)) - 1]

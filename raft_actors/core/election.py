@@ -6,9 +6,11 @@ no majority answers steps down. step.py calls these functions; each changes `sta
 
 Why pre-vote, stickiness and check quorum come together. Pre-vote keeps a peer that was away from raising the term.
 Stickiness keeps a peer with a hiccup from deposing a healthy leader. Stickiness alone would protect a leader that can
-send but not commit; check quorum makes that leader give up. Terms are adopted from pre-vote *replies*, never from
-requests: without the first, a peer with the longer log and one with the higher term reject each other for ever; with
-the second, any peer that was away would raise everybody's term.
+send but not commit; check quorum makes that leader give up.
+
+Terms are adopted from pre-vote *replies*, never from pre-vote requests. If replies did not spread terms, a peer with
+the longer log and one with the higher term would reject each other for ever. If requests did, any peer that was away
+would raise everybody's term.
 """
 
 from __future__ import annotations

@@ -71,7 +71,8 @@ class HeartbeatDue:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StandbysDue:
-    """The standbys' delay is over. Any other event ends it too (standby.py)."""
+    """It is time to send the voters on standby their delayed entries (standby.py). Any other event that arrives after
+    that time has the same effect."""
 
     now_ms: int
 

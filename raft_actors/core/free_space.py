@@ -79,6 +79,7 @@ def _fits(state: State, progress: Progress, write_class: WriteClass, size_bytes:
     """Whether the member has free space for such an entry after all those that it has yet to receive."""
     if progress.free_space is None:
         return True
+    # How far the member's log reaches: the leader's guess while it probes, and otherwise the confirmed index.
     held = progress.next_index - 1 if progress.probing else progress.match_index
     return state.log.size_of_last(state.log.last.index - held) + size_bytes <= progress.free_space.bytes_for(
         write_class

@@ -59,7 +59,10 @@ def incarnation_ended(state: State, incarnation: Incarnation, out: list[Effect])
 
 
 def succession_order(leader_id: MemberId, member_id: MemberId) -> tuple[bool, MemberId]:
-    """Returns the key that sorts members by their rank to campaign once this leader is gone."""
+    """Returns the key that sorts members by their rank to campaign once this leader is gone.
+
+    The ids after the leader's come first. For example, if member 1 of four has led, the order is 2, 3, 0.
+    """
     return member_id <= leader_id, member_id
 
 

@@ -20,7 +20,9 @@ class Latency:
 
     mean_ms: float = 0.0
     timed_index: LogIndex | None = None
+    """The entry that is being timed; None while no sample is running."""
     since_ms: int = 0
+    """When that entry was sent."""
 
     def observe(self, sent: int, stored: int, now_ms: int, sample_ms_max: int) -> None:
         """Record up to which index entries are handed over and stored. The cap lets the mean recover from an outage."""

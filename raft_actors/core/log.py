@@ -30,7 +30,9 @@ class Log:
         self._ends: list[int] = []
         """Running total of entry sizes, one per entry; only differences mean anything."""
         self._forgotten: list[Entry] = []
+        """The discard list: removed entries that `free_discarded` has yet to free."""
         self._term_starts: list[EntryId] = []
+        """The first entry of each term among `_entries`, so that `last_at_or_before` can bisect by term."""
         held = tuple(entries)
         if held:
             self.append(held)
@@ -179,6 +181,8 @@ class Log:
         Both sides of the conflict hint use it (Raft §5.3, end): the follower to skip its entries of terms that the
         leader cannot have there, the leader to skip those the follower cannot have. Each round of backing up
         therefore passes at least one whole term of one of the logs: rounds are bounded by terms, not by entries.
+
+        For example, if entries 1 to 5 have the terms 1, 1, 2, 4, 4, then index 5 and term 3 give entry 3.
         """
         upper = min(index, self.last.index)
         starts = bisect_right([start.term for start in self._term_starts], term)

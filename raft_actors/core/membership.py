@@ -18,13 +18,15 @@ member. Three rules keep that from happening; each alone is not enough.
    §5.4.1: voters reject a candidate whose log ends before theirs). Older configurations can no longer win an election;
    only this configuration and its successors can.
 
-3. An entry of the new term first (Ongaro, raft-dev, 10 July 2015). Rules 1 and 2 do not cover siblings: S1
-   appends D = C + 5 in term 1, no majority has it; S2, which never saw it, is elected in term 2 by C and appends
-   E = C - 1. D and E both follow C and are two voters apart: a majority of D and one of E need not meet, and S1,
-   elected once more in term 3 by a majority of D, would overwrite what a majority of E committed. So before a leader
-   appends E it must have committed an entry of its own term 2. A majority of C then holds that entry, whose term is
-   above D's; every majority of D meets that majority (rule 1) in a voter whose log is newer than S1's, and S1 wins
-   nothing with D.
+3. An entry of the new term first (Ongaro, raft-dev, 10 July 2015). Rules 1 and 2 do not cover two changes that
+   follow the same configuration C. Leader S1 appends D (C plus member 5) in term 1, and no majority gets it. S2, which
+   never saw D, is elected in term 2 by C, and appends E (C without member 1).
+
+   D and E are two voters apart: a majority of D and one of E need not meet, and S1, elected once more in term 3 by a
+   majority of D, would overwrite what a majority of E committed. So before a leader appends E it must have committed an
+   entry of its own term 2. A majority of C then holds that entry, whose term is above D's; every majority of D meets
+   that majority (rule 1) in a voter whose log is newer than S1's, and S1 wins nothing with D.
+
    The no-op of a new term is written when something may be uncommitted, so a quiet leader may have no entry of its term
    yet: it writes one as soon as a change waits, and rejects until it is committed.
 
@@ -46,7 +48,7 @@ the same way, and change no majority either.
 Progress. The leader keeps progress for exactly the members of the configuration in force, by directory. At the append
 it forgets a removed member and starts a new member from scratch, whatever that slot held before.
 
-Removal (D11's other half). The remaining voters must commit a removal. If too few of them answer, the removal stays in
+Removal. The remaining voters must commit a removal. If too few of them answer, the removal stays in
 force but never commits, and the group stalls although the previous configuration could have continued. So the leader
 removes a voter only if a majority of the remaining voters (itself included, if it stays) has answered recently. A new
 leader has heard from no voter yet, and rejects until enough have answered. That case arises when a leader is replaced

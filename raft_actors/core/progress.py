@@ -38,6 +38,7 @@ class Progress:
     declined_index: LogIndex | None = None
     """The entry that the member declined last, for lack of free space."""
     latency: Latency = field(default_factory=Latency)
+    """How long the member takes to store an entry (standby.py)."""
 
     @classmethod
     def begin(cls, member: Member, next_index: LogIndex, now_ms: int) -> Progress:

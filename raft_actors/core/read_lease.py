@@ -4,6 +4,9 @@ The lease's *holder* is the leader's *server*, the process with the state machin
 its *peer* is the process that runs Raft. reads.py grants leases. This file tracks when they end, and which commits must
 wait until then. These are the only rules whose safety rests on clocks. The store's key leases are unrelated.
 
+For example, the leader is cut off just after it has granted a lease. Its server still answers reads from its own state,
+for up to half a second. A new leader may be elected meanwhile, but commits nothing until the lease has surely ended.
+
 The argument. A server reads its clock and asks its peer. The leader appends an empty entry E, and grants the lease once
 it has committed E. For `READ_LEASE_MS` from that clock reading, the server answers from a state that has applied E. It
 misses nothing that any process has applied:

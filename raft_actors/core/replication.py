@@ -80,8 +80,8 @@ def unsettled_bytes(state: State) -> int:
 
 
 def append_as_leader(state: State, leading: Leading, payload: Payload, now_ms: int, out: list[Effect]) -> EntryId:
-    """Append one entry of our term, stamped with log time: never falling, and never wall time, by which one clock that
-    is a day ahead would expire every session."""
+    """Append one entry of our term, stamped with log time (log_time.py). The stamp is never wall time, because one
+    clock that is a day ahead would then expire every session."""
     count_log_time(state, leading, now_ms)
     entry_id = EntryId(state.current_term, LogIndex(state.log.last.index + 1))
     entry = Entry(
@@ -100,7 +100,7 @@ def advance_commit_index(state: State, leading: Leading, out: list[Effect]) -> N
     leader's own log is one of the replicas only as far as it is durable, and only if the leader is a voter in force
     (dissertation §4.2.2, §10.2.1).
     """
-    if leading.waits_until_ms is not None:  # read_lease.py
+    if leading.waits_until_ms is not None:  # an earlier leader's read lease may still run (read_lease.py)
         return
     replicas = per_voter(state, leading, state.durable_index, lambda progress: progress.match_index)
     reached = LogIndex(majority_reached(replicas))
@@ -186,7 +186,8 @@ def _offer_snapshot(state: State, leading: Leading, progress: Progress, out: lis
 
 
 def _send_heartbeat(state: State, leading: Leading, progress: Progress, out: list[Effect]) -> None:
-    """Send a heartbeat from `match_index`, or if that is compacted from the genesis, which all hold (following.py)."""
+    """Send a heartbeat whose previous entry is the member's `match_index`. If that entry is compacted, the previous
+    entry is the genesis, which every follower accepts (following.py)."""
     known = progress.match_index >= state.log.base.index
     prev = state.log.entry_id_at(progress.match_index) if known else GENESIS_ID
     _send(state, leading, progress, prev, (), out)
@@ -243,6 +244,7 @@ def handle_follower_reply(
         case AppendEntriesReply(success=False, conflict=None):
             return DropReason.IMPOSSIBLE_MATCH
         case AppendEntriesReply(success=False, conflict=EntryId() as conflict):
+            # Whether the rejected request was a pipelined append, and not a probe or a heartbeat.
             was_fed = rpc_id in progress.appends and not progress.probing
             progress.answered(rpc_id, beat, now_ms)
             if not _back_up(state, progress, reply.prev_index, conflict):

@@ -20,9 +20,10 @@ there. If only the newest snapshot counted, a follower under load would fetch on
 Everything acknowledged is durable: the file before the core learns of it, and the log or the reset before the reply
 leaves (`SendReply.after`).
 
-The log begins at the snapshot before the newest, which leaves slow members a snapshot's worth of entries. An idle log
-that is too large for that begins at the newest, and so does the log on a disk that is low on free space. In memory it
-begins at the newest as soon as no member is known to need more.
+Compaction stays one snapshot behind. For example, when the snapshot up to entry 2,000 follows one up to entry 1,000,
+the log drops only the entries up to 1,000, so a slow member can still catch up from the log. The log is compacted up to
+the newest snapshot only if it is idle and too large, or if its disk is low on free space. Memory drops the entries up
+to the newest snapshot as soon as no member is known to need them.
 """
 
 from __future__ import annotations

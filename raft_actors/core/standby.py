@@ -84,6 +84,7 @@ def _choose_standbys(state: State, leading: Leading, now_ms: int) -> list[Progre
     ]
     if len(in_step) <= needed or not configuration.is_voter(state.directory_id):
         return []
+    # `round_ms` is how long the fastest majority takes. A voter is fast if it takes at most `quick_ms`.
     round_ms = sorted(each.latency.expected_ms(now_ms) for each in in_step)[needed - 1]
     quick_ms = round_ms * SLOWER_FACTOR_MAX + SLOWER_MS_MAX
     if quick_ms > state.settings.standby_delay_ms or leading.disk_latency.expected_ms(now_ms) > quick_ms:

@@ -94,6 +94,7 @@ class Leading:
     term_start_index: LogIndex
     """The log's end at the election: once committed up to here, the commit index is the group's true one."""
     since_ms: int
+    """When this peer was elected."""
     counted_ms: int
     """The leader's clock reading up to which log time is counted (log_time.py)."""
     served_ms: int | None = None
@@ -179,9 +180,11 @@ class State:
     read_leases_end_ms: int = 0
     """When all read leases in the log have ended (read_lease.py)."""
     holder: ReadLeaseHolder | None = None
+    """Set while our own server may hold a read lease."""
     snapshot: SnapshotMeta | None = None
     """The newest snapshot that is durable here and covers only entries known to be committed."""
     timer_id: int = 0
+    """The id of the election timer that was started or stopped last. A timer with another id is ignored."""
     last_heard_ms: int | None = None
     """When a leader of the present term was last heard; None when none was, or when it is known to be gone."""
     ended_starts: dict[DirectoryId, int] = field(default_factory=dict)
@@ -190,11 +193,13 @@ class State:
     start_counts: dict[DirectoryId, int] = field(default_factory=dict)
     """Highest start counter seen of each listed directory; older incarnations are not listened to."""
     campaign: int = 0
+    """How many pre-vote rounds this process has begun. Replies echo it, so that late replies are ignored."""
     votes: set[DirectoryId] = field(default_factory=set)
     """Directories of the voters that granted the present campaign: a set, so that a duplicate counts once."""
     asked: dict[MemberId, RpcId | None] = field(default_factory=dict)
     """The newest call to each voter in the current campaign; None if that call failed."""
     campaign_not_before_ms: int = 0
+    """A leader that was asked to step down does not campaign before this time."""
     leading: Leading | None = None
     last_rpc_id: RpcId = RpcId(0)
 
