@@ -3,8 +3,13 @@
 kv/protocol/requests.py builds the requests, and raft_actors/client batches, sends and retries them.
 
 Each call is written once, as a function that returns its request, and becomes three methods: `put` blocks, `submit_put`
-returns a future, and `aio.put` is awaited. Values are decoded in the thread that receives them (for a coroutine, the
-thread of its event loop), because unpickling runs code that the writer chose.
+returns a future, and `aio.put` is awaited. So the body of `put` ends with `return request, timeout_s` (an
+`Asked[int]`), and `@blocking` (kv/calls.py) turns that function into a method that sends the request and returns the
+`int`. A call of several requests, such as `delete_prefix`, is written as a coroutine function, which `@blocking` runs
+to its end.
+
+Values are decoded in the thread that receives them (for a coroutine, the thread of its event loop), because unpickling
+runs code that the writer chose.
 """
 
 from __future__ import annotations
@@ -118,7 +123,7 @@ class Client:
         self.group = group = stand_ins.resolve(check_group(group))
         self._scope = stand_ins.scope_of(group) if make_client is None else None
         """Set if the store belongs to a test. This client then ends with that store."""
-        stand_in = None if self._scope is None else self._scope.stand_in
+        stand_in = None if self._scope is None else self._scope.stand_in  # a test's in-memory store, if any
         if stand_in is not None:
             self.group, limits = stand_in.name, stand_in.limits
         if label is not None:
@@ -134,6 +139,7 @@ class Client:
         self._faults = faults
         self._likely_leader = likely_leader
         records = Records(record, label)
+        # `shared` sends the requests of this process's clients of the store. `renewer()` renews their leases.
         renewer = process_renewer
         if stand_in is not None:
             shared, renewer = stand_ins.shared_caller(stand_in), lambda: stand_in.renewer
@@ -738,12 +744,14 @@ class Client:
             prefix: Include only names that start with this prefix.
             timeout_s: Timeout in seconds, or None for no limit. Defaults to the client's timeout.
         """
-        until_s, found, generation = self._calls.until_s(timeout_s), list[Named](), SameGeneration()
+        until_s, found = self._calls.until_s(timeout_s), list[Named]()
+        generation = SameGeneration()  # fails a later page if the store was restored after the first page
         for kind in NameKind:
             start_after = ""
             while True:
                 request = self._requests.names(kind, prefix, start_after, NAMES_MAX).within(generation)
-                found += (page := await self._waiter.call(request, capped_s(left_s(until_s))))
+                page = await self._waiter.call(request, capped_s(left_s(until_s)))
+                found += page
                 if len(page) < NAMES_MAX:
                     break
                 start_after = page[-1].name
@@ -884,7 +892,7 @@ class Client:
 
 def _rebuild(group: str, options: dict[str, Any], records: bool) -> Client:
     """Unpickles a client. The copy records if the original did: a run that lacks its rows would be misjudged."""
-    if stand_ins.resolve(group) != group:  # these options describe the real store
+    if stand_ins.resolve(group) != group:  # a crash test's store replaces the store that the options describe
         options, records = {**options, "faults": False, "likely_leader": None}, False
     with head_timeout(options["connect_timeout_s"]):
         return Client(group, **options, record=find_recorder(group) if records else None)

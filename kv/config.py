@@ -210,7 +210,8 @@ def decode_settings(settings: bytes) -> Limits:
 def decode_genesis_settings(settings: bytes) -> tuple[Limits, SessionLimits]:
     """The reverse of `Config.settings`. Raises `IncompatibleVersion`, `ConfigError` and `Malformed`.
 
-    The store's part comes first, because only it names the release that created the store.
+    The limits are decoded before the session settings, because only the limits' part names the release that created the
+    store, which the error for an incompatible version should mention.
     """
     limits = decode_settings(application_settings.machine_settings(settings))
     return limits, application_settings.decode_settings(settings).sessions

@@ -51,6 +51,7 @@ def connect(
     """
     name = stand_ins.resolve(check_group(name))
     scope = stand_ins.scope_of(name)
+    # A test's in-memory store has no actors to ask.
     if scope is not None and scope.stand_in is not None:
         with stand_ins.connecting_in(scope):
             return Client(name, timeout_s=timeout_s, allow_pickle=allow_pickle, consistency=consistency, label=label)

@@ -296,7 +296,8 @@ class Rejection(Generic[E_co]):
     """One reason for which the store rejects an operation.
 
     A rejection is a command's result, which every member computes and hashes. So the result holds only a number and the
-    details, in the order of `detail_names`, and the client builds the message from them.
+    details, in the order of `detail_names`, and the client builds the message from them. For example,
+    `KEY_TOO_LARGE.of(size_bytes=70_000, size_bytes_max=65_536)` returns an `InvalidArgument` that names both sizes.
     """
 
     error: type[E_co]

@@ -158,6 +158,7 @@ def start(
         return client
     arguments = shared_arguments(locals())
     options = store_options(name, config or Config(), **arguments)
+    # A store that already exists must match the options that the caller has passed. None means not passed.
     passed = {
         **binding_arguments(arguments),
         "config": config,
@@ -175,7 +176,7 @@ def start(
 
 def warn_of_other_quota(client: Client, given: Limits) -> None:
     """Logs a warning if the caller passed a quota that differs from the quota of the existing store."""
-    if given != without_quota(given):
+    if given != without_quota(given):  # the default quota counts as not passed
         with suppress(OperationError):  # the store has started, and a missing warning must not undo that
             if (in_force := client.quota().state_bytes_max) != given.state_bytes_max:
                 LOG.warning(
@@ -205,11 +206,11 @@ class Status:
     @property
     def has_quorum(self) -> bool:
         """Whether there is a leader, and a majority of its voters are running in its term."""
-        leads = next((member for member in self.members if member.id == self.leader), None)
-        if leads is None or not leads.voters:
+        leader = next((member for member in self.members if member.id == self.leader), None)
+        if leader is None or not leader.voters:
             return False
-        following = {each.id for each in self.members if each.state == "running" and each.term == leads.term}
-        return len(following.intersection(leads.voters)) > len(leads.voters) // 2
+        following = {each.id for each in self.members if each.state == "running" and each.term == leader.term}
+        return len(following.intersection(leader.voters)) > len(leader.voters) // 2
 
     @property
     def keeper_failure(self) -> str | None:

@@ -75,12 +75,13 @@ class StoreScope:
 _SHARING_KEY: Final = "\0in memory"
 """Not a valid label, so a stand-in never shares a `SharedClient` with a real store of the same name."""
 _in_memory: Final[dict[str | None, StoreScope]] = {}
-"""By name. The scope under None is used for all other names."""
+"""The scopes of the in-memory stores, by name. The scope under None is used for all other names."""
 _on_ray: Final[dict[str, StoreScope]] = {}
+"""The scopes of the test stores on Ray, by name."""
 
 
 def _reset_after_fork() -> None:
-    """A child would write to its own copy of a stand-in, unseen by the test."""
+    """Ends the stand-ins in a forked child, which would otherwise write to its own copy, unseen by the test."""
     for scope in _in_memory.values():
         scope.has_ended = True
     _in_memory.clear()
@@ -97,7 +98,8 @@ def scope_of(name: str) -> StoreScope | None:
 
 @contextlib.contextmanager
 def connecting_in(scope: StoreScope | None) -> Iterator[None]:
-    """Raises after the block if the scope has ended, because a client of the block may have found a later store."""
+    """Wraps the creation of a client. Raises `UnknownStore` afterwards if `scope` has ended meanwhile, because the
+    client may then have found the next test's store under the same name."""
     try:
         yield
     finally:
@@ -139,7 +141,8 @@ def installed(stand_in: StandIn, *, any_name: bool) -> Iterator[None]:
 @contextlib.contextmanager
 def scoped_on_ray(name: str) -> Iterator[StoreScope]:
     """Gives a test's store on Ray a scope. End the scope in the block, and only then shut the store down."""
-    outer, _on_ray[name] = _on_ray.get(name), (scope := StoreScope(name, None))
+    outer = _on_ray.get(name)  # the scope of an enclosing block with the same name
+    scope = _on_ray[name] = StoreScope(name, None)
     try:
         yield scope
     finally:

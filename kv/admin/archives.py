@@ -1,7 +1,10 @@
 """Inspects, verifies and deletes a store's archive without Ray: `inspect_archive`, `verify_archive`, `delete_archive`.
 
 The *archive* is the log and snapshots that a store uploads to its `storage_path`. Its *owner* is the one running store
-that may write it. These public functions wrap raft_actors/archive.
+that may write it; each new owner gets the next number. A *flaw* is an object in the archive that is missing or damaged.
+
+These public functions wrap raft_actors/archive. Its `survey` lists the bucket, and `_report` turns that `Survey` into
+the public `ArchiveReport`.
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ from raft_actors.network.names import check_group, shell_command
 OWNERS_MAX: Final = 20
 """The maximum number of owners in a report. An archive keeps all ownership markers, and each costs two requests."""
 POLL_S: Final = 1.0
+"""Seconds between two looks at the heartbeat of an owner that may still be running."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -229,6 +233,7 @@ def _survey(bucket: Bucket) -> Survey:
 def _report(bucket: Bucket, found: Survey, flaws: Sequence[Flaw]) -> ArchiveReport:
     listing, damaged = found.listing, {flaw.name for flaw in flaws}
     intact, points = found.best(without=damaged), found.points
+    # The last point before a flaw may be in the middle of a log, where `points` lists none.
     if intact is not None and intact not in points:
         points = sorted([*points, intact], key=lambda point: (point.generation, point.last.index), reverse=True)
     newest, settings = found.newest, found.settings

@@ -182,6 +182,7 @@ def restore_snapshot(
     stand_ins.reject_in_crash_test("kv.admin.restore_snapshot")
     check_group(name)
     given = to_options(archive=archive)
+    # An archive in a bucket uses the options of the backup's bucket, unless it has options of its own.
     if given["storage_options"] is None and storage_path is not None and local_path(os.fspath(storage_path)) is None:
         given["storage_options"] = storage_options
     own_archive = archive_options(storage_path, given["storage_options"], given, runtime_env)
@@ -200,27 +201,28 @@ def restore_snapshot(
             archive=own_archive,
         )
         restore_group(reader, options, on_bytes=progress)
-    client = _started(options, allow_pickle, start_timeout_s, "restored", on_progress)
+    client = _start_restored(options, allow_pickle, start_timeout_s, "restored", on_progress)
     if config is not None:
         warn_of_other_quota(client, config.limits)
     return client
 
 
-def _started(
+def _start_restored(
     options: GroupOptions,
     allow_pickle: bool,
     timeout_s: float | UseDefault | None,
     rebuilt_as: str,
     on_progress: Progress,
 ) -> Client:
-    """Starts the store on the newly restored directory. If it runs on another directory, a concurrent start won.
+    """Starts the store on the newly restored directory, and returns a client.
 
-    If the directory's node has left in the meantime, the start fails instead of creating an empty store.
+    If the store then runs on another directory, a concurrent start has won. If the directory's node has left in the
+    meantime, the start fails instead of creating an empty store.
     """
-    there = replace(options, must_exist=True, take_over=False)
+    start_options = replace(options, must_exist=True, take_over=False)
     with head_timeout(start_limit_s(timeout_s)):
         note_change()  # the restored directory now exists
-        start_and_write(there, {"data_dir": options.data_dir}, timeout_s, on_progress, rebuilt_as=rebuilt_as)
+        start_and_write(start_options, {"data_dir": options.data_dir}, timeout_s, on_progress, rebuilt_as=rebuilt_as)
         return connect(options.group, allow_pickle=allow_pickle, connect_timeout_s=start_limit_s(timeout_s))
 
 
@@ -330,9 +332,10 @@ def recover(
         on_progress(f"creating a new cluster from member {plan.member}")
         genesis = carry_out(plan, replace(options, take_over=take_over))
     count = len(genesis.configuration.members)
+    # A placement has one selector for each member, so it applies only if the number of members is unchanged.
     placement = options.placement if options.placement is not None and len(options.placement) == count else None
     options = replace(options, members=count, placement=placement, settings=genesis.settings)
-    return _started(options, allow_pickle, start_timeout_s, "recovered", on_progress)
+    return _start_restored(options, allow_pickle, start_timeout_s, "recovered", on_progress)
 
 
 def recover_from_archive(
@@ -492,7 +495,7 @@ class SavedStore:
         """Index of the last log entry that the backup includes."""
         self._reader = reader
         machine = _Unread(self.limits)
-        with self._whole():
+        with self._reporting_damage():
             ApplicationHost(machine, sessions).restore(map(memoryview, reader.chunks()))
             content = read_snapshot(machine.chunks)
         self.write_count: Final = content.write_count
@@ -510,9 +513,10 @@ class SavedStore:
         invalid.
         """
         settings = []
-        with self._whole():
+        with self._reporting_damage():
             for key, stored in self._items:
                 value = stored.parts[0]
+                # The store keeps queue items and settings under internal keys, which sort after the users' keys.
                 if key.startswith(ITEM):
                     if not is_index(key) and (entry := parse_entry(key)).state in ITEM_STATES:
                         yield self._queue_name(entry), Versioned(Encoded(value), stored.version)
@@ -533,12 +537,14 @@ class SavedStore:
     def _queue_name(self, item: QueueEntry) -> QueueName:
         """Describes a queue item. As after a restore, a claimed item is queued again and that try is not counted."""
         delay_s = max(0, item.due_ms - self._reader.snapshot_header.meta.stamp_ms) / 1000
-        tries = max(0, item.tries - (item.state == EntryState.CLAIMED))
+        is_claimed = item.state == EntryState.CLAIMED
+        tries = max(0, item.tries - (1 if is_claimed else 0))
         error = text_of(item.error) if item.state == EntryState.DEAD else None
         return QueueName(item.name.decode(), ItemDetails(text_of(item.tag) or None, delay_s, tries, error))
 
     @contextmanager
-    def _whole(self) -> Iterator[None]:
+    def _reporting_damage(self) -> Iterator[None]:
+        """Turns a decoding error in the block into the `BackupError` of a damaged file."""
         try:
             yield
         except Malformed as broken:

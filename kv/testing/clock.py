@@ -5,6 +5,9 @@ stay in real seconds, so that a call that cannot succeed still ends.
 
 The clock advances in steps. A step ends when the next event is due in a store, and never later than the next renewal.
 So events happen in the order of their times, and the lease of a live holder never expires.
+
+For example, a test holds a lock that is renewed every 5 s, has a key that expires after 7 s, and calls `advance(12)`.
+The clock stops at 5, 7 and 12 s, and renews the lock at each stop.
 """
 
 from __future__ import annotations
@@ -49,10 +52,13 @@ class ManualClock:
     def __init__(self) -> None:
         self._now_ms = 0
         self._lock = threading.RLock()
-        """Held while a step is chosen and made. So a lease that read the time before a step was known to that step."""
+        """Held while a step is chosen and made, and while the time is read. So if a new lease has read the time before
+        a step, the step sees that lease, and does not jump past its renewal."""
         self._advancing = threading.RLock()
+        """Held for a whole `advance`, so that two threads advance the clock one after the other."""
         self._stores: list[MemoryServers] = []
         self._renewer = Renewer(lambda: self.now_s)
+        """Renews the leases of these stores' clients. It reads this clock instead of the real one."""
 
     @property
     def now_s(self) -> float:
@@ -152,14 +158,18 @@ class ManualClock:
                     _adopt_grant(lease)
         self._renewer.renew_soon()
         self._renewer.renew_due()
-        # Urgent commands of one sender keep their order, so one more of them ends after the others.
-        last = RawRequest(encode_renew([0]), OperationKind.URGENT)
-        wait([sender.begin(last, ANSWER_S) for sender in senders])
+        # Renewals and releases are urgent commands, which each sender keeps in order. So once one more urgent command
+        # has ended, they have all ended. That command changes nothing, because no lease has the id 0.
+        barrier = RawRequest(encode_renew([0]), OperationKind.URGENT)
+        wait([sender.begin(barrier, ANSWER_S) for sender in senders])
 
 
 def _adopt_grant(lease: HeldLease) -> None:
-    """Records a grant on behalf of a holder that has not yet run to record it. A real holder has seconds for that, but
-    this clock may advance an hour first, possibly in the thread of the holder's event loop."""
+    """Waits for the store's answer to a requested lease, and marks a granted lease as held, so that it is renewed.
+
+    The holder normally does that, and in real time has seconds for it. But this clock may advance an hour before the
+    holder runs, for example because `advance` blocks the holder's event loop.
+    """
     until_s = time.monotonic() + ANSWER_S
     while lease.phase is Phase.REQUESTED and lease in unsettled_leases() and time.monotonic() < until_s:
         if (granting := lease.granting) is not None and granting.done():

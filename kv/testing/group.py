@@ -2,6 +2,10 @@
 
 `MemoryGroup` runs the real state machine and client sessions (`ApplicationHost`), but commits each entry at once,
 without Raft, Ray or a disk. `MemoryServers` lets the real client call it.
+
+For example, a `put` arrives at `MemoryServers.begin`, in the client's sender thread. `MemoryGroup.submit` gives the
+batch to the member's host, wraps the host's proposal in a log entry, and applies that entry on every host. The host's
+answer reaches the client before `begin` returns.
 """
 
 from __future__ import annotations
@@ -35,6 +39,7 @@ from raft_actors.protocol.codec import join_fragments
 from raft_actors.sockets.server_link import NotSent
 
 EPOCH: Final = Epoch(bytes(16))
+"""Identifies a host's attachment to its peer. These hosts attach only once, so one value serves them all."""
 NO_DEADLINE_MS: Final = 2**62
 """A host answers before its call returns, so no caller needs a deadline."""
 WATCHERS_MAX: Final = 4
@@ -57,6 +62,7 @@ class MemoryGroup:
         self.stamp_ms = 0
         """Log time: the stamp of the next entry."""
         self._tickets = map(Ticket, itertools.count(1))
+        """A *ticket* is the number by which a host matches an answer to its call."""
 
     @property
     def index(self) -> LogIndex:
@@ -72,17 +78,17 @@ class MemoryGroup:
         host.submit(next(self._tickets), decode_submit(data)[0], NO_DEADLINE_MS)
         while (proposal := host.next_proposal()) is not None:
             self.propose(host, proposal)
-        [(_, answer)] = host.take_answers()[0]
+        [(_, answer)] = host.take_answers()[0]  # the answers to writes, each with its ticket
         return ANSWER.encode(from_cluster(self.cluster_id, answer))
 
     def query(self, member_id: MemberId, data: bytes) -> bytes:
         host, query = self.hosts[member_id], decode_query(data)
-        if query.flush_index is not None:  # there is no archive to wait for, and code that flushes has to run
+        if query.flush_index is not None:  # `store.flush()` succeeds at once, because there is no archive
             results = join_fragments([b""] * len(query.requests))
             flushed = QueryDone(results=results, failed=(), applied_index=self.index, cluster_id=self.cluster_id)
             return QUERY_ANSWER.encode(flushed)
         host.read(next(self._tickets), query.requests, self.index, NO_DEADLINE_MS)
-        [(_, answer)] = host.take_answers()[1]
+        [(_, answer)] = host.take_answers()[1]  # the answers to reads
         return QUERY_ANSWER.encode(from_cluster(self.cluster_id, answer))
 
     def propose(self, host: ApplicationHost, proposal: Proposal) -> None:
@@ -117,6 +123,7 @@ class MemoryServers:
     def begin(
         self, member_id: MemberId, method: str, data: bytes, done: Callable[[bytes | None], None], operations: int = 0
     ) -> bool:
+        """Serves a client's call, and passes the answer to `done`: at once, or for a watch when there is news."""
         with self.lock:
             if method == "watch":
                 self.watchers[member_id].watch(data, monotonic_ms(), done)
@@ -144,10 +151,12 @@ class MemoryServers:
         return machine.watched()
 
     def _confirm(self, done: Callable[[bool], None]) -> None:
+        """Confirms leadership for a watch, which always succeeds here."""
         done(True)
 
     def exchange(self, member_id: MemberId, method: str, data: bytes, timeout_s: float) -> bytes | None:
-        """Leaves every call to the sender thread: Ctrl-C in a user's thread could corrupt the machine's state."""
+        """Declines the client's fast path, in which a user's thread makes the call itself. Ctrl-C in that thread could
+        corrupt the state machine, so every call is left to the sender thread."""
         raise NotSent
 
     def members(self) -> tuple[MemberId, ...]:

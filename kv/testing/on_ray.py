@@ -73,7 +73,8 @@ def connected_ray() -> Iterator[None]:
 
 
 def _start_ray() -> None:
-    """Workers keep their priority here, so members need no runtime environment, which would import Ray twice."""
+    """Starts a local Ray whose workers keep their normal CPU priority. Otherwise each member would need a runtime
+    environment to restore its priority, and would import Ray twice."""
     with contextlib.ExitStack() as stack:
         if NICENESS_VARIABLE not in os.environ:
             os.environ[NICENESS_VARIABLE] = "0"
