@@ -74,7 +74,7 @@ class Keeper(Supervisor):
         self._metrics = MetricsExport(
             options.group,
             context.failures,
-            lambda: keeper_samples(self._copy_of_state(), context.repair_counts, started_s),
+            lambda: keeper_samples(context.published, context.repair_counts, started_s),
         )
         if self._metrics.is_read():
             self._metrics.start()
@@ -82,7 +82,7 @@ class Keeper(Supervisor):
 
     def options(self) -> RunningOptions:
         """Returns the group's options. Values from the members' logs override those given at the start."""
-        state = self._copy_of_state()
+        state = self._context.published
         public = state.options.public()
         if state.configuration is not None:
             public["members"] = len(state.configuration.slots())

@@ -36,11 +36,13 @@ def run_check(context: KeeperContext) -> None:
     """Raises `StartRejected`, `Undecided` if the keeper has to wait, or the error of a call that has failed."""
     state = context.state
     _list_actors_and_records(context)
+    context.publish()
     if state.recovery is not None and state.recovery.has_old_members:
         recovery.end_old_members(context, state.recovery)
         state.advice = None
     else:
         answers = describing.ask_members(context)
+        context.publish()
         _correct_the_group(context, answers)
         state.advice = advice.advise(state, answers)
 
@@ -74,6 +76,7 @@ def _correct_the_group(context: KeeperContext, answers: Answers) -> None:
 
     # Add, move and remove members, unless an incomplete recovery may still get the lost members' data back.
     if state.has_seen_majority:
+        context.publish()  # a start need not wait for the repairs
         match recovery.search_for_replaced_majority(context, answers):
             case ReplacedMajority.RETURNED:
                 recovery.begin(context, answers, recovery.HAS_RETURNED, abandoned_cluster=state.cluster)
@@ -91,13 +94,14 @@ def _list_actors_and_records(context: KeeperContext) -> None:
     all listed actors are old."""
     state, actors, records = context.state, context.ports.actors, context.ports.records
     actors.refresh()
-    state.recovery = context.read_recovery()
-    state.cluster = records.read_cluster()
-    state.recorded_settings = records.read_settings()
-    state.is_start_recorded = state.is_start_recorded or records.has_start()
+    record, cluster, settings = context.read_recovery(), records.read_cluster(), records.read_settings()
+    is_start_recorded = state.is_start_recorded or records.has_start()
+    # The state changes only after the last read, because a failed check's state is published too.
+    state.recovery, state.cluster, state.recorded_settings = record, cluster, settings
+    state.is_start_recorded = is_start_recorded
     state.is_restorable = actors.archive is not None and actors.archive.pending_id is None
     state.is_recovery_requested = context.now_s() < context.recovery_requested_until_s
-    context.update_actor_list()  # last, so that `progress` never shows a recovery's members as those of a plain start
+    context.update_actor_list()
 
 
 def _end_superseded_members(context: KeeperContext, answers: Answers) -> None:

@@ -8,6 +8,7 @@ methods here create, move and replace no member, and record no recovery.
 
 from __future__ import annotations
 
+import copy
 import logging
 import math
 from collections.abc import Iterable, Mapping, Sequence
@@ -47,6 +48,8 @@ class KeeperContext:
     def __init__(self, options: GroupOptions, ports: KeeperPorts) -> None:
         self.ports, self.now_s = ports, ports.clock.now_s
         self.state = KeeperState(options=options)
+        self.published = copy.copy(self.state)
+        """The state as of the last `publish`. Other threads read only this copy."""
         self.surveyor = NodeSurveyor(ports, self.state)
         self.stop = ports.clock.event()
         self.failures = Failures(f"store={options.group}", self.now_s)
@@ -115,7 +118,8 @@ class KeeperContext:
         self.end_members(members)
         deadline_s = self.now_s() + ENDING_S_MAX
         while self.ports.actors.any_exist() and self.now_s() < deadline_s:
-            self.stop.wait(self.ports.pace.start_s)
+            if self.stop.wait(self.ports.pace.start_s):
+                raise plan.Undecided("the store is being shut down")
 
     def evacuate(self, going: Sequence[MemberId], successors: Sequence[DirectoryId]) -> None:
         """Makes these members leave their draining nodes. A leader transfers leadership to one of the `successors`."""
@@ -152,6 +156,11 @@ class KeeperContext:
         return record
 
     # -- reports ------------------------------------------------------------------------------------------------------
+
+    def publish(self) -> None:
+        """Shows the state to other threads. Call it only where a step has updated all of its fields: for example, a
+        completed recovery's record without the list of the members looks like a recovery that is under way."""
+        self.published = copy.copy(self.state)
 
     def reject(self, error: RaftActorsError) -> NoReturn:
         """Rejects the start. In a recovery, only the check fails and is retried, because a recovery may have no caller

@@ -54,6 +54,7 @@ def _start_with_archive(
         ownership = archive.acquire()
         if ownership.restores:
             state.generation = GenerationState.RESTORING
+            context.publish()  # the download may take long
         recovery.record_loss(context, ownership.loss, ownership.cluster)  # before any directory changes
         archive.apply()
         if archive.decision is not None and archive.decision.rollbacks:

@@ -162,7 +162,7 @@ class Health:
 @dataclass(kw_only=True)
 class KeeperState:
     """Only the keeper's loop assigns the fields, and never changes a field's value in place. So another thread needs no
-    lock: it reads a shallow copy."""
+    lock: it reads the shallow copy that the loop has last published (`KeeperContext.publish`)."""
 
     options: GroupOptions
     """The options of the start, with the dynamic settings that the log holds (cluster/annotations.py)."""

@@ -11,7 +11,6 @@ unchanged. actor.py makes the loop a Ray actor.
 from __future__ import annotations
 
 import contextlib
-import copy
 from typing import Final
 
 from ray.exceptions import RayError
@@ -21,7 +20,6 @@ from raft_actors.cluster.keeper import lost_majority, plan
 from raft_actors.cluster.keeper.check import run_check
 from raft_actors.cluster.keeper.context import KeeperContext, StartRejected
 from raft_actors.cluster.keeper.ports import KeeperPorts
-from raft_actors.cluster.keeper.state import KeeperState
 from raft_actors.cluster.options import GroupOptions, StartProgress
 from raft_actors.core.types import MemberId
 from raft_actors.errors import HeadUnreachable
@@ -55,7 +53,7 @@ class Supervisor:
 
     def progress(self) -> StartProgress:
         is_stopping = self._stop.is_set()  # first: a keeper that stops to reject the start has its rejection by then
-        state, archive, failures = self._copy_of_state(), self._context.archive, self._context.failures
+        state, archive, failures = self._context.published, self._context.archive, self._context.failures
         health = state.health
         problem = (archive and archive.progress) or state.problem
         if not problem and state.lost_majority is not None:
@@ -92,7 +90,7 @@ class Supervisor:
         reconciler = self._context.reconciler
         reconciler.request_node(MemberId(member_id), node)
         self._wakeup.set()
-        return reconciler.notes.get(MemberId(member_id)) or self._context.state.problem
+        return reconciler.notes.get(MemberId(member_id)) or self._context.published.problem
 
     def request_recovery(self) -> None:
         """Says that a start is waiting for the group, which may therefore be recovered. The request soon expires."""
@@ -104,10 +102,6 @@ class Supervisor:
     def _begin_to_stop(self) -> None:
         self._stop.set()
         self._wakeup.set()
-
-    def _copy_of_state(self) -> KeeperState:
-        """Returns a state that does not change while the loop continues its check."""
-        return copy.copy(self._context.state)
 
     # -- the loop -----------------------------------------------------------------------------------------------------
 
@@ -141,7 +135,6 @@ class Supervisor:
             self._check()
         except StartRejected as rejected:  # the rejected caller of `start`, or the next caller, kills the keeper
             state.rejection = rejected.error
-            self._begin_to_stop()
         except plan.Undecided as wait:
             if str(wait) != state.problem:
                 context.log(str(wait))
@@ -155,6 +148,9 @@ class Supervisor:
         else:
             state.problem = None
             context.failures.clear(CHECKING)
+        context.publish()
+        if state.rejection is not None:
+            self._begin_to_stop()
 
     def _note_incomplete_check(self, problem: str) -> None:
         self._context.state.problem, self._context.state.advice = problem, None

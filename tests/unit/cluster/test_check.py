@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from itertools import groupby
+from types import SimpleNamespace
 from typing import Any, NoReturn
 
 import pytest
 
 from raft_actors.cluster import phases
+from raft_actors.cluster.descriptions import SILENT
 from raft_actors.cluster.keeper.archive_start import AcquiredArchive, Review
 from raft_actors.cluster.keeper.plan import NOT_CREATED, Undecided
 from raft_actors.cluster.keeper.records import RecoveryRecord
@@ -43,6 +47,7 @@ class FakeArchive:
 
     decision = cluster = progress = None
     is_pending = True
+    extension, warnings = SimpleNamespace(total_s=0.0), ()
 
     def __init__(self) -> None:
         self.restored, self.releases = options_of(1), 0
@@ -160,13 +165,42 @@ def test_the_phase_follows_the_start() -> None:
     (keeper, archive), during_download = archived(), []
     state = keeper.state
     assert (plain().state.phase, state.phase) == (phases.STARTING_MEMBERS, phases.CHECKING_ARCHIVE)
-    archive.apply = lambda: during_download.append(state.phase)
+    archive.apply = lambda: during_download.append(keeper.progress()["phase"])
     keeper.check()
     assert (during_download, keeper.actors.made, state.began) == ([phases.RESTORING], [FIRST], "restored")
     state.has_seen_majority = True
     assert state.phase == phases.STARTING_MEMBERS
     state.generation = GenerationState.SETTLED
     assert state.phase == phases.SUPERVISING
+
+
+def shown_during_a_check(keeper: KeeperOnFakes, *fields: str) -> list[tuple[Any, ...]]:
+    """Reads `progress` at each call and return in the keeper's code, as another thread may. Returns the changes."""
+    shown: list[Any] = []
+    profiler = sys.getprofile()
+    sys.setprofile(lambda frame, *_: "/cluster/keeper/" in frame.f_code.co_filename and shown.append(keeper.progress()))
+    try:
+        keeper.try_check()
+    finally:
+        sys.setprofile(profiler)
+    return [values for values, _ in groupby(tuple(each[name] for name in fields) for each in shown)]
+
+
+@pytest.mark.parametrize("failing", [None, "read_cluster", "read_settings", "has_start"])
+def test_a_restarted_keeper_does_not_show_a_completed_recovery_as_running(failing: str | None) -> None:
+    """A `start` that sees the phase of a recovery returns "recovered", and warns of the recovery's loss."""
+    keeper, _ = archived(replace(RECOVERY, loss="writes were lost last week", is_complete=True))
+    keeper.actors.listed, keeper.actors.says = running(FIRST), {FIRST: None}
+    if failing is not None:
+        setattr(keeper.ports.records, failing, raises(OSError("the head does not answer")))
+    later = [] if failing else [(phases.STARTING_MEMBERS,)]
+    assert shown_during_a_check(keeper, "phase") == [(phases.CHECKING_ARCHIVE,), *later]
+
+
+def test_the_answers_of_one_round_are_shown_together() -> None:
+    keeper = plain()
+    keeper.actors.listed, keeper.actors.says = running(FIRST), {FIRST: None}
+    assert shown_during_a_check(keeper, "rounds", "waiting_for") == [(0, {}), (1, {FIRST: SILENT})]
 
 
 def test_a_member_is_said_to_wait_for_ray_only_once_it_has_been_created() -> None:
@@ -210,6 +244,19 @@ class TestAShutdown:
         keeper._begin_to_stop()
         keeper.check()
         assert keeper.actors.evacuated == []
+
+    def test_ends_the_wait_for_the_names_of_killed_members(self) -> None:
+        (keeper, _), questions = archived(replace(RECOVERY, has_old_members=True)), []
+
+        def any_exist() -> bool:
+            questions.append(keeper.context.now_s())
+            keeper.ports.clock.seconds += 1
+            keeper._begin_to_stop()
+            return True
+
+        keeper.actors.listed, keeper.actors.any_exist = running(FIRST), any_exist
+        failure = keeper.try_check()
+        assert (len(questions), type(failure), keeper.actors.ended, keeper.actors.made) == (1, Undecided, [FIRST], [])
 
     def test_lets_the_check_record_no_step_of_a_recovery(self) -> None:
         keeper, _ = archived(begun := replace(RECOVERY, has_old_members=True))
