@@ -1,7 +1,11 @@
 """Every method of the keeper's ports (raft_actors/cluster/keeper/ports.py), sorted by what a call can do to the world.
 
-A world that crashes the keeper "everywhere" crashes it before each of the `CHANGING` calls. A crash at any other line
-leaves the same world as a crash before the next such call. test_calls.py fails if a port's method is not listed here.
+A world that crashes the keeper "everywhere" crashes it before each of the `CHANGING` calls, and at the moments
+`WITHIN` the calls that change a member's two actors one after the other. A crash between two calls leaves the same
+world as a crash before the next changing call. The simulated Ray has no server without a peer, which is what a crash
+leaves between the kills of two actors whose node is gone.
+
+test_calls.py fails if a port's method is not listed here.
 """
 
 from __future__ import annotations
@@ -19,15 +23,25 @@ CHANGING: Final = _calls(
     records="write_start write_recovery write_cluster write_settings write_rollbacks",
     restorers="create kill begin ask begin_probe",
 )
-QUESTIONS: Final = _calls(
-    actors="refresh describe statuses membership has_quorum archive_of_peers was_keeper_restarted",
+WITHIN: Final = {
+    "recreate": "`actors.create` has killed the member's unusable actors",
+    "created": "`actors.create` has created the peer, but not the server",
+    "server ended": "`actors.end` has killed the server, but not the peer",
+    "peer left": "`actors.evacuate` has made a peer exit, but no server",
+}
+CHANGING_STEPS: Final = frozenset({"acquire_ownership", "stage", "begin", "settle", "release"})
+"""`restorers.begin` and `restorers.ask` run one of the restorer's steps. These steps change the archive or a disk."""
+OTHER_STEPS: Final = frozenset({"probe", "any_passes", "preview", "activity"})
+RECORD_READS: Final = _calls(records="has_start read_recovery read_cluster read_settings")
+QUESTIONS: Final = RECORD_READS | _calls(
+    actors="refresh describe statuses membership has_quorum archive_of_peers was_keeper_restarted any_exist",
     nodes="survey read_contents read_settings",
 )
 """Calls that change nothing, and on whose answers the keeper decides. A world may inject a fault before each."""
 UNOBSERVED: Final = _calls(
-    actors="any_exist are_complete crashed state",
+    actors="are_complete crashed state",
     nodes="live draining own_id is_pending",
-    records="has_start read_recovery read_cluster read_settings read_rollbacks",
+    records="read_rollbacks",  # answers a caller; no check reads this record
     restorers="about_this_cluster wait result wait_for_probe probe_failure",
 )
 """The other calls that change nothing."""

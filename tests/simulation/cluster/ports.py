@@ -272,6 +272,8 @@ class SimulatedActors(_Port):
         if (actor := self.handles.get(member_id)) is not None:
             self._at("end", member_id)
             if self._misplaced.pop(member_id, None) is None:
+                actor.has_server = False
+                self._at("server ended")
                 self._ray.changes.wait_for(lambda: actor.answers, KILL_TIMEOUT_S)
             self._ray.kill_actor(self.handles.pop(member_id))
             self._at("ended")
@@ -334,13 +336,16 @@ class SimulatedActors(_Port):
 
     def evacuate(self, going: Collection[MemberId], successors: Sequence[DirectoryId]) -> None:
         self._at("evacuate", going)
+        left: dict[Actor, RayNode | None] = {}
         for actor in (self.handles[member_id] for member_id in going):
             if actor.peer and actor.answers:
                 for successor in successors:
                     actor.peer.ask(TransferRequested(now_ms=0, question_id=0, to=successor))
                 actor.peer.prepare_to_leave()
             if actor.answers:
+                left[actor] = actor.machine and actor.machine.node
                 self._ray.end_process(actor)
+                self._at("peer left", left)
         self._ray.changed()
         self._at("evacuated")
 

@@ -84,7 +84,7 @@ class Machine:
 
 @dataclass(eq=False)
 class Actor:
-    """A member's named actors: its peer, and its server unless the keeper crashed between creating the two."""
+    """A member's named actors: its peer, and its server unless the keeper crashed between creating or killing the two."""
 
     member_id: MemberId
     pin: Mapping[str, Any]
@@ -92,6 +92,8 @@ class Actor:
     chosen: RayNode | None
     """The node that matched the pin when the actor was created."""
     has_server: bool = True
+    server_stays_on: RayNode | None = None
+    """The draining node that the peer has left, if the keeper crashed before it made the server leave too."""
     phase: Literal["scheduling", "launching", "starting", "open", "failed"] = "scheduling"
     """A launching process answers nothing. A starting process has not opened its directory yet."""
     next_phase_s: float = 0.0

@@ -6,7 +6,7 @@ from collections import Counter
 
 from raft_actors.cluster import phases
 from tests.simulation.cluster import calls
-from tests.simulation.cluster.model.world import WITHIN_CREATE, calls_crashed_before
+from tests.simulation.cluster.model.world import calls_crashed_before
 from tests.simulation.keeper.recoveries import ONLY_HERE
 from tests.simulation.keeper.world import World
 
@@ -18,10 +18,11 @@ PROCEDURES = (
 )
 MUST_BE_SEEN = {
     *calls.QUESTIONS,
+    *(f"{fault} {call}" for fault in ("fault before", "error in") for call in calls.RECORD_READS),
     *calls.CRASHED_IN_STARTS,
     *(f"in {procedure}" for procedure in PROCEDURES),
     *(phases.CHECKING_ARCHIVE, phases.RESTORING, phases.STARTING_MEMBERS, phases.SUPERVISING, phases.STOPPED),
-    *("created", "resumed", "restored", "rejected", "call of a replaced keeper"),
+    *("created", "resumed", "restored", "rejected", "call of a replaced keeper", "recovered in a start"),
 }
 
 
@@ -31,9 +32,10 @@ def test_the_rules_hold_under_faults_and_the_start_completes() -> None:
 
 
 def test_the_keeper_may_crash_before_every_change() -> None:
-    counts = sum(map(World.crash_everywhere, (2, 3, 4, 5, 6, 8, 11, 13, 14, 17, 20, 87)), Counter[str]())
+    counts = sum(map(World.crash_everywhere, (2, 3, 4, 5, 6, 8, 11, 13, 14, 17, 20, 41)), Counter[str]())
     assert {"created", "resumed", "restored", "in begin_new_group"} <= counts.keys()
-    assert {*calls.CRASHED_IN_STARTS, *WITHIN_CREATE} - calls_crashed_before(counts) == set()
+    within = calls.WITHIN.keys() - {"peer left"}  # no node drains in a start
+    assert {*calls.CRASHED_IN_STARTS, *calls.CHANGING_STEPS, *within} - calls_crashed_before(counts) == set()
 
 
 def test_a_seed_is_a_world() -> None:

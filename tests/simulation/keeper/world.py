@@ -20,7 +20,9 @@ from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.keeper import plan
 from raft_actors.cluster.keeper.ports import Pace
 from raft_actors.protocol.entries import supersedes
+from tests.simulation.cluster import calls
 from tests.simulation.cluster.model.group import Directory
+from tests.simulation.cluster.model.workload import directory_of
 from tests.simulation.cluster.model.world import WITH_ARCHIVE, ModelObserver, ModelWorld
 from tests.simulation.cluster.ports import CALL_S, SimulatedKeeper
 from tests.simulation.cluster.processes import sleep
@@ -41,11 +43,11 @@ class StartObserver(ModelObserver):
 
     def around_call(self, call: str, arguments: Sequence[Any], execute: Callable[[], Any]) -> Any:
         world, keeper = self.world, self.keeper
+        if call in calls.RECORD_READS:
+            return self._read_record(call, arguments, execute)
         self._count_procedures()
         fault_rate = world.ray.late_rate = world.next_fault_rate(keeper)
-        if world.rng.random() < fault_rate:
-            world.loop.call_soon(world.inject_fault)
-            sleep(world.rng.choice((CALL_S, CALL_S, 1.0)))
+        self._may_inject_fault(call, fault_rate)
         if keeper.is_replaced:
             world.counts["call of a replaced keeper"] += 1
             sleep(world.rng.uniform(0, 1))
@@ -53,9 +55,29 @@ class StartObserver(ModelObserver):
         world.trace(f"{'old keeper' if keeper.is_replaced else 'keeper'}: {call} {shown or ''}")
         if not self.is_reconciling:  # tests/simulation/repairs has the reconciler's rules
             self._checks.before(call, arguments, keeper)
-        if world.rng.random() < fault_rate / 8 and keeper.state.rejection is None:
-            raise ConnectionError("planted")
+        self._may_fail(call, fault_rate)
         return super().around_call(call, arguments, execute)
+
+    def _read_record(self, call: str, arguments: Sequence[Any], execute: Callable[[], Any]) -> Any:
+        """Every check reads several records. The reads share the risk of one call and use up none of the world's faulty
+        calls, or most faults would strike before a check has done anything."""
+        fault_rate = self.world.ray.late_rate / len(calls.RECORD_READS)
+        if fault_rate:
+            self._may_inject_fault(call, fault_rate)
+            self._may_fail(call, fault_rate)
+        return super().around_call(call, arguments, execute)
+
+    def _may_inject_fault(self, call: str, fault_rate: float) -> None:
+        world = self.world
+        if world.rng.random() < fault_rate:
+            world.counts[f"fault before {call}"] += 1
+            world.loop.call_soon(world.inject_fault)
+            sleep(world.rng.choice((CALL_S, CALL_S, 1.0)))
+
+    def _may_fail(self, call: str, fault_rate: float) -> None:
+        if self.world.rng.random() < fault_rate / 8 and self.keeper.state.rejection is None:
+            self.world.counts[f"error in {call}"] += 1
+            raise ConnectionError("planted")
 
     def on_call(self, moment: str, *details: Any) -> None:
         if moment == "described":
@@ -145,17 +167,17 @@ class World(ModelWorld):
         self.ray.create_keeper(self.options)
         self.wait(300, lambda: not (self._faulty_calls and self._fault_rate) or self.counts[phases.STOPPED])
         self._heal()
-        if not self.wait(HEALED_S, self._outcome) and self._waits_for_a_lost_directory():
+        if not self.wait(HEALED_S, self._outcome) and self.ray.keeper.state.phase == phases.AWAITING_NODES:
+            self.trace("the caller of `start` asks for a recovery")
+            self.counts["recovered in a start"] += 1
+            self.is_start_waiting, self.first_loss_s, self._fault_rate = True, self.now_s - HEALED_S, 0.0
+            self.wait(HEALED_S, self._outcome)
+        elif not self._outcome() and self._waits_for_a_lost_directory():
             self.trace("an operator shuts the group down and starts it again")
             self.counts["started again by an operator"] += 1
             self.ray.kill_group()
             self.ray.records.clear()
             self.ray.create_keeper(self.options)
-            self.wait(HEALED_S, self._outcome)
-        elif not self._outcome() and self.ray.keeper.state.phase == phases.AWAITING_NODES:
-            self.trace("the caller of `start` asks for a recovery")
-            self.counts["recovered in a start"] += 1
-            self.is_start_waiting, self.first_loss_s, self._fault_rate = True, self.now_s - HEALED_S, 0.0
             self.wait(HEALED_S, self._outcome)
         require(outcome := self._outcome(), "the start does not complete", f"{self.ray.keeper.progress()}")
         self.counts[str(outcome)] += 1
@@ -222,7 +244,8 @@ class World(ModelWorld):
             return "rejected"
         if keeper.state.phase == phases.SUPERVISING and (serving := self.model.serving()) is not None:
             require(self.model.archive.restorable in (None, serving.cluster_id), "a superseded cluster is started")
-            return keeper.state.began
+            voters = (actor for actor in self.ray.actors.values() if directory_of(actor) in serving.running.values())
+            return keeper.state.began if all(actor.has_server for actor in voters) else None
         clusters = {each.group.genesis for each in self.model.data()}
         if sum(not any(supersedes(other, each) for other in clusters - {each}) for each in clusters) > 1:
             return "an operator must choose between unrelated clusters"

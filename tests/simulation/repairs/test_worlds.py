@@ -36,7 +36,7 @@ def test_the_keeper_may_crash_before_every_change_of_a_repair() -> None:
     counts += World.crash_everywhere(11, drains_with_archive=True) + World.crash_everywhere(
         132, drains_with_archive=True
     )
-    assert calls.CRASHED_IN_REPAIRS - calls_crashed_before(counts) == set()
+    assert {*calls.CRASHED_IN_REPAIRS, "server ended", "peer left"} - calls_crashed_before(counts) == set()
 
 
 def test_a_restarted_keeper_learns_the_kind_of_disk_from_a_member_that_was_just_removed() -> None:

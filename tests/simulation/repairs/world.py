@@ -217,7 +217,8 @@ class World(ModelWorld):
     def _stop_if_idle(self, machine: Machine) -> None:
         """Ray stops a draining node as soon as nothing runs on it."""
         if machine.node is not None and machine.is_draining:
-            if any(actor.machine is machine for actor in self.ray.actors.values()):
+            servers = {each.server_stays_on.node_id for each in self.ray.actors.values() if each.server_stays_on}
+            if machine.node.node_id in servers or any(each.machine is machine for each in self.ray.actors.values()):
                 self.ray.after(5.0, self._stop_if_idle, machine)
             else:
                 self.ray.remove(machine)
@@ -334,6 +335,8 @@ class World(ModelWorld):
             return False
         is_running = all(member.voter and member.directory_id in group.running for member in configuration.members)
         if not is_running or len(self.ray.actors) != len(configuration.members):
+            return False
+        if not all(actor.has_server for actor in self.ray.actors.values()):
             return False
         if Annotations.decode(configuration.annotations).target_spread or not all(
             map(self._is_at_home, self._members())

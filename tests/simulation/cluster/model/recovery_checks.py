@@ -87,7 +87,11 @@ class RecoveryChecks:
         require(world.now_s >= world.first_loss_s + wait_s, "a group is recovered without a wait for its nodes")
         require(not self._may_have_quorum, "a group is recovered although a majority may confirm a leader")
         # A keeper that has heard from no member knows no configuration.
-        configuration = state.configuration or model.groups[model.archive.generations[-1]].committed.configuration
+        groups = (model.groups[each] for each in reversed(model.archive.generations) if each in model.groups)
+        configuration = state.configuration or next((group.committed.configuration for group in groups), None)
+        if configuration is None:
+            require(not any(model.data()), "a group that the archive does not know is recovered")
+            return  # the nodes of a new group have died before any member had the genesis
         voters = [model.directories[member.directory_id] for member in configuration.voters()]
         intact = {(actor.member_id, actor.machine) for actor in self._intact if self._is_intact(actor)}
         remaining = sum((each.member_id, each.machine) in intact for each in voters)

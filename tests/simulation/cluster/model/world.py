@@ -31,12 +31,10 @@ NEEDS_THE_HEAD: Final = (
 )
 """What a keeper that Ray has replaced is assumed to be unable to do while it starts a group with an archive. Otherwise
 it could restore the archive under its successor's members."""
-WITHIN_CREATE: Final = ("recreate", "created")
-"""Crash points within `actors.create`: after it has killed the member's old actors, and between the two new actors."""
 
 
 def calls_crashed_before(counts: Counter[str]) -> set[str]:
-    """Returns the calls before which a planned crash has happened in the worlds with these counts."""
+    """Returns the calls, restorer's steps and moments at which a planned crash has happened in the worlds with these counts."""
     return {name.removeprefix("planned crash at ") for name in counts if name.startswith("planned crash at ")}
 
 
@@ -117,7 +115,11 @@ class ModelObserver(Observer):
                 return execute()
             finally:
                 self.is_reconciling = False
+        step = arguments[1] if call in ("restorers.begin", "restorers.ask") else None
+        require(step is None or step in calls.CHANGING_STEPS | calls.OTHER_STEPS, "calls.py lacks a step", f"{step}")
         if call in calls.CHANGING and world.is_crash_due():
+            if step is not None:
+                world.counts[f"planned crash at {step}"] += 1
             self._crash(call)
         if self.is_reconciling:
             return execute()
@@ -131,9 +133,13 @@ class ModelObserver(Observer):
         return result
 
     def on_call(self, moment: str, *details: Any) -> None:
-        if moment in WITHIN_CREATE and self.world.is_crash_due():
+        if moment in calls.WITHIN and self.world.is_crash_due():
             if moment == "created":
                 self.world.ray.actors[details[0]].has_server = False
+            elif moment == "peer left":
+                for actor, node in details[0].items():
+                    actor.server_stays_on = node
+                self.world.ray.changed()
             self._crash(moment)
 
     def after_check(self, failure: Exception | None) -> None:
