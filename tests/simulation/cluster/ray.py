@@ -84,7 +84,7 @@ class Machine:
 
 @dataclass(eq=False)
 class Actor:
-    """A member's named actors: its peer, and its server unless the keeper crashed between creating or killing the two."""
+    """A member's named actors: its peer, and its server unless a keeper has created or killed only one."""
 
     member_id: MemberId
     pin: Mapping[str, Any]

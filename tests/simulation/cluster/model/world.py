@@ -34,7 +34,7 @@ it could restore the archive under its successor's members."""
 
 
 def calls_crashed_before(counts: Counter[str]) -> set[str]:
-    """Returns the calls, restorer's steps and moments at which a planned crash has happened in the worlds with these counts."""
+    """Returns the calls, restorer's steps and moments at which the worlds with these counts had a planned crash."""
     return {name.removeprefix("planned crash at ") for name in counts if name.startswith("planned crash at ")}
 
 
