@@ -12,9 +12,19 @@ A write passes through the methods below like this:
 3. `peer_applies` passes the committed entry to the host, which applies it.
 4. `_deliver` takes the host's answers, and calls each ticket's callback.
 
-A linearizable read (`_query`) first asks the peer for the read index, and then gets a ticket in `_read`. Beside that,
-`_attach_for_ever` keeps the application attached, and restores a snapshot if the peer asks for that. A timer runs
+A linearizable read (`_query`) first asks the peer for the read index, and then gets a ticket in `_read`. A timer runs
 `_check`, which answers the callers whose deadline has passed.
+
+`_attach_for_ever` keeps the application attached. It connects, tells the peer how far the state has got, and then:
+
+    what happens                  what the application does
+    the peer answers `Attached`   keeps its state if the peer continues right after it, and else starts empty
+    the peer answers `Restore`    replaces its state with the peer's snapshot, and asks again
+    the peer answers `NotReady`   pauses, and asks again
+    no answer comes in time       closes the socket, and connects again
+    the socket closes             answers the waiting callers, keeps its state, and connects again
+    applying an entry raises      reports `Stopped`, which fails the peer. When the peer runs again, this process
+                                  exits, and Ray restarts the actor without state
 
 One event loop owns the host, so nothing here needs a lock, and a thousand waiting clients cost no thread. Ray runs the
 constructor without a loop, also after a restart, so the actor calls itself to begin (`run`).
@@ -625,7 +635,8 @@ class ApplicationActor:
             if not isinstance(verdict, application_messages.ReadAt):
                 answer(verdict or NO_READ_INDEX)
                 return
-            # A retry names the index of its first attempt, and need not wait for later writes. A first attempt has 0.
+            # A first attempt has `flush_index` 0, and waits for the read index, say 100. Its retry names 100, and still
+            # waits only for 100, even if later writes have raised the read index to 130.
             index = min(request.flush_index or verdict.index, verdict.index)
             if self._flushes.wait(index, len(request.requests), until_ms, answer) and self._link is not None:
                 self._link.want_upload(index)

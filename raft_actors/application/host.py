@@ -417,7 +417,7 @@ def _read_provenance(reader: FieldReader, applied_index: int) -> Provenance:
         )
     return Provenance(
         computed_by=DirectoryId(computed_by),
-        agreed=Checkpoint(index=LogIndex(agreed), state_hash=state_hash) if agreed else None,
+        agreed=Checkpoint(index=LogIndex(agreed), state_hash=state_hash) if agreed else None,  # 0: `NOTHING_AGREED`
     )
 
 

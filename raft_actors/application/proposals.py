@@ -134,10 +134,13 @@ class Proposals:
     # -- an attempt arrives -------------------------------------------------------------------------------------------
 
     def submit(self, ticket: Ticket, attempt: Attempt, deadline_ms: int) -> None:
-        """Queue an attempt; or let a duplicate wait with the original; or answer at once.
+        """Handles an attempt according to its key, which is its client id, sequence and attempt number:
 
-        Other commands under the number of a waiting attempt are rejected, or they would get that attempt's results.
-        A rejected attempt counts as ended: after a definite answer a late duplicate of it must not be proposed.
+        - The key has ended before: this is a late duplicate, and gets `Unknown`.
+        - The key is waiting, with other bytes: the attempt is rejected, or it would get the other attempt's results.
+        - The key is waiting, with the same bytes: this duplicate waits for the same answer, unless too many wait.
+        - The key is new: the attempt is queued, or rejected. A rejected key counts as ended, because the client learns
+          that the attempt had no effect, and so a late duplicate must not be proposed.
         """
         waiting = self._waiting.get(attempt.key)
         if attempt.key in self._ended:
@@ -274,7 +277,7 @@ class Proposals:
         if entry is None:
             return  # it was given up before
         self._pipeline.end(number, is_applied=True)
-        surplus = len(outcomes) - len(entry)
+        surplus = len(outcomes) - len(entry)  # 1 if the entry begins with a preface, whose outcome no caller waits for
         assert surplus in (0, 1), f"entry {index}: {len(outcomes)} outcomes for {len(entry)} batches and a preface"
         for waiting, outcome in zip(entry, outcomes[surplus:], strict=True):
             match outcome:
@@ -310,7 +313,8 @@ class Proposals:
         if self._earliest_deadline_ms is None or now_ms < self._earliest_deadline_ms:
             return
         for waiting in self._waiting.values():
-            # A queued attempt is dropped with its last ticket. While a duplicate waits, it may still be proposed.
+            # `Overloaded` promises that the attempt had no effect. That holds only for a queued attempt with one
+            # ticket, which the next loop drops. With a second ticket, the attempt may stay queued and be proposed.
             is_never_proposed = waiting.attempt.key in self._queue and len(waiting.tickets) == 1
             answer = Overloaded() if is_never_proposed else DEADLINE
             for ticket in [ticket for ticket, deadline_ms in waiting.tickets.items() if deadline_ms <= now_ms]:

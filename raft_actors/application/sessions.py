@@ -2,7 +2,8 @@
 
 A client numbers its batches (`sequence`), and says with `acked_below` which results it no longer needs. host.py passes
 each committed entry through `Sessions`, which runs a new batch and answers a duplicate from the stored results. The
-*window* is the limit on those results. `dropped_to` is the highest log index at which a dropped session was used.
+*window* is the limit on those results. A session is *dropped* when it has been idle for too long, or when there are too
+many sessions. `dropped_to` is the highest log index at which a dropped session was used.
 
 The rules, and what goes wrong without each:
 
@@ -11,16 +12,18 @@ The rules, and what goes wrong without each:
 2. A sequence below the highest `acked_below` applied is never applied, whatever it carries. Its results are gone, so a
    late duplicate could not be distinguished from a new batch; this also retires the batches that the client gave up as
    unknown.
-3. An unknown session is opened only by a batch whose `opens`, a log index, is above `dropped_to`. A late duplicate of a
-   dropped session's opening batch names an index at or below the session's last use, and so never opens it again.
+3. An unknown session is opened only by a batch whose `opens` is above `dropped_to`. `opens` is a log index that was
+   applied before the batch was first sent. For example, a batch with `opens` = 40 opens a session at index 41. Once the
+   session is dropped, `dropped_to` is at least 41, so a late duplicate of the batch is rejected, and not applied again.
 4. Sessions are dropped at each entry, lowest (last used index, client_id) first, an order that does not depend on how
    a replica came to its state. Iteration over a set would (PYTHONHASHSEED).
 5. The window has two bounds on what a session keeps: the number of commands, and the bytes of their results. (A bound
    on batches would count 1,024 commands as one.) A batch's own `acked_below` takes effect before this check, because it
    may free capacity.
-   A client never exceeds the bound on commands if it counts them from `acked_below` on whenever it builds a batch. To
-   see why, take the applied batches and the batch being checked, and let `z` be the one that was built last. All of
-   them that count towards the bound lie between `z`'s `acked_below` and `z`, and the client counted these for `z`.
+   A client never exceeds the bound on commands if it counts them from `acked_below` on whenever it builds a batch. For
+   example, it builds batch 9 with `acked_below` = 7 only if batches 7, 8 and 9 fit together. When batch 9 arrives, the
+   session forgets everything below 7. So until a later batch arrives, the session keeps at most those three batches,
+   in whichever order they come. The same argument then holds for the later batch.
    The client cannot foresee the bytes, and does not know of smaller bounds in the genesis. So its oldest unfinished
    batch is applied even if the window is full: no other batch lets `acked_below` rise, and the session would stall.
 6. A batch without commands only acknowledges. It needs no capacity, keeps nothing, and reaches no machine.
@@ -89,7 +92,7 @@ class Session:
     """This and `command_count` are totals over `applied`."""
 
     def find(self, sequence: int) -> AppliedBatch | None:
-        position = bisect_left(self.applied, (sequence,))
+        position = bisect_left(self.applied, (sequence,))  # this tuple sorts right before the batch with that sequence
         found = self.applied[position] if position < len(self.applied) else None
         return found if found is not None and found.sequence == sequence else None
 
@@ -216,7 +219,8 @@ class Sessions:
                 )
             session.keep(AppliedBatch(sequence, checksum, command_count, results))
             previous = sequence
-            bounded_count += command_count if sequence > session.acked_below else 0  # rule 5
+            # The batch at `acked_below` is the client's oldest unfinished batch, which may exceed the window (rule 5).
+            bounded_count += command_count if sequence > session.acked_below else 0
         if bounded_count > self.limits.commands_max:
             raise Malformed(
                 f"a session in the snapshot keeps the results of {session.command_count} commands, more than the limit "
@@ -258,7 +262,7 @@ class Sessions:
         return Computed(results=results)
 
     def _has_space(self, session: Session, batch: Batch) -> bool:
-        if batch.sequence == session.acked_below:
+        if batch.sequence == session.acked_below:  # the client's oldest unfinished batch always fits (rule 5)
             return True
         command_count = session.command_count + len(batch.commands)
         return command_count <= self.limits.commands_max and session.result_bytes < self.limits.result_bytes_max

@@ -170,7 +170,15 @@ class SnapshotTransfer:
             self._giving = None
 
     async def give(self, host: ApplicationHost | None, asked: AskSlice, link: SliceReceiver) -> None:
-        """Answer the peer's request for a slice. An exception from the machine only rejects this snapshot."""
+        """Answer the peer's request for a slice. Several calls may overlap, because the peer repeats a slow request.
+
+        1. Offset 0 of a new job begins a snapshot. Any other request for an unknown job is rejected.
+        2. If an earlier call is still gathering a slice, this call only leaves its request for that call to answer.
+        3. Otherwise this call gathers the slice, and sends it. It sends nothing if the snapshot was dropped or replaced
+           meanwhile, and a rejection if the offset cannot be served.
+
+        An exception from the machine rejects and drops this snapshot, and does not stop the member.
+        """
         self._asked_s = time.monotonic()
         giving = self._giving
         if asked.offset == 0 and host is not None and (giving is None or giving.job != asked.job):

@@ -106,7 +106,8 @@ class FastPath:
         self._client_id = client_id
         self._commands_until_ms = commands_until_ms
         self._state = FastPathState(sequence)
-        """The current state, or its predecessor if the caller that changed the state was interrupted."""
+        """The current state, or its predecessor if a caller was interrupted between the two steps of `_advance`. Every
+        `take` then fails, because the predecessor already has a successor, and `recall` follows the chain."""
 
     def take(self, operation: Operation) -> DirectAttempt | None:
         """Returns the attempt that the caller must now make; None if the operation has to go through the engine."""

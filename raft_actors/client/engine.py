@@ -19,9 +19,15 @@ such duplicates once it has applied a later batch with a higher `acked_below` (o
 else to send, it sends an empty batch for this purpose: the barrier write.
 
 The sender thread's loop calls `begin` for new operations, `answered` for answers, `tick` for the time, then
-`next_calls`, and `take_ended` for the outcomes. An open call has three times (`ServerCall`). Once it is *late*, the
-next batch no longer waits for it. Once it has timed out, it is *silent*: its server is suspected, and its batch is
-retried. Once all calls to a server are *overdue*, a further call may probe that server (network/slots.py).
+`next_calls`, and `take_ended` for the outcomes.
+
+A call is *open* until it is answered or fails. Meanwhile it passes three times (`ServerCall`). For example, with the
+default limits and a group that usually answers in 5 ms:
+
+    after about   the call is   and so
+    10 ms         late          the next batch no longer waits for the call's answer
+    400 ms        silent        the call has timed out: the engine looks for the leader again, and retries the batch
+    2,400 ms      overdue       once all calls to the server are overdue, one more may probe it (network/slots.py)
 """
 
 from __future__ import annotations
@@ -227,18 +233,18 @@ class ClientEngine:
         batch = operation.batch
         if batch is None:
             self._pending[operation.kind].waiting.remove(operation)
-            late = [operation]
+            timed_out = [operation]
         elif now_ms < batch.last_deadline_ms:
-            late = [operation]  # the batch continues for its other operations
+            timed_out = [operation]  # the batch continues for its other operations
         else:
-            late = [each for each in batch.operations if each.number in self._operations]
+            timed_out = [each for each in batch.operations if each.number in self._operations]
         knows_leader = self._route.leader is not None
         # The longest reason is the leader's, which includes the error from the archive's bucket.
         reason = max(self._awaiting_first_snapshot.values(), key=len, default=None)
         error_of = partial(outcomes.deadline_passed, now_ms=now_ms, leader_known=knows_leader, pending=reason)
         if operation.kind is OperationKind.FLUSH and knows_leader and self._uploading is not None:
             error_of = partial(outcomes.not_flushed, cause=self._uploading.cause)
-        self._end([(each, error_of(each)) for each in late], batch)
+        self._end([(each, error_of(each)) for each in timed_out], batch)
         if batch is not None and now_ms >= batch.last_deadline_ms:
             self._give_up(batch, now_ms)
 
@@ -278,7 +284,7 @@ class ClientEngine:
         last = fast_path.recall()
         if fast_path.has_written:
             self.generations.note_write()
-        if last.sequence != self._session.next_sequence:
+        if last.sequence != self._session.next_sequence:  # commands have succeeded on the fast path
             self._session.skip_to(last.sequence)
             self._session_used_ms = fast_path.opened_ms
         if not isinstance(last, DirectAttempt):
@@ -343,7 +349,12 @@ class ClientEngine:
         """Returns the reads that look for the leader: one for each member whose answer is not still awaited. The next
         such reads wait for a backoff of at least `least_ms`.
 
-        If the group is slow, or has never answered and so may be slow, ask one member at a time to limit the load.
+        The group's response time decides how many members are asked:
+
+        - Quick: all members at once, and then the backoff.
+        - Slow: one member at a time, to limit the load, and then the backoff.
+        - Unknown, because no server has answered yet (`usual_ms` is 0): one member at a time, and this method sets no
+          backoff, so the next member can be asked as soon as this one has answered or timed out.
         """
         contact = self._pending[OperationKind.CONTACT]
         if not self._route.members or now_ms < contact.backoff.until_ms:
@@ -358,7 +369,7 @@ class ClientEngine:
         ]
         if not self._timeouts.is_quick:
             members = [] if awaited else members[:1]
-        if self._timeouts.is_quick or self._timeouts.usual_ms:  # else ask the next member once this one answers
+        if self._timeouts.is_quick or self._timeouts.usual_ms:
             contact.backoff.grow(now_ms, max(least_ms, self._timeouts.usual_ms))
         return [self._call(OperationKind.CONTACT, member_id, None, now_ms) for member_id in members]
 
@@ -379,12 +390,19 @@ class ClientEngine:
         return None
 
     def _next_batch(self, pending: PendingOperations, member_id: MemberId, now_ms: int) -> PendingBatch | None:
-        """Returns this server's next batch: the oldest retry, or else a new batch. None: nothing to send now.
+        """Returns this server's next batch; None if there is nothing to send now. The first of these that applies:
 
-        A call costs the members about the same however many operations it carries, so a busy client collects operations
-        in two cases. While the answer to a call in flight is expected soon, the next call waits until it has as many
-        operations as the call in flight. After an answer to several operations, the next call waits briefly for their
-        callers to submit more. Both waits stop once `GATHERED_MAX` operations are queued.
+        1. A barrier write that is due, if a retry waits or no command is queued. Otherwise the next new batch carries
+           the higher `acked_below`. A retry cannot, because its bytes never change.
+        2. The oldest retry that fits into the session's window.
+        3. A new batch, unless waiting for more operations is worthwhile.
+
+        A call costs the members about the same however many operations it carries, so a new batch waits in two cases:
+
+        - A call with 100 operations is in flight. The batch waits until 100 are queued, or that call ends or is late.
+        - 100 operations were just answered. The batch waits briefly for 100 more from their callers.
+
+        Both waits stop once `GATHERED_MAX` operations are queued.
         """
         # How many operations a batch may have. Commands are limited by the free part of the session's window.
         capacity = self._limits.batch_count_max
@@ -393,8 +411,6 @@ class ClientEngine:
         if pending.kind is OperationKind.COMMAND:
             capacity -= self._limits.window_commands_max // URGENT_SHARE
             if (
-                # Only a new batch carries the new `acked_below`, and none is next if a retry waits or nothing is
-                # queued.
                 self._barrier_write is None
                 and self._owes_barrier_write(now_ms)
                 and (pending.again or not pending.waiting)
@@ -599,7 +615,11 @@ class ClientEngine:
     def _rejected(
         self, call: ServerCall, batch: PendingBatch, answer: Answer | QueryAnswer | None, now_ms: int
     ) -> None:
-        """Update the batch, its session and the known leader after an unsuccessful attempt."""
+        """Update the batch, its session and the known leader after an unsuccessful attempt.
+
+        An answer that no retry can change sets `batch.final`, the error to report; the first such error is kept.
+        `_retry_or_end` runs next, and decides whether the batch is retried.
+        """
         batch.overloaded = isinstance(answer, Overloaded | WindowExceeded)
         match answer:
             case NotLeader(leader=hint):
@@ -659,7 +679,8 @@ class ClientEngine:
             batch.final = batch.final or outcomes.session_lost
 
     def _retry_or_end(self, batch: PendingBatch, now_ms: int) -> None:
-        """Retry the batch after an unsuccessful attempt, unless a retry cannot help."""
+        """Retry the batch after an unsuccessful attempt, unless a retry cannot help (`batch.final`). In that case the
+        batch fails, but only once it has no open call left: an earlier attempt may still succeed."""
         if batch is self._barrier_write and (batch.final is not None or batch.session is None):
             self._barrier_until_ms = now_ms  # the group rejects the barrier write, or has dropped the session
             self._finish(batch)
@@ -702,7 +723,8 @@ class ClientEngine:
         prevent that: the duplicate could overwrite a newer value."""
         if batch.session is self._session and batch.can_still_happen:
             if not self._session.owes_barrier_write:
-                self._barrier_from_ms = now_ms + self._limits.attempt_ms
+                self._barrier_from_ms = now_ms + self._limits.attempt_ms  # a new batch may make it unnecessary by then
+            # Keep trying for as long as the client relies on the group to accept the session.
             self._barrier_until_ms = (self._session_used_ms or now_ms) + self._trusted_ms
         self._finish(batch, needs_barrier_write=batch.can_still_happen)
 

@@ -87,7 +87,7 @@ class Callbacks:
 
     def join(self, timeout_s: float) -> None:
         """Wait at most `timeout_s` seconds for all callbacks to run. Returns at once inside a callback."""
-        if self._thread not in (None, threading.current_thread()):
+        if self._thread not in (None, threading.current_thread()):  # None: no callback has ever needed the thread
             self._thread.join(timeout_s)
 
     def _run(self) -> None:
@@ -177,7 +177,7 @@ class DecodedFuture(Future[T], Generic[T]):
             self._result = result
         else:
             self._exception = result
-        if _needs_lock.setdefault(self, False):
+        if _needs_lock.setdefault(self, False):  # True: a thread, as in `concurrent.futures.wait`, asked for the lock
             with self._condition:
                 waiting = tuple(self._waiting or ())  # copy first: a later waiter sees the finished state itself
                 self._state = FINISHED
@@ -238,7 +238,7 @@ class DecodedFuture(Future[T], Generic[T]):
         the future as finished itself.
         """
         lock: Any = self.__dict__.setdefault("_lock", threading.RLock())
-        if not _needs_lock.setdefault(self, True):
+        if not _needs_lock.setdefault(self, True):  # False: `deliver` came first, and will not take the lock
             self._state = FINISHED  # `deliver` has already stored the result
         if self._state == FINISHED:
             _needs_lock.pop(self, None)

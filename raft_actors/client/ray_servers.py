@@ -96,12 +96,12 @@ class _Server:
     def call(self, method: str, data: bytes) -> Future[Any]:
         """Call through the server's socket if possible, else through the relay, else through Ray. Fault injection may
         delay the call of this method. Raises `_ConnectionOver`."""
-        kind, is_over = IpcKind[method.upper()], connection() != self.connection
-        # An exiting worker has lost Ray, but its exit handlers may still use the socket.
-        if self.link is not None and len(data) <= PAYLOAD_BYTES_MAX and (not is_over or has_left_ray()):
+        kind, is_disconnected = IpcKind[method.upper()], connection() != self.connection
+        # Once the Ray connection has ended, only an exiting worker may still use the socket, for its exit handlers.
+        if self.link is not None and len(data) <= PAYLOAD_BYTES_MAX and (not is_disconnected or has_left_ray()):
             with contextlib.suppress(LinkEnded):  # nothing was sent
                 return self.link.call(kind, data)
-        if is_over:
+        if is_disconnected:
             raise _ConnectionOver("the Ray connection that this call belongs to has ended")
         return self.relay.call(kind, data, partial(call_with_bytes, self.handle, method, data))
 
@@ -207,7 +207,11 @@ class RayServers:
 
     def begin(self, member_id: MemberId, method: str, data: bytes, done: Done, operations: int = 0) -> bool:
         """Begins a call, whose answer goes to `done`; None if the call failed. Returns False if the call was certainly
-        not sent, and `done` is then never called (`Servers.begin` in sender.py)."""
+        not sent, and `done` is then never called (`Servers.begin` in sender.py).
+
+        So an unsent call must take its callback back before it returns False. If `_follow_connection` was quicker, and
+        has already reported the call to `done` as failed, the result is True.
+        """
         server = self._servers.get(member_id)
         if server is None or server.is_dead:
             return False

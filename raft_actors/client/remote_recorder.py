@@ -134,21 +134,26 @@ class RemoteRecorder:
         return not self.closed and sent.wait(timeout_s)
 
     def _send(self, *, is_last: bool) -> None:
-        """Sends the buffered rows. Unless `is_last`, announces more rows until a round finds the buffer empty."""
+        """Sends the buffered rows. A message with rows announces that more may come, unless `is_last`.
+
+        For example, three rounds find 5 rows, no rows, and no rows. The first sends the rows, and announces more. The
+        second sends an empty message, which withdraws the announcement. The third sends nothing, unless a heartbeat is
+        due.
+        """
         with self._sending, contextlib.suppress(RayError):
-            written, dropped = self._rows.take(), Counter(self._rows.dropped())
-            had_more, self._more_may_come = self._more_may_come, bool(written) and not is_last
+            rows, dropped = self._rows.take(), Counter(self._rows.dropped())
+            announced_more, self._more_may_come = self._more_may_come, bool(rows) and not is_last
             newly_dropped, self._dropped = dropped - self._dropped, dropped
             if connection() != self._connection:
                 return  # the run belonged to an earlier Ray connection
             if time.monotonic() >= self._compare_at_s:
                 with contextlib.suppress(RayError):  # send the rows anyway; the next round compares again
                     self._compare()
-            has_news = written or newly_dropped or had_more != self._more_may_come
+            has_news = rows or newly_dropped or announced_more != self._more_may_come
             if has_news or time.monotonic() >= self._heartbeat_at_s:
                 # The arguments of `append` in cluster/recorder.py.
-                batch = written, dict(newly_dropped), boot_id(), self._bound_ns, self._name, self._more_may_come
-                if self._heartbeat_at_s < math.inf:
+                batch = rows, dict(newly_dropped), boot_id(), self._bound_ns, self._name, self._more_may_come
+                if self._heartbeat_at_s < math.inf:  # `begin_heartbeats` has turned heartbeats on
                     self._heartbeat_at_s = time.monotonic() + HEARTBEAT_S
                     sent = self._actor.append_with_heartbeat.remote(*batch)
                 else:

@@ -5,17 +5,36 @@ batches. Sharing a session is safe, because a session only serves to tell comman
 assigned in one place.
 
 A calling thread encodes its operation and queues it. Only the sender thread touches the engine, so Ctrl-C cannot
-corrupt the engine's state. While the sender thread sleeps, a blocking caller may use the fast path, and send the first
-attempt itself (direct.py).
+corrupt the engine's state.
 
 The *engine* (engine.py) decides what to batch, where to send it and when to retry; ray_servers.py makes the calls.
-An operation that does not take the fast path passes through these steps:
+An operation normally passes through these steps:
 
 1. The calling thread counts the operation against the limits of its `_Pool`, and appends it to the *inbox*, the queue
    of all messages for the sender thread (`_enqueue`).
 2. The sender thread wakes up, passes the inbox to the engine, and begins the calls that the engine returns (`_step`).
 3. The thread that receives an answer puts the answer into the inbox too (`_answered`).
 4. The sender thread passes the answer to the engine, and completes the operation's future (`_deliver_ended`).
+
+On the *fast path* (direct.py), a blocking caller makes the first attempt itself, while the sender thread sleeps:
+
+1. The sender thread opens the fast path before it sleeps, if the engine is idle (`_sleep`).
+2. The caller takes the fast path, which serves one caller at a time (`begin_direct`). If it cannot, the operation goes
+   the normal way.
+3. The caller sends the attempt on a socket, and waits for the answer (`_exchange`). If there is no socket, the sender
+   thread makes the call on the caller's behalf, without the engine.
+4. Whenever the sender thread ends its sleep, it *recalls* the fast path: it closes the fast path, and the engine takes
+   over the operation of a caller that is between steps 2 and 5 (`_recall`).
+5. The attempt ends in one of these ways (`_attempt` in the caller, `_take_over` in the sender thread):
+
+   a. The answer is a success, and no recall came first. The caller frees the fast path and completes its own future.
+      The engine never sees the operation. This is the usual ending.
+   b. As in (a), but Ctrl-C interrupts the caller after it has freed the fast path. The sender thread completes the
+      future.
+   c. A recall came before the caller began to send. The caller sends nothing, and the engine sends the operation.
+   d. Anything else: a rejection, no answer in time, Ctrl-C, or a recall during the call. The caller puts the answer, if
+      any, into the inbox (`_HandedOver`), which ends the sender thread's sleep. The engine treats the attempt as a call
+      of its own, and completes or retries the operation. If no `_HandedOver` ever comes, that call times out.
 """
 
 from __future__ import annotations
@@ -372,22 +391,24 @@ class GroupClient:
     # -- a direct attempt, in the caller's thread ---------------------------------------------------------------------
 
     def _attempt(self, fast_path: FastPath, attempt: DirectAttempt, timeout_s: float) -> None:
-        """Make the attempt, and deliver the result if it succeeds. Otherwise the sender thread takes over."""
+        """Make the attempt, and deliver the result if it succeeds. Otherwise the sender thread takes over. The module's
+        docstring lists the endings, (a) to (d)."""
         operation = attempt.operation
         answer: bytes | NotSent | None = None
         try:
-            if attempt.try_acquire():
+            if attempt.try_acquire():  # else a recall came first: ending (c)
                 answer = self._exchange(fast_path, attempt, timeout_s)
             if isinstance(answer, bytes) and (ended := fast_path.give_back(attempt, answer)) is not None:
                 operation.waiter.deliver(result := ended.results[operation])
                 if operation.observe is not None:
                     operation.observe(result, ended.report)
         finally:
-            if not operation.waiter.done():
+            if not operation.waiter.done():  # never in ending (a)
                 self._put(_HandedOver(attempt, answer))
 
     def _exchange(self, fast_path: FastPath, attempt: DirectAttempt, timeout_s: float) -> bytes | NotSent | None:
-        """Returns the server's answer; None if the call fails, or has no answer in time."""
+        """Returns the server's answer; `NotSent` if the call certainly did not leave; None if the call fails, or has no
+        answer in time, and so may have taken effect."""
         operation, method = attempt.operation, attempt.operation.kind.method
         until_ms = attempt.began_ms + min(operation.timeout_ms, self._limits.attempt_ms)
         timeout_s = min(timeout_s, (until_ms - self._clock.now_ms()) / 1000)
@@ -470,8 +491,10 @@ class GroupClient:
         except BaseException as whatever:  # any exception: callers must not be left waiting for a dead thread
             failure = whatever
         self.closed = True
+        # If the sender failed, operations may be left in three places: half delivered, between the inbox and the
+        # engine, or in the engine. After an orderly close, all three are empty.
         delivering = [operation for ended in self._delivering for operation in ended.results]
-        for operation in (*delivering, *self._arrived, *self._engine.unfinished()):  # none, unless the sender failed
+        for operation in (*delivering, *self._arrived, *self._engine.unfinished()):
             if operation.outcome is None:
                 failed = ClientClosed(
                     "the client's sender thread failed, so the operation may have happened or not: see this process's "
@@ -529,8 +552,11 @@ class GroupClient:
             self._recall()
 
     def _recall(self) -> None:
-        """Close the fast path. This happens before the inbox is emptied, so that no later fast-path call can overtake
-        the operations in the inbox."""
+        """Close the fast path, before the inbox is emptied.
+
+        Suppose that a thread queues put A, and then makes the blocking put B. `begin_direct` keeps B off the fast path
+        while A is in the inbox. If the fast path were still open once A has left the inbox, B could overtake A.
+        """
         fast_path, self._fast_path = self._fast_path, None
         if fast_path is not None and (operation := self._engine.recall(fast_path)) is not None:
             self._count_over((operation,), -1)  # the operation uses capacity from now on
@@ -542,11 +568,11 @@ class GroupClient:
     def _take_over(self, attempt: DirectAttempt, answer: bytes | NotSent | None) -> None:
         """Finish a fast-path attempt that its caller has handed over. The fast path was recalled before this.
 
-        An attempt without a call number is not an open call of the engine. Either the recall has queued its operation
-        as unsent, and nothing is left to do, or the attempt had succeeded.
+        The recall has given the attempt a call number only in ending (d) of the module's docstring. In ending (c), the
+        engine has queued the operation as unsent, and nothing is left to do here.
         """
         if attempt.call_number is None:
-            if attempt.ended is not None:  # the caller was interrupted after it had freed the fast path
+            if attempt.ended is not None:  # ending (b)
                 self._deliver(attempt.ended.results, attempt.ended.report)
         elif isinstance(answer, NotSent):
             self._engine.not_sent(attempt.call_number, self._clock.now_ms())

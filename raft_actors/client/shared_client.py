@@ -125,10 +125,10 @@ class SharedClient:
             if held is None:
                 return
             process, caller = held
-            if process is not _process:
+            if process is not _process:  # the caller belongs to the parent of this forked process
                 return
             entry = _process.entries.get(self._key)
-            if entry is None or entry.caller is not caller:
+            if entry is None or entry.caller is not caller:  # the caller was closed for all its users
                 return
             entry.users -= 1
             if entry.users > 0:

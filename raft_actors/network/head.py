@@ -215,6 +215,14 @@ def ask_head(request: Callable[[], T], *, once: bool = False) -> T:
     """Returns the result of a call to Ray that may need its head. Raises what it raises, and `HeadUnreachable`.
 
     once: the request changes something, so it must not run twice. An abandoned request runs on when the head is back.
+
+    In a scope, the request runs in another thread, and the wait for it ends in one of four ways:
+
+    1. The request ends: its result is returned.
+    2. The head answers probes, but the request is stuck or has got no thread: the request runs in the calling thread.
+       With `once`, that is allowed only if no other thread has begun the request.
+    3. The head stays silent for the scope's limit: `check_head` raises.
+    4. A request with `once` is still running after 60 s: this raises too, with the outcome "unknown".
     """
     present = _scope.get()
     if present is None:
@@ -231,9 +239,8 @@ def ask_head(request: Callable[[], T], *, once: bool = False) -> T:
                 answer.exception(POLL_S)  # only waits
             if answer.done():
                 return answer.result()
-        # If the head answers probes but the request is stuck, run the request in this thread. Ray holds a lock while it
-        # unpickles a task's arguments or imports its module, and a look-up needs that lock. If this thread is the
-        # holder, no other thread can complete the request.
+        # Ending 2. Ray holds a lock while it unpickles a task's arguments or imports its module, and a look-up needs
+        # that lock. If this thread is the holder, no other thread can complete the request.
         may_run_here = answer is None or not once
         if present.head.has_answered_since(began_s + STALLED_S) and may_run_here:
             if once:

@@ -88,7 +88,13 @@ class RelayedCalls:
         return call
 
     def _reply(self, relay_id: bytes, calls: Iterable[_Call]) -> list[IpcFrame]:
-        """Returns the answers that fit, and keeps the other calls."""
+        """Returns the frames of the reply. For each call, the first of these that applies:
+
+        - Its answer fits, as the first answer always does: the reply has the answer.
+        - Too many calls are kept already: the reply has `NO_ANSWER`.
+        - Its answer does not fit: the call is kept, and the reply has `COLLECT`.
+        - It is still running: the call is kept, and the reply does not mention it.
+        """
         frames: list[IpcFrame] = []
         kept: list[_Key] = []
         size_bytes = 0

@@ -76,9 +76,9 @@ class BusyProcesses:
         held = self._bound  # read once, because another thread may `leave` at any time
         if held is not None and held[0] not in names:  # the server has a new address
             self.leave()
-        for name in names:
+        for name in names:  # binds the first free name, if any
             self._bound = self._bound or _bind(name)
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:  # connecting gives 0 only for a bound name
             return all(probe.connect_ex(name) == 0 for name in reversed(names))
 
     def leave(self) -> None:
@@ -108,8 +108,8 @@ class RelayRoute:
         self._is_on = os.environ.get(RELAY_VARIABLE) != "0"
         self._busy_until_s = -math.inf
         """The time at which a leaky bucket will be empty. The bucket holds at most `BUSY_S_MAX` seconds, and drains in
-        real time. Each call adds `BUSY_SHARE` times its duration, so the bucket fills if calls take more than a fifth
-        of the time."""
+        real time. Each call adds `BUSY_SHARE` times its duration. For example, calls take 0.4 s of each second. The
+        bucket gains 2 s and loses 1 s each second, so it is half full, and the process is busy, after 2.5 s."""
         self._is_busy = False
         """True from when the bucket is half full until it is empty."""
         self.busy_processes: Final = BusyProcesses()
