@@ -46,10 +46,11 @@ class WriteBehindInstance(DurableInstance):
 
     def _adopt(self, live: LiveObject) -> None:
         live.committer.on_loss = partial(_note_loss, self._crashes, self._class_name)
-        live.current.has_unsaved_answers = live.committer.unsaved_age_s
+        live.current.has_unsaved_answers = live.committer.unsaved_age_s  # an age of 0 means that there are none
         assert isinstance(live, WriteBehindObject)
         if self.live is not None:
             live.learn_from(self.live)
+        # The new object follows a failed commit: of this process's previous object, or of the previous process.
         if self.live is not None or self._crashes.loss is not None:
             live.pause_until_s = time.monotonic() + CAUTION_S
         super()._adopt(live)
@@ -103,7 +104,7 @@ class WriteBehindInstance(DurableInstance):
     def before_exit(self) -> None:
         if (live := self.live) is None:
             return
-        live.pause_until_s = math.inf
+        live.pause_until_s = math.inf  # from now on, every call waits for its commit
         # A commit waits through any outage, and an exit must not.
         thread = threading.Thread(target=run, args=[live.commit_answered(Blocking())], daemon=True)
         thread.start()

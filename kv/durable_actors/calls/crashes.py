@@ -2,7 +2,12 @@
 
 Suppose that `parse(bad_file)` runs out of memory. Ray restarts the actor and retries the call, which kills the next
 process too. So a retried call is noted as a *suspect* before its method begins, and the next process counts a death
-against each suspect. At three deaths the call raises instead of running.
+against each suspect. A first attempt is not noted, so its death has to be assumed:
+
+    process 1    first attempt                           runs, and dies
+    process 2    finds no suspect: assumes 1 death       notes the suspect, runs, and dies
+    process 3    finds the suspect: 2 deaths             notes the suspect, runs, and dies
+    process 4    finds the suspect: 3 deaths             the call raises instead of running
 
 Any other crash loop is only slowed down, because no call can be blamed for it. A *series* is a run of restarts in which
 no process has lived for a minute. From the fifth restart of a series on, each start pauses, for up to 30 s.
@@ -119,7 +124,7 @@ class CrashHistory:
     def before_body(self, call: ActorCall, method: str, *, has_progress: bool) -> DurableActorError | None:
         """Notes that a body of a sync actor begins, or returns the error of a call that must not run again.
         `has_progress`: whether a part of the call is committed."""
-        task_id = self._host.call_id(method) if self._host.is_retry() else None
+        task_id = self._host.call_id(method) if self._host.is_retry() else None  # None: the call is no suspect
         if task_id is None and not self._suspects:
             return None
         with self._lock:

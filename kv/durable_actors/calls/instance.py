@@ -130,8 +130,9 @@ class DurableInstance(ObjectLifecycle):
             ending = BodyEnding(failure=failure)
         if isinstance(ending.failure, Exception):
             # Suppose that the caller got five items before a crash. Ray then drops the first five results of the
-            # retry, even an error, and the caller would see a normal end. If the count of those items is unknown, fail
-            # the whole task. Otherwise send the error in place of each such item, before it is raised.
+            # retry, even an error, and the caller would see a normal end. So the loop sends the error five times before
+            # it is raised. If the call has failed before it could look up that count (`is_admitted`), and may be a
+            # retry, the whole Ray task fails instead.
             if not items.is_admitted and self._crashes.is_restarted and self._host.call_id(method.name) is not None:
                 return BodyEnding(failure=self._host.failed_stream(ending.failure))
             for _ in range(items.sent, items.earlier):
@@ -140,7 +141,14 @@ class DurableInstance(ObjectLifecycle):
         return ending
 
     async def _call(self, waiter: CallWaiter, method: Method, call: ActorCall, arguments: Arguments) -> BodyEnding:
-        """Runs the call until it is committed, or fails. Each pass after the first follows a discarded object."""
+        """Runs the call until it is committed, or fails. A pass whose checkpoint is not committed ends in the first of
+        these ways that applies:
+
+        1. The caller has cancelled the call, or the actor exits: that exception is the ending.
+        2. The call is a repeat of a committed call, and only this pass has failed: the recorded ending leaves.
+        3. The call was given the commit's error, or is a generator that has sent an item: the call raises. But a
+           resumable call with a committed part outlasts a store that is down or gone, and continues with 4.
+        4. The call was undone through no fault of its own: the next pass runs it on a new object."""
         next_arguments: Arguments | None = arguments
         """The arguments for the next run of the body; None: there can be none."""
         while True:
@@ -199,8 +207,15 @@ class DurableInstance(ObjectLifecycle):
     async def _attempt(
         self, waiter: CallWaiter, live: LiveObject, method: Method, call: ActorCall, arguments: Arguments | None
     ) -> tuple[BodyEnding, StateCheckpoint]:
-        """Runs the body on this object, unless the call is remembered. Returns what has to be committed before the
-        ending may leave."""
+        """Runs the body on this object, unless the call is remembered. Returns the ending, and the checkpoint that has
+        to be committed before the ending may leave.
+
+            the call's record                                   what happens
+            none                                                the body runs
+            partial, and the method is resumable                the body runs again, on the saved part
+            an exception that Ray retries (`_may_run_again`)    the body runs again
+            any other                                           `replay` answers from the record
+        """
         scheduler = live.scheduler
         with scheduler.scoped(Scope(call, None, frozenset() if call.arguments is None else frozenset({str(call.id)}))):
             await scheduler.mutex.acquire(waiter, call.name, call)
@@ -217,7 +232,7 @@ class DurableInstance(ObjectLifecycle):
             try:
                 recorded, is_committed = (None, False) if call.id is None else live.find(call.id)
                 if live.is_discarded:
-                    return BodyEnding(), live.checkpoint(call)
+                    return BodyEnding(), live.checkpoint(call)  # fails, so this empty ending never leaves
                 if recorded is not None and call.items is not None:
                     call.items.earlier = call.items.covered = recorded.item_count or 0
                     call.items.is_admitted = True
@@ -230,8 +245,8 @@ class DurableInstance(ObjectLifecycle):
                         # state, because a restore may have undone the record.
                         call.measured.replayed()
                         return replay(recorded, live.codec, call.name, call.arguments), live.checkpoint(call)
-                # With write-behind, the next new call reports lost calls. The commit for `__ray_call__` has no name,
-                # and does not report them.
+                # If write-behind has lost answered calls, the next new call raises `ChangesLost`. A method without a
+                # name does not: it is our own commit after `__ray_call__` (ray_methods.py).
                 if self._crashes.loss is not None and recorded is None and method.name:
                     self._crashes.raise_loss(f"this call of {call.name}", is_in_doubt=call.earlier_runs.may_have_part)
                 _require_runnable(call, arguments)

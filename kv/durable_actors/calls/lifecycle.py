@@ -80,8 +80,16 @@ class ObjectLifecycle:
         """When a call first got that failure."""
 
     async def start(self, waiter: CallWaiter) -> None:
-        """Builds the first object. Ray would never restart an actor whose constructor has raised, so only the class's
-        own failure is raised here, as by the plain class. Any other is left for the calls to meet."""
+        """Builds the first object. Ray never restarts an actor whose constructor has raised, so most failures are not
+        raised here, and the next call tries the build again:
+
+            the failure                                              what happens
+            the load fails, as with a broken migration               the next call tries again
+            the class's code finds the store down or gone            the next call tries again
+            the class's code raises an error of ours at a restart    the next call tries again
+            the class's code raises anything else                    raised here, as by the plain class
+
+        The class's code is `__init__` and `__setstate__`. At a restart without a store, a timer tries again too."""
         if self._crashes.is_restarted:
             self._monitor.report_start(self._crashes.restarts_s, self._crashes.was_planned)
         await self._crashes.before_start(waiter)
@@ -90,8 +98,6 @@ class ObjectLifecycle:
         except ClassFailed as failed:
             failure = self._start_failure = failed.failure
             is_ours = isinstance(failure, RaftActorsError)
-            # An `__init__` that has failed for lack of a store is not the class's fault. Neither is one of our errors
-            # at a restart. Any other failure is raised.
             if not (isinstance(failure, NO_STORE) or (is_ours and self._host.is_restarted())):
                 raise failure from failure.__cause__
         except Exception as error:
@@ -138,7 +144,7 @@ class ObjectLifecycle:
                 if not self._is_worth_waiting(failure):
                     call.log_final_error(failure)
                     raise
-            await waiter.wait(Latch(), REBUILD_S)
+            await waiter.wait(Latch(), REBUILD_S)  # a sleep: nothing opens this latch
 
     def _is_worth_waiting(self, failure: Exception) -> bool:
         """Whether a build that has failed in this way can succeed once the store is back."""
@@ -148,7 +154,7 @@ class ObjectLifecycle:
 
     def _may_have_run(self, call: ActorCall) -> bool:
         """Whether a commit may hold this call, which must then not fail as not done."""
-        if self.live is None:
+        if self.live is None:  # no records are loaded yet, so after a restart any call may be a repeat
             return self._host.is_restarted()
         return call.earlier_runs.may_have_part or (call.id is not None and self.live.committer.find(call.id)[1])
 
@@ -179,7 +185,10 @@ class ObjectLifecycle:
         """Restarts the process if `__init__` would run beside the threads or child actors of an earlier object.
 
         The builder calls this just after the store has answered. During an outage, calls therefore fail in this
-        process, instead of waiting for a new process that could not start."""
+        process, instead of waiting for a new process that could not start.
+
+        The call gets an error instead of a restart if Ray would not restart the actor, and for the first
+        `FAILED_START_S` in which calls meet a failed start."""
         if not self._host.has_own_process:
             return
         if not (self._builder.has_left_resources or (self.live is not None and self.live.has_resources)):

@@ -139,11 +139,13 @@ class InnerBlock:
         self._call = call = live.scheduler.call
         is_resumable = call.method is not None and call.method.is_resumable and not call.method.is_async
         self._commits = is_resumable and call.stage.has_run and not call.open_blocks and live.scheduler.is_step_thread()
+        """Whether this is the outermost block in the body of a sync resumable call, in that body's own thread."""
         call.has_blocks |= self._commits
         call.open_blocks += 1
 
     async def end(self, failure: BaseException | None) -> None:
-        """Raises `ObjectDiscarded`."""
+        """Commits if this block has to, even after an ordinary exception, but not after one such as Ctrl-C. Raises
+        `ObjectDiscarded`."""
         try:
             if self._commits and self._call.is_open and isinstance(failure, Exception | None):
                 await commit_block(self._live, self._call)
@@ -171,7 +173,11 @@ class AtomicBlock:
             raise undone(is_in_doubt=False)
 
     async def end(self, failure: BaseException | None) -> None:
-        """Commits the block. Raises the store's rejection, or `Conflict`."""
+        """Ends the hold, and commits the block. `failure`: the exception with which the block has ended, if any.
+
+        - No exception, or an ordinary one: a failed commit raises the store's error, or `Conflict`.
+        - A cancellation, Ctrl-C or an exit: the block commits too, but a failed commit does not hide that exception.
+        - Anything else, such as `GeneratorExit`: the block makes no commit."""
         block = ActorCall(self._name)
         with self._hold:
             if not isinstance(failure, (*ENDINGS, type(None))):

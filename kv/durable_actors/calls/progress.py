@@ -29,7 +29,8 @@ async def commit_block(live: LiveObject, call: ActorCall) -> None:
     # The block waits as a call of its own. An outage then fails only the block, and the real call can resume later.
     block, waiter = ActorCall(call.name), Blocking()
     live.snapshot(block)
-    checkpoint = live.checkpoint(block, is_stale=True)
+    checkpoint = live.checkpoint(block, is_stale=True)  # stale: with nothing to save, the store is not asked
+    # A sync method on the actor's event loop keeps the mutex: no other call could run while it blocks that loop.
     blocks_the_loop = live.is_async and not waiter.may_call_store
     async with contextlib.nullcontext() if blocks_the_loop else letting_others_run(live, waiter, call):
         with call.in_phase(COMMIT):

@@ -77,7 +77,7 @@ class StreamBody:
         if compares:
             self._compare_at_s = time.monotonic() + COMPARE_EVERY_S
         checkpoint = None if live.may_send_uncommitted(call) else live.checkpoint(call, is_stale=not compares)
-        reply = None
+        reply = None  # stays None if the commit fails, so that the item does not leave
         async with letting_others_run(live, self._waiter, call):
             with call.in_phase(COMMIT):
                 may_send = checkpoint is None or await live.committer.wait(self._waiter, checkpoint)

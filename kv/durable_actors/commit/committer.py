@@ -83,7 +83,8 @@ class StateCheckpoint:
 
     @property
     def is_awaited_read(self) -> bool:
-        """Whether nothing is lost if this checkpoint is not committed."""
+        """Whether nothing is lost if this checkpoint is not committed: it writes nothing, and write-behind has answered
+        none of its calls."""
         return not self.writes and self.answered_s is None
 
     def blame(self, failure: Exception) -> None:
@@ -309,7 +310,16 @@ class Committer:
             return self._is_committing
 
     def _commit_next(self) -> None:
-        """Decides the outcome of at least the first checkpoint in the queue."""
+        """Commits the front of the queue, and decides the outcome of at least the first checkpoint. The endings:
+
+        - The commit succeeds, perhaps after halving. Its calls answer, and the other checkpoints stay in the queue.
+        - The store rejects even the first checkpoint alone. Its authors get the error, and the queue is dropped.
+        - The head has changed. The queue is dropped, and no call is blamed.
+        - The store is down or gone. Every call in the queue gets the error (`_fail_all`).
+        - Anything else interrupts the commit, which may have been applied. The queue is dropped.
+
+        A call whose checkpoint was dropped without an error runs again on a new object, if it can
+        (calls/instance.py)."""
         with self._lock:
             checkpoints = list(islice(self._queue, CALLS_AT_ONCE))
         began_s = time.monotonic()
@@ -341,7 +351,8 @@ class Committer:
             else:
                 self.current.compare(is_for_a_call=True)
         except OUTAGES as outage:
-            outage.outcome = "not_done"  # a comparison does nothing, and `write` raises only what is definite
+            # Nothing was applied: `compare` only reads, and `write` waits out an outage once its commit may be sent.
+            outage.outcome = "not_done"
             self.current.require_store()
             raise
         except OperationError as rejection:

@@ -119,7 +119,8 @@ class LiveObject:
         """The calls for which code has run without the mutex since the last snapshot."""
         self._is_autosave_scheduled = False
         self._is_poll_due = False
-        """Whether the next snapshot polls all pending references, and not only those that it meets."""
+        """Whether the next snapshot asks Ray about every unfinished `ObjectRef` of the state, and not only about those
+        that it pickles."""
         _BY_ID[id(self.actor)] = self
 
     def attributes(self) -> dict[str, Any]:
@@ -133,8 +134,9 @@ class LiveObject:
     def open(self, snapshots: ObjectSnapshots, committer: Committer, deferred: Changes) -> None:
         """Ends the start, so that calls can run.
 
-        `deferred`: changes that the start could not write because the store was full. They only store the same state as
-        other bytes, but later snapshots build on those bytes. So they are committed with the first real change."""
+        `deferred`: changes that the start could not write because the store was full, as when a loaded attribute now
+        pickles to other bytes. The next snapshot compares with the new bytes, so they are committed with the first real
+        change."""
         self._snapshots, self.committer, self._deferred_changes = snapshots, committer, deferred
         self._class_containers = ClassContainers(type(self.actor))
         self.unsent, self._author = StateCheckpoint(), None
@@ -211,8 +213,9 @@ class LiveObject:
     def unscheduled(self) -> Iterator[None]:
         """Marks a sync method that runs without the mutex: in a thread, or as a callback of the event loop.
 
-        `run_in_executor` and `Thread` pass no context on. Such a method counts as part of every call that is open when
-        it begins, because the call that has started it would otherwise run again after a crash."""
+        Suppose that calls A and B are open, and A runs `self.work` through `run_in_executor` or a `Thread`. Neither
+        passes context variables on, so the thread cannot tell which call has started it. Both A and B then count as
+        authors. Otherwise a commit could hold the changes without A's record, and A would run again after a crash."""
         calls, is_thread, thread = [self.scheduler.call], not is_on_event_loop(), threading.get_ident()
         # Only the outermost method of a thread guesses. The methods that it invokes are covered by that guess.
         guesses_callers = is_thread and not self.scheduler.has_scope and thread not in self._possible_callers
@@ -249,10 +252,11 @@ class LiveObject:
         If a value cannot be saved, raises the error and discards nothing."""
         if self.is_discarded or self.constructor.is_open:
             return False
-        # A thread may change something after it was pickled, so its call is an author of the next snapshot too.
-        earlier, self._unscheduled = self._unscheduled, set()
+        # Start the set for the next snapshot before pickling. A thread that still runs may change `self.x` just after
+        # `self.x` was pickled, so the thread's call is an author of both snapshots.
+        unscheduled_so_far, self._unscheduled = self._unscheduled, set()
         self._unscheduled.update(self._in_threads)
-        authors, had_threads = self._authors(earlier), bool(self._in_threads)
+        authors, had_threads = self._authors(unscheduled_so_far), bool(self._in_threads)
         if self._threads.poll(self._author):
             had_threads = True
             if self._threads.running:
@@ -261,7 +265,7 @@ class LiveObject:
         try:
             changes = self.take_measured(self._snapshots, authors)
         except BaseException:
-            self._unscheduled |= earlier
+            self._unscheduled |= unscheduled_so_far
             raise
         self._class_containers.warn_of_changes()
         if changes:
@@ -409,7 +413,7 @@ class LiveObject:
         if call.id is not None and (call.has_changed or is_recorded):
             self.unsent.authors.add(call)
             self.unsent.endings[call.id] = call.final_record(ending, self.codec)
-        # A generator that has sent an item has made that check for the item.
+        # A generator that has sent an item has already checked, for that item, that this process owns the state.
         return self.checkpoint(call, is_stale=is_stale or call.has_sent_items)
 
     def may_send_uncommitted(self, stream: ActorCall) -> bool:

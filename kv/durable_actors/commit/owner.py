@@ -1,9 +1,13 @@
 """Lets only one process of a durable actor write the actor's state, even if an old process outlives its restart.
 
-An *instance* is one process of the actor. The *head* is the key that names the current instance (layout.py), and is
-unrelated to Ray's head node. Every write of the state goes through `CurrentInstance`, which has two halves.
+An *instance* is one process of the actor. Two keys are involved (layout.py). The *head* names the current instance, and
+is unrelated to Ray's head node. The *manifest* says what the stored state is and where, and is missing until a state is
+stored. A key's *version* comes from one counter of the store, which rises with each key written, even within a commit.
 
-**Taking the head.** An instance writes its own id to the head before each load of the state (start/loading.py).
+Every write of the state goes through `CurrentInstance`, which has two halves.
+
+**Taking the head.** An instance writes its own id to the head before each load of the state (start/loading.py). The
+same commit then rewrites the manifest, if there is one. So if the head gets version 10, the manifest gets 11.
 
 **Holding the head.** Each commit requires that the head still has the version of this instance's previous write, and
 writes the head again. So a commit of a replaced instance fails, and so does a delayed duplicate of any commit.
@@ -127,14 +131,14 @@ class CurrentInstance:
         self.last_op_id: str | None = None
         """In a recorded run, the operation that carried the changes of the last `write`."""
         self.has_gone_back = False
-        """Whether `require_latest` has found that a restore or a deletion has undone that write. Only a warning depends
-        on this (calls/lifecycle.py)."""
+        """Whether `require_latest` has found that a restore or a deletion has undone this instance's last applied
+        write. Only a warning depends on this (calls/lifecycle.py)."""
         self.has_unsaved_answers: Callable[[], object] = bool
         """Returns a true value if giving up in an outage would lose calls that write-behind has answered. The default,
         `bool`, returns False."""
         self._first_attempt_version = 0
-        """Takes the place of `began` after a start has failed to take the head (`note_attempt`). 0: no start has
-        failed."""
+        """Stands in for `began` if this instance has tried to take the head, and failed (`note_attempt`). 0: no such
+        failure."""
         self._replaced_message: str | None = None
         """The message of `ActorReplaced`, once this instance has yielded to a later one. None until then."""
 
@@ -162,7 +166,7 @@ class CurrentInstance:
 
         Returns the `head_version` to pass to `take`. That is None if this instance has never held the head. Otherwise
         it is the head's present version, or 0 if the head is missing."""
-        own_began = self._last_sent.began or self._first_attempt_version
+        own_began = self._last_sent.began or self._first_attempt_version  # 0: this instance is new
         if not own_began and self._replaced_message is None:
             return None  # a new instance counts as the latest, whatever the head says
         if self._replaced_message is None:
@@ -186,14 +190,19 @@ class CurrentInstance:
         return writes_ahead < SERIALS // 2
 
     def note_attempt(self, version: int) -> None:
-        """Gives this instance a place in the order of instances, after a start that has failed to take the head.
+        """Notes that this instance has failed to take the head. `require_latest` then uses `version` as its `began`.
 
-        Suppose that actor A cannot load the state, because its migration is broken. A tries again at each call.
-        Meanwhile the user starts actor B with a corrected class. A has never written the head, so A would still count
-        as new, and its next try could replace B. The same holds if A's `take` got no answer.
+        Suppose that actor B should replace A, but B's migration is broken, so B tries again at each call. The user then
+        starts C with a corrected class. B has never written the head, so B would still count as new, and could replace
+        C. To prevent that, B notes the manifest's version:
 
-        `version` is above the `began` of the instance that held the head at the failed attempt, and not above the
-        `began` of any instance that starts afterwards. `require_latest` uses the first such version as A's `began`."""
+            A takes the head          head: A, began 10     manifest: version 11
+            B's migration fails       B notes 11
+            B tries again             A's 10 is below 11, so B may still replace A
+            C takes the head          head: C, began 20     manifest: version 21
+            B tries again             C's 20 is not below 11, so B ends
+
+        Only the first failure is noted. A `take` that gets no answer is such a failure too."""
         self._first_attempt_version = self._first_attempt_version or version
 
     def yield_to(self, successor: ActorHead) -> NoReturn:
@@ -219,18 +228,20 @@ class CurrentInstance:
     def take(self, head_version: int | None, manifest: Versioned[Any] | None) -> None:
         """Writes this instance's id to the head. Raises `HeadChanged` if a key that the write compares has changed.
 
-        `head_version` is the result of `require_latest`. `manifest` has the value to write, and the version that the
-        caller has read; None: no state is stored. The write always compares the manifest's version. The rest depends on
-        the case:
+        `head_version` is the result of `require_latest`; None: this instance has never held the head. `manifest` has
+        the value to write, and the version that the caller has read; None: no state is stored.
 
-        - A new instance, and a stored state. The write does not compare the head, because a busy predecessor changes
-          the head with each commit, and the new instance might never succeed.
-        - A new instance, and no stored state. No predecessor can be busy with calls, so the write compares the head.
-        - An instance that has held the head before. The write compares the head with `head_version`, so it cannot
-          replace an instance that has started since `require_latest`.
+        The write always compares the manifest's version, and rewrites a stored manifest. Suppose that B reads the
+        manifest at version 11, and B's write is delayed. C takes the head, which moves the manifest to version 21. B's
+        write then fails instead of replacing C.
 
-        A stored manifest is written again, which gives it a new version. So if this write is delayed until another
-        instance has taken the head, the write fails instead of replacing that instance."""
+        Whether the write also compares the head's version depends on the case:
+
+        - This instance has held the head before: yes, so that it cannot replace an instance that has started since
+          `require_latest`.
+        - It has not, and a state is stored: no. A busy predecessor changes the head with each commit, so the write
+          might never succeed.
+        - It has not, and no state is stored: yes. Without a state, no predecessor can be busy with calls."""
         if manifest is None and head_version is None:
             head_version = _version(self.store.get_versioned(self.keys.head))
         conditions = [version_of(self.keys.manifest) == _version(manifest)]
@@ -241,10 +252,12 @@ class CurrentInstance:
             self._commit_if(conditions, self._next_head(), changes)
         except OperationError as failure:
             if failure.outcome == "unknown":
-                # Each take writes the manifest after the head, so either version is above the predecessor's `began`.
+                # Note the manifest's version, as in the example of `note_attempt`. If there is no manifest and the head
+                # had version 10, note 11: the predecessor began at 10 or before, and a successor begins at 11 or after.
                 version_after_head = (head_version or 0) + 1
                 self.note_attempt(_version(manifest) or version_after_head)
             raise
+        # The first successful take sets `began`, and later ones keep it.
         self._last_sent = self._last_sent._replace(began=self._last_sent.began or self._last_applied.version)
 
     def _next_head(self) -> str:
@@ -360,4 +373,5 @@ class CurrentInstance:
 
 
 def _version(found: Versioned[Any] | None) -> int:
+    """In the store's conditions, a missing key has version 0."""
     return 0 if found is None else found.version

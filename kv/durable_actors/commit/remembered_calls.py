@@ -97,7 +97,10 @@ class _Records:
 
 
 class _Series:
-    """Records that count towards one `keep_calls`."""
+    """Records that count towards one `keep_calls`.
+
+    Suppose that `keep_calls` is 10,000, and this instance has recorded 4,000 calls since the load. Then 6,000 of the
+    loaded calls stay even when their time is over."""
 
     def __init__(self) -> None:
         self.found = _Records()
@@ -137,12 +140,14 @@ class RememberedCalls:
         """A result up to this size is surely not in Ray's object store, although Ray encodes it in another way."""
         self._pending_large_hashes = deque(self._reserve, maxlen=settings.keep_large_calls)
         """The hashes of the calls that may have large results, and that a full store has kept out of `_large_calls`.
-        The next commit with a record adds them."""
+        The next commit with a record adds them. A loaded reserve does not say which results were large, so all its
+        hashes count."""
         self._series = [_Series() for _ in range(1 if settings.write_behind_s is None else 2)]
         """One series, or two with write-behind: first the ordinary calls, then the `once` calls. With write-behind even
         reads have records, so in a single series a few seconds of reads would push the `once` ids out."""
-        # `keep_after_start_s` counts from the start that followed the record's writer. If it counted from this start,
-        # frequent restarts would keep a record for ever. For starts at 0, 50 and 90, the mapping is {0: 50, 50: 90}.
+        # Suppose that instances have loaded at the ages 0 and 50, and this one at 90. `keep_after_start_s` then counts
+        # from 50 for the first instance's records, and from 90 for the second's: `next_start_ms` is {0: 50, 50: 90}.
+        # If it always counted from the latest load, frequent restarts would keep a record for ever.
         starts_ms = [*dict.fromkeys(record.start_ms for record in found), self._start_ms]
         next_start_ms = dict(pairwise(starts_ms))
         for record in found:
@@ -160,7 +165,8 @@ class RememberedCalls:
 
     def find(self, call_id: str) -> RecordedEnding | None:
         """Returns the ending of the call with this id, or None. If only a hash is known, the ending has no result."""
-        # The reserve comes first: a record with the same id may be older, and permit another run.
+        # The reserve comes first. A resumable call may have a partial record, and then have ended in a full store. That
+        # older record would let the call run again.
         found = (self._reserve and self._reserve.get(hash_of(call_id))) or self._endings.get(call_id)
         return RecordedEnding("returned") if found is None and call_id in self._large_calls else found
 
@@ -206,7 +212,7 @@ class RememberedCalls:
     def _queue_of(self, record: CallsRecord) -> _Records:
         """Returns the list in which this record is kept."""
         is_in_once_series = len(self._series) > 1 and any(x.arguments is not None for x in record.endings.values())
-        series = self._series[is_in_once_series]
+        series = self._series[is_in_once_series]  # as an index, True is the second series
         return series.own if record.start_ms == self._start_ms else series.found
 
     def _hashes_of_large(self, endings: Mapping[str, RecordedEnding]) -> list[bytes]:
@@ -240,13 +246,13 @@ class RememberedCalls:
     def _drop_results(self, update: RecordsUpdate, free_bytes: int) -> None:
         """Drops the oldest results until the others fit into `free_bytes`."""
         size_bytes = self._separate_bytes - sum(self._separate_results[ending] for ending in update.dropped)
-        expired, candidates = set(update.dropped), iter(self._separate_results)
+        already_dropped, candidates = set(update.dropped), iter(self._separate_results)
         if size_bytes > free_bytes and len(self._series) > 1:  # the results of `once` calls go last
             candidates = iter(sorted(candidates, key=lambda ending: ending.arguments is not None))
         for ending in candidates:
             if size_bytes <= free_bytes:
                 break
-            if ending not in expired:
+            if ending not in already_dropped:
                 update.dropped.append(ending)
                 size_bytes -= self._separate_results[ending]
         update.changes.update({path: MISSING for ending in update.dropped for path in ending.paths})
@@ -284,6 +290,7 @@ class RememberedCalls:
                     del self._endings[call_id]
         for record in update.added:
             self._last_number = record.number
+            # 0: the record has no minimum time, so only `keep_calls` keeps it.
             until_ms = 0 if self._settings.write_behind_s is None else record.age_ms + 1000 * EARLY_KEEP_S
             self._queue_of(record).append(record, until_ms)
             self._remember(record)

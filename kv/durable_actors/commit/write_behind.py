@@ -117,6 +117,7 @@ class WriteBehindObject(LiveObject):
     def before_step(self, call: ActorCall) -> None:
         """Lets a call that may share run without a snapshot. Before any other call, takes the snapshot that is owed."""
         unscheduled = self._unscheduled
+        # Since the last snapshot, only answered calls and unscheduled background work may have changed the state.
         has_no_author = self._author is None and (not unscheduled or unscheduled == {self.scheduler.background})
         if call.sharing.is_allowed and has_no_author:
             self._author = self._last_call = call
@@ -133,7 +134,8 @@ class WriteBehindObject(LiveObject):
     # -- after a body -------------------------------------------------------------------------------------------------
 
     def end_call(self, call: ActorCall, ending: BodyEnding, *, is_recorded: bool, is_stale: bool) -> StateCheckpoint:
-        """Returns `ANSWER_NOW`, or else the checkpoint for which the call has to wait."""
+        """Takes one of the three paths at the head of this file. Returns `ANSWER_NOW`, or else the checkpoint for which
+        the call has to wait."""
         method = call.method
         assert method is not None
         call.close()
@@ -148,10 +150,12 @@ class WriteBehindObject(LiveObject):
         if call.needs_commit:
             self._method_needs_commit[method.name] = True
         if isinstance(ending.failure, ACTOR_EXITS):
-            self.pause_until_s = math.inf
+            self.pause_until_s = math.inf  # the process is about to exit, so this call and all later ones wait
         waits = call.needs_commit or method.once_by is not None or (method.is_generator and call.has_changed)
         if waits or not self._admit_answer():
             return super().end_call(call, ending, is_recorded=is_recorded, is_stale=is_stale)
+        # The call answers now. Without a snapshot of its own it gets a record in any case, which the owed snapshot
+        # drops again if the call proves to be a lone read (`_possible_read`).
         is_recorded |= call.has_changed
         if not has_own_snapshot:
             self._ended_authors = self._answered_authors  # a snapshot is owed from now on
@@ -221,7 +225,8 @@ class WriteBehindObject(LiveObject):
         if compares or self.committer.answered_s is not None:
             async with self._between_steps(waiter):
                 if compares:
-                    # Count this request as an answered call, so that `take_shared` queues a checkpoint.
+                    # Count this request as an answered call, however old the unsaved answers are, so that `take_shared`
+                    # queues a checkpoint.
                     self.committer.admit_answer(math.inf)
                 self.take_shared()
         await self.committer.drain(waiter)

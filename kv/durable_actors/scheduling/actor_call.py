@@ -62,8 +62,9 @@ COUNT_AHEAD_MAX: Final = 1000
 class StreamItems:
     """Counts the items of a stream that its caller may have received.
 
-    Ray drops that many results of a retry, even errors. So the stream's *record*, which is stored with its changes,
-    holds the count, and a retry knows how often to send its error (calls/instance.py)."""
+    Suppose that the caller got five items before a crash. Ray then drops the first five results of the retry, even
+    errors. So the stream's *record*, which is stored with its changes, holds a count of at least five, and the retry
+    sends its error that many times before raising it (calls/instance.py)."""
 
     sent: int = 0
     """The items that this process has handed over."""
@@ -75,7 +76,8 @@ class StreamItems:
     """Whether `earlier` is known, because the call has found its record or has begun its body."""
 
     def cover_next(self) -> bool:
-        """Makes `covered` include the next item, and returns whether it had to grow."""
+        """Makes `covered` include the next item, and returns whether it had to grow. It grows to 1, 3, 7, 15 and so on,
+        so that few items need a new record."""
         if has_to_grow := self.covered <= self.sent:
             self.covered = self.sent + 1 + min(self.sent, COUNT_AHEAD_MAX)
         return has_to_grow

@@ -56,9 +56,11 @@ class SharingPolicy:
         state."""
 
     def allows(self, method: Method, arguments: Arguments) -> bool:
-        # A shared snapshot counts each of its calls as having changed the state. But a call that waits, and a `once`
-        # call that raises, may run again only if they have changed nothing. And a stale call without changes needs no
-        # commit.
+        # A shared snapshot counts each of its calls as having changed the state, even a call that has only read. That
+        # would harm three kinds of calls:
+        # - A call that lets others run in its middle would get a partial record, so a crash could interrupt it.
+        # - A `once` call that raises would get a record, and could not run again.
+        # - A `kv.stale` call would wait for a commit.
         needs_own_snapshot = (
             method.may_suspend or method.may_commit_midway or method.once_by is not None or method.is_stale
         )

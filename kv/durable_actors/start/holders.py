@@ -76,7 +76,8 @@ class HolderSearch:
                 "connect the two in __setstate__, let a task or thread reach the attribute through self, or make both "
                 "attributes saved"
             )
-            # What a thread holds depends on its timing. A committed state must load, so a restart only warns of that.
+            # If `__init__` has started threads, what they hold depends on their timing, so the first start may have
+            # missed this holder. A committed state must still load, so a restart then only warns.
             only_warns = is_restart and self._threads and holder.startswith((_THREAD, _RESOURCE, _CALLBACK))
             if not only_warns:
                 raise DurableActorError(problem)
@@ -127,38 +128,40 @@ def _enclosed(cls: type) -> list[Any]:
 def _callbacks(actor: object, created: dict[str, Any], parts: Mapping[int, Any], arguments: list[Any]) -> list[Any]:
     """Returns the `parts` that a callback anywhere in the process holds. `created`: the attributes with those parts.
 
-    That search takes some milliseconds, so it runs only for parts with references from outside the state."""
+    1. Find the *suspects*: the parts to which something outside the state refers. Usually there are none.
+    2. Search the whole process for callbacks that hold a suspect. That takes some milliseconds.
+    3. Drop the harmless callbacks, by one rule for an attribute's value, and another for a part deeper inside."""
     attributes = set(map(id, created.values()))
-    shared = _unexplained(actor, created, parts) - set(map(id, arguments))
+    suspects = _unexplained(actor, created, parts) - set(map(id, arguments))
     # An object inside an argument has references from outside anyway, so it counts only if it is itself an attribute.
-    if shared - attributes:
-        shared -= set(map(id, reachable(arguments, leaves=_CALLBACKS))) - attributes
-    if not shared or not _find_callbacks(shared, parts):
+    if suspects - attributes:
+        suspects -= set(map(id, reachable(arguments, leaves=_CALLBACKS))) - attributes
+    if not suspects or not _find_callbacks(suspects, parts):
         return []
     gc.collect()  # a function that `__init__` has only used may be waiting in a cycle
-    # The rest drops the harmless callbacks. A part deep inside an attribute may be held by a callback that the
-    # attributes reach, as inside a library's object. Or it may be a global, such as a random generator.
-    internal = set(map(id, reachable(created.values(), actor)))
+    # For a deeper part, any callback that the attributes reach is harmless, as inside a library's object. If the part
+    # is a module's global, such as a random generator, every callback is harmless.
+    reached = set(map(id, reachable(created.values(), actor)))
     modules = [module for module in sys.modules.copy().values() if type(module) is ModuleType]
-    variables = {id(value) for module in modules for value in vars(module).copy().values()}
-    # An attribute's value itself may be held only by a callback that the attributes reach without passing through an
-    # older object, such as an argument or a global.
-    own = set(map(id, reachable(created.values(), actor, skipped=variables.union(map(id, arguments)))))
+    global_ids = {id(value) for module in modules for value in vars(module).copy().values()}
+    # For an attribute's value, a callback is harmless only if the attributes reach it without passing through an
+    # argument or a global, which are older than the state.
+    owned = set(map(id, reachable(created.values(), actor, skipped=global_ids.union(map(id, arguments)))))
     return [
         parts[part]
-        for callback, part in _find_callbacks(shared, parts)
-        if (callback not in own if part in attributes else callback not in internal and part not in variables)
+        for callback, part in _find_callbacks(suspects, parts)
+        if (callback not in owned if part in attributes else callback not in reached and part not in global_ids)
     ]
 
 
 def _unexplained(actor: object, created: dict[str, Any], parts: Mapping[int, Any]) -> set[int]:
     """Returns the ids of the mutable parts to which something outside the state refers: the parts whose reference count
     is higher than the number of references that the state explains."""
-    unpickled = [  # such as the `__dict__` of an object whose pickle has a copy of it
+    inner_dicts = [  # dicts inside the state that are no parts, such as a `__dict__` of which the pickle has a copy
         each for each in cpython.referents(*parts.values()) if type(each) is dict and id(each) not in parts
     ]
-    holders = {id(each): each for each in unpickled}
-    explained = Counter(map(id, cpython.referents(created, *parts.values(), *holders.values())))
+    distinct_dicts = {id(each): each for each in inner_dicts}
+    explained = Counter(map(id, cpython.referents(created, *parts.values(), *distinct_dicts.values())))
     explained.update(map(id, created.values()))  # `created` is a selection from `CreatedState.attributes`
     explained.update(id(value) for name, value in all_attributes(actor).items() if name in created)
     return {

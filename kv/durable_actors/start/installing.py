@@ -84,6 +84,7 @@ class StateInstaller:
     def _attributes_around(self, ids: set[int], staying: set[int]) -> dict[str, Any]:
         """Returns the attributes that have a part with one of these `ids`, and all attributes that share a mutable part
         with those, directly or through others. These attributes must be copied together, to keep what they share."""
+        # The mutable parts of each attribute. An attribute with a part in `ids` leaves, and adds its parts to `ids`.
         others = {
             name: {key for key, part in parts_of([value], self._live.actor).items() if can_be_replaced(part)} - staying
             for name, value in self.created.attributes.items()
@@ -153,6 +154,7 @@ class StateInstaller:
         for name in originals.keys() & attributes.keys():
             value, others = attributes[name], list(_without(attributes, [name]).values())
             is_new = type(value) is type(originals[name]) and id(value) not in map(id, originals.values())
+            # Another attribute may share a condition's lock, so for a condition all its parts are looked for.
             if is_new and not saved_among(
                 set(parts_of([value], self._live.actor)) if type(value) is threading.Condition else {id(value)},
                 others,

@@ -85,15 +85,15 @@ class Loader:
         """Checks that this actor may take the state, and changes nothing. Raises `ActorReplaced`, `DurableActorError`,
         and the store's errors."""
         found = self.current.store.get_versioned(self.current.keys.manifest)
-        # Read the head after the manifest. If another start comes too late for this check, it has then rewritten the
-        # manifest since `found` was read, so taking the head will fail.
+        # The order matters. Suppose that another process takes the head just after `require_latest` has read it. That
+        # process also rewrites the manifest, so the version in `found` is outdated, and our own `take` fails.
         head_version = self.current.require_latest()
         manifest = None if found is None else ActorManifest.decode(found.value)
         head = self.current.store.get_versioned(self.current.keys.head)
         owner = None if head is None else ActorHead.decode(head)
         committed_s = int(time.time()) if owner is None or manifest is None else owner.committed_s
         if owner is not None and owner.actor == self.host.actor_id:
-            owner = None
+            owner = None  # a process of this same Ray actor is no predecessor
         if owner is not None and not self.current.has_begun:
             self._require_successor(owner, manifest)
         admission = _Admission(found, manifest, head_version, owner and owner.actor, committed_s)
@@ -120,9 +120,11 @@ class Loader:
         """Checks that this actor may take the state from `owner`, which is another Ray actor.
 
         A start normally replaces the owner. But Ray also restarts an idle actor that was replaced long ago, and that
-        actor must end instead of taking the state back."""
+        actor must end instead of taking the state back. So the manifest lists the last `REPLACED_MAX` replaced actors,
+        and an actor that finds itself there ends."""
         if manifest is not None:
-            # A list without padding is full, so this actor may have been pushed out of it.
+            # Once the list is full, and so has no `NO_ACTOR` left, this actor may have been pushed out of it. A
+            # restarted actor then ends too, unless the owner is dead.
             may_be_unlisted = NO_ACTOR not in manifest.replaced and self.host.is_restarted()
             if self.host.actor_id in manifest.replaced or (may_be_unlisted and not self.host.is_dead(owner.actor)):
                 self.current.yield_to(owner)
@@ -196,6 +198,7 @@ class Loader:
                 state.attributes[path] = value
             elif generation == manifest.records_generation:
                 state.records[path] = value
+            # Any other key is removed, except for notes that this Ray actor has written and that are not empty.
             elif key != keys.notes or not any(ActorNotes.of_actor(self.host.actor_id, value)):
                 leftovers.append((key, MISSING))
         for step in in_steps(leftovers):
