@@ -17,6 +17,12 @@ ENDED is final, and is only this process's view: the store may keep the lease a 
 passing through RELEASING is *lost*. `Lease`, `Permit` and `Claim` wrap a `HeldLease`, and expose only the methods that
 a user may call.
 
+A holder gives a lease up in one of three ways:
+
+    release    the lease was used. Waits for the store's answer
+    abandon    the lease was granted, but not used. Does not wait
+    withdraw   the grant may still be in flight. Does not wait, and ends the lease once the grant has arrived
+
 A lease is *unsettled* for as long as the store may have it and this process may have to release it. `Leases.end_all`
 goes through the unsettled leases when a client closes. It marks them all as ended locally, but releases only those
 under which no work can be running. The store keeps the other leases until their holders release them or they expire.
@@ -439,6 +445,7 @@ class HeldLease:
             return True
         if thread is not threading.current_thread():
             return thread is not None and _is_running(thread)
+        # The thread that closes the client has acquired the lease itself. Only another of its tasks may be working.
         return task is not None and not task.done() and task is not _current_task()
 
     def leave_to_holder(self) -> None:
@@ -626,11 +633,14 @@ def unsettled_leases() -> list[HeldLease]:
 
 
 def _end(leases: list[HeldLease], is_busy: Callable[[], bool]) -> None:
-    """Ends these leases, and releases those not in use, each as soon as it is granted. Waits for that, and while
-    background operations are in flight (`is_busy`), but at most `EXIT_S`.
+    """Ends these leases locally, for a closing client or an exiting process. What the store is told depends on each:
 
-    It polls, because a callback might never run: this call may itself be blocking the event loop or the callbacks'
-    thread.
+        the lease is in use        nothing: a release would admit another holder while the work may still run
+        it is granted, not in use  its release, now
+        its grant is in flight     its release, when the grant arrives
+
+    Then waits for the releases and for the background operations (`is_busy`), but at most `EXIT_S`. The wait polls,
+    because a callback might never run: this call may itself be blocking the event loop or the callbacks' thread.
     """
     until_s = time.monotonic() + EXIT_S
     requested = []  # the leases whose grant is still in flight

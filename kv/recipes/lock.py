@@ -95,7 +95,11 @@ class _Permits(WaitQueue):
         timeout: float | UseDefault | None,
         timeout_s: float | UseDefault | None,
     ) -> P | Literal[False]:
-        """Implements `acquire`. With the standard library's arguments it returns False instead of raising `Timeout`."""
+        """Implements `acquire`, whose argument `blocking` is `waits` here.
+
+        `acquire()` and `acquire(timeout_s=5)` raise `Timeout` if they get no permit. `acquire(blocking=False)` and
+        `acquire(timeout=5)` return False instead, as in the standard library, where a timeout of -1 means no limit.
+        """
         hand_over = partial(self._remember, caller, kind)
         if waits and timeout is USE_DEFAULT:
             return await self._acquire(timeout_s, hand_over)
@@ -377,11 +381,15 @@ class _PermitsByCaller:
             return self._permits.pop(chosen[-1])[1]
 
     def prune(self, caller: object, count: int) -> None:
-        """Drops permits that were released directly, or lost by a caller that no longer exists. `caller` keeps at most
-        `count` lost permits.
+        """Drops the ended permits that no `release()` is expected to ask for, so that the list does not grow forever:
 
-        Other lost permits are kept, or their caller's release would take another caller's permit. Entries are removed
-        one by one, because a rebuilt list would miss what another thread or a signal handler adds meanwhile.
+        - those that were released through the permit itself;
+        - those that were lost (they expired, for example) by a caller that no longer exists;
+        - those that `caller` has lost, except for the newest `count`, which is how many a caller can hold at once.
+
+        Any other lost permit stays. Its caller may still call `release()`, and would otherwise `take` another caller's
+        permit. Entries are removed one by one, because a rebuilt list would miss what another thread or a signal
+        handler adds meanwhile.
         """
         # `should_renew` is used because reading `alive` would end a permit that is overdue by the local clock.
         ended = [entry for entry in self._permits if not entry[1]._held.should_renew()]

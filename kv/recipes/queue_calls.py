@@ -190,7 +190,13 @@ class QueueCalls(NamedHandle):
     async def _claim(
         self, contender: _Contender, least: int, most: int, ack: LeaseToken | None, ttl_s: float
     ) -> HeldClaim | None:
-        """Claims from `least` to `most` items. Returns None if the command sent at the deadline has found none."""
+        """Claims from `least` to `most` items. What follows each claim command depends on the store's answer:
+
+        - Items: return the claim. If the claim has expired on its way here, claim again.
+        - A waiter lease: wait for a reservation or for the deadline, and claim again.
+        - Nothing: return None. Only a command that is sent after the deadline gets this answer.
+        - `GrantsPaused`, for a while after a restore: pause and claim again, or raise if the deadline has passed.
+        """
         while True:
             try:
                 granted = await self._request_items(contender, least, most, ack, ttl_s)
@@ -221,15 +227,15 @@ class QueueCalls(NamedHandle):
         self, contender: _Contender, least: int, most: int, ack: LeaseToken | None, ttl_s: float
     ) -> Granted | None:
         """Sends one claim command, which first acknowledges the earlier claim `ack`, if there is one."""
-        done = ack._held if isinstance(ack, BaseClaim) else None
-        if done is not None and done.should_renew():
+        earlier = ack._held if isinstance(ack, BaseClaim) else None
+        if earlier is not None and earlier.should_renew():
             # A bare token skips the check by the local clock: the store decides whether it is too late to acknowledge.
-            ack = LeaseToken(done.leases.group, done.id)
+            ack = LeaseToken(earlier.leases.group, earlier.id)
         ack_id = 0 if ack is None else self._requests.lease_id(ack)
         name, ttl_ms, holder = encode_name(self._name), self._requests.ttl_ms(ttl_s), self._leases.holder()
         command = ClaimItems(name, self._declared(), ttl_ms, least, most, ack_id, holder, contender.wait_field())
-        request = self._requests.claim(command, 0 if done is None else done.count)
-        with contextlib.nullcontext() if done is None else done.acknowledging():
+        request = self._requests.claim(command, 0 if earlier is None else earlier.count)
+        with contextlib.nullcontext() if earlier is None else earlier.acknowledging():
             return await self._request(contender, request, ttl_s, "unknown")
 
     async def _read_items(self, held: HeldClaim, until_s: float) -> list[Item]:
@@ -394,7 +400,7 @@ class QueueCalls(NamedHandle):
         while True:
             purged = await steps.take(functools.partial(self._requests.purge, purge))
             steps.done_count += purged.handled
-            if not purged.first:
+            if not purged.first:  # the item number at which the next step begins; 0: no item is left
                 return steps.done_count
             purge = purge._replace(first=purged.first, last=purged.last)
 

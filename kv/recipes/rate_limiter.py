@@ -85,6 +85,8 @@ class _Takers:
                 self.wait_ms = 0
             for position, successor in enumerate(self._takers):
                 tokens_left -= successor.count
+                # Stop at a taker that is already awake, or that the tokens do not cover. The taker at position 0 is
+                # woken even without tokens, because one taker must keep asking the store.
                 if successor.may_ask or (position > 0 and tokens_left < 0):
                     return
                 # Pass on the command that a cancelled taker has in flight. That case is common: the taker that asks

@@ -4,9 +4,10 @@ Each try is a log entry that every member must process. If many callers polled a
 release would be queued after all their rejected tries. So the callers try in *rounds*. One round is in flight at a
 time, and only the first caller of a round sends a command.
 
-Whatever the store answers, the lock has a holder or a waiter immediately after that command. The round's other callers
-began before the command was sent, so that moment is within their calls, and it is correct to reject them. If the store
-does not answer, each caller sends its own command.
+For example, B and C call while A's command is in flight, and so form the next round. When A has its answer, B sends a
+command. Either B gets the lock, or B is rejected because the lock has a holder or a waiter. In both cases the lock is
+not free right after B's command. C's call began before that command and ends after it, so C may correctly report that
+the lock was not free. If B gets no answer within `SHARED_S` of C's call, C sends its own command.
 """
 
 from __future__ import annotations

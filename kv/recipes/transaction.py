@@ -363,11 +363,17 @@ class _Transaction:
         return self._requests.transact(commit, self._adds, acks, enqueues, self._dequeues)
 
     async def _read_at_the_point(self, request: StoreRequest[T]) -> T:
-        """Returns a read's result that is consistent with all earlier reads. The caller must record the result before
-        it waits again. Raises `Conflict`."""
-        # `point` is what this request asks for. None asks for the current state, provided that all earlier reads still
-        # hold there; the answer's point then becomes the whole transaction's `_point`.
-        point = self._point
+        """Returns a read's result that is consistent with all earlier reads. For example:
+
+        1. The first read asks for the current state. The answer names the point 100, which becomes `_point`.
+        2. Later reads ask for the state at 100.
+        3. If the server no longer has that state (`HistoryGone`), the read asks for the current state again, and sends
+           the earlier reads along as conditions. If they all hold, `_point` moves on, say to 130. If one fails, the
+           read raises `Conflict`.
+
+        The caller must record the result before it waits again, so that step 3 in another task includes this read.
+        """
+        point = self._point  # what the next request asks for; None: the current state
         while True:
             read_count = self._read_count
             conditions = self._conditions() if point is None else []

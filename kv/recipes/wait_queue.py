@@ -152,7 +152,18 @@ class WaitQueue(NamedHandle):
             raise
 
     async def _contend(self, attempt: Acquisition) -> WaitPosition | None:
-        """Returns once the attempt's lease is granted what it asked for; None: the store has decided against it."""
+        """Returns the contender's position once it is granted, or None if the store has rejected or withdrawn it.
+
+        Three exceptions can interrupt the four steps:
+
+            LeaseEnded           the contender has expired or was revoked: join again with a new lease, at the end.
+                                 `cancel` also ends the lease, and `_start_over` then raises `Cancelled`
+            Late                 the store has not answered in time: raise `Timeout` with the outcome "unknown"
+            ServiceUnavailable   pause, and join again with a new lease
+
+        A caller whose time is up does not join again after `ServiceUnavailable`. After `LeaseEnded` it joins once more
+        without waiting, unless it had already joined in that way.
+        """
         while True:
             waits = attempt.may_wait
             try:
@@ -162,7 +173,7 @@ class WaitQueue(NamedHandle):
                 if position is not None:
                     await self._begin_holding(attempt)
                 return position
-            except LeaseEnded:  # the contender has expired or was revoked, or the attempt was cancelled
+            except LeaseEnded:
                 self._start_over(attempt)
                 if not waits:
                     raise
@@ -228,7 +239,7 @@ class WaitQueue(NamedHandle):
         if position.holds:
             return position
         attempt.lease.mark_withdrawn()
-        if position.pause_ms:
+        if position.pause_ms:  # the store grants nothing for a while after a restore, so report that as the cause
             raise GRANTS_PAUSED.of(wait_ms=position.pause_ms)
         return None
 

@@ -390,8 +390,13 @@ class _ChangeTracker:
         return until, state
 
     def _differences(self, until: int, state: dict[str, Versioned[Encoded]]) -> list[Change]:
-        """Returns the changes from the reported state to `state`, in version order, so that any can serve as `since`.
-        Deletions come first: a reader that resumes from a later change would never see them."""
+        """Returns the changes from the reported state to `state`, which is the state at the write number `until`.
+
+        They are in version order, so that a reader can pass the version of the last one that it took as `since`. The
+        version of a deletion is unknown, because the key is just missing. Suppose that everything up to 100 was
+        reported before the gap. A deletion then gets the version 100, and so comes before all puts, which are newer.
+        If it came after a put at 120, a reader that resumed from 120 might never learn of the deletion.
+        """
         reported, self._reported = self._reported, {key: found.version for key, found in state.items()}
         reported_until, self._until = self._until, until
         changes = []

@@ -171,7 +171,14 @@ class _Readers:
         return [*self.current, *own] if position == self.position else own
 
     def advance(self, news: News, *, is_fresh: bool) -> dict[WatchInbox, list[Row]]:
-        """Moves all positions past the news. Returns the inboxes that get a delivery, each with its changes."""
+        """Moves all positions past the news. Returns the inboxes that get a delivery, each with its changes.
+
+        For example, the `current` inboxes are at 100, one inbox is catching up from 90, and the news covers 91 to 105.
+        The current inboxes get their changes from 101 on, and the other inbox gets its changes from 91 on. All are then
+        at 105, so that inbox becomes current too.
+
+        An inbox whose position is None gets no changes. Its position starts at the end of the first fresh news.
+        """
         due: dict[WatchInbox, list[Row]] = {}
         for row in news.changes:
             number, key = row[0], row[1]
@@ -360,7 +367,8 @@ class Hub:
         is_fresh = self._abandoned_count > 1 or any(
             asked > inbox.refreshes_served for inbox, asked in readers.catching_up.items()
         )
-        # A member that has the topics of the last call (`base`) gets only the edits. Any other member gets all topics.
+        # A member that has the topics of the last call gets only the edits, and that call's number as `base`. Any other
+        # member gets all topics, and a `base` of 0.
         base = self._call_number if member == self._member_with_topics else 0
         edits = readers.edits if base else dict.fromkeys(readers.by_topic, True)
         added = tuple(topic for topic, is_added in edits.items() if is_added)
@@ -378,7 +386,15 @@ class Hub:
         self._not_before_s = time.monotonic() + self._backoff.next_pause()
 
     def _answered(self, number: int, data: bytes | None) -> None:
-        """Handles the answer to the call with this number. `data` is None if the call has failed."""
+        """Handles the answer to the call with this number. `data` is None if the call has failed.
+
+        - A failure, `BUSY` or `AwaitingFirstSnapshot`: ask the next member after a pause.
+        - `Superseded`: another store has replaced this one, so end every watch with that error.
+        - `BASE_UNKNOWN`: the member lacks the topics of the previous call, so send it all topics.
+        - `Gone`: the member lacks the changes after one position, so ask the next member. After as many such answers as
+          there are members, report a gap to the inboxes at that position.
+        - `News`: deliver it.
+        """
         call = self._call
         if call is None or call.number != number:
             return  # abandoned: the next call starts from the same positions

@@ -198,6 +198,8 @@ class Watchers:
             reply(encode_answer(WatchRejection.BASE_UNKNOWN))
             return
         waiting = _Waiting(topics, call.positions, reply, now_ms + HOLD_MS)
+        # Confirm first if the call wants every acknowledged write (`is_fresh`), has no position yet, or is ahead of
+        # this server. Any other call waits if nothing has changed for it, and otherwise gets its changes or `Gone` now.
         if call.is_fresh or not call.positions or max(call.positions) > state.write_count:
             self._answer_confirmed(waiting)
         elif isinstance(answer := _answer(waiting, state), News) and not answer.changes:
@@ -219,7 +221,7 @@ class Watchers:
             len(remembered) >= 2 * self._calls_max or next(iter(remembered.values())).until_ms < now_ms
         ):
             remembered.popitem(last=False)
-        if not call.base:
+        if not call.base:  # the call lists all its topics
             topics = Topics()
         elif before is not None and before.number == call.base:
             topics = before.topics
@@ -239,6 +241,7 @@ class Watchers:
         checked_until, self._checked_until = self._checked_until, state.write_count
         keys = state.changes.keys_after(checked_until)
         for process, waiting in list(self._waiting.items()):
+            # If the log no longer has all changes since the last check, `keys` is incomplete: answer every call.
             if not state.knows(checked_until) or any(map(waiting.topics.concern, keys)):
                 del self._waiting[process]
                 waiting.reply(encode_answer(_answer(waiting, state, checked_until)))

@@ -656,7 +656,14 @@ class KVMachine:
             self._end(lease_id, UNTRIED)
 
     def _claim(self, command: bytes) -> bytes:
-        """Grants a claim, or makes the caller a waiter, or neither."""
+        """Applies a consumer's request for `least` to `most` items:
+
+        1. Run all checks, so that a rejection changes nothing.
+        2. Acknowledge the consumer's previous claim `ack` (0: none).
+        3. End the lease with which the consumer has waited so far, if any.
+        4. If enough items are available, grant a claim on them. Otherwise grant a new waiter lease, or nothing if the
+           consumer does not want to keep waiting (`wait.goes_on`).
+        """
         name, declared, ttl_ms, least, most, ack, holder, wait = queue_commands.decode_claim(command)
         self._limits.check_ttl(ttl_ms)
         self._queues.check_declared(name, declared)

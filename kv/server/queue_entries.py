@@ -171,10 +171,11 @@ class Entries:
         """Yields unfinished items, among them the one with this `key=` if it exists. That item comes first or second,
         unless it is a dead letter that was retried: then all older items may come before it.
 
-        The index of deduplication keys does not store the item's number, but its version reveals the number. `add`
-        writes the item, perhaps its due time, and then the index key, which `move` leaves alone. So the index key's
-        version is the item's number plus 1 or 2, and the search starts there. A retried dead letter has a newer index
-        key, so a second pass starts from 0.
+        The index of deduplication keys does not store the item's number, but the index key's version reveals it.
+        Suppose that `add` writes an item as write 100, which is also the item's number. The index key is then write
+        101, or 102 if a due time comes in between, and is not rewritten while the item is unfinished. So the first pass
+        covers only the two numbers below the version. A retried dead letter keeps its number but gets a new index key,
+        so a second pass starts from 0.
         """
         if version := self._keys.version(_TAKEN + name + _END + key):
             for first in (max(0, version - 2), 0):

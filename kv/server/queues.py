@@ -199,7 +199,11 @@ class QueueTable:
     # -- claiming and giving back -------------------------------------------------------------------------------------
 
     def claimable(self, name: bytes, waiter: QueueEntry | None) -> int:
-        """How many items a consumer may claim: the unreserved ones, and at least one if it had a reservation."""
+        """How many items a consumer may claim: the unreserved ones, and at least one if it had a reservation.
+
+        Suppose that 3 items wait, all reserved for others. A consumer whose own reservation has expired may claim 1
+        (`_had_reservation` counts as 1 or 0), and a newcomer may claim none.
+        """
         counts = self._entries.counts(name)
         free = max(counts[EntryState.WAITING] - counts[CONSUMERS.has_reservation], _had_reservation(waiter, CONSUMERS))
         return min(free, counts[EntryState.WAITING])
@@ -222,6 +226,7 @@ class QueueTable:
             if entry.name not in settings:
                 settings[entry.name] = self.settings(entry.name)
             if entry.state == EntryState.CLAIMED:
+                # `release` applies to all items (`only` is 0), or to the item with that number. The rest use up no try.
                 how = release if release.only in (0, entry.number) else UNTRIED
                 self._entries.move(entry, _released(entry, how, settings[entry.name], now_ms))
             else:
@@ -323,7 +328,11 @@ class QueueTable:
     # -- purging ------------------------------------------------------------------------------------------------------
 
     def purge(self, purge: Purge, now_ms: int) -> Purged:
-        """Retries or drops the next items. A dead letter whose key another item has taken is not retried."""
+        """Retries or drops up to `PURGED_MAX` of the items numbered from `first` to `last`. The result names the number
+        at which the next step continues, or 0 if none is needed.
+
+        A dead letter whose key another item has taken is not retried.
+        """
         name, mode, first, last = purge._replace(last=min(purge.last, self._keys.write_count))
         walks = (self._entries.walk(name, state, first) for state in _PURGED_STATES[mode])
         in_range = takewhile(lambda entry: entry.number <= last, heapq.merge(*walks, key=attrgetter("number")))
@@ -429,7 +438,7 @@ def _released(claimed: QueueEntry, release: Release, settings: Settings, now_ms:
     if delay_ms is None:
         first_s, longest_s = settings.get("backoff_s", BACKOFF_S)
         delay_ms = round(min(first_s * 2.0 ** (tries - 1), longest_s) * 1000)
-    tries = tries if release.is_try else max(0, tries - 1)
+    tries = tries if release.is_try else max(0, tries - 1)  # `claim` has counted the try in advance
     return _delayed_by(QueueEntry(name, EntryState.WAITING, number, tries, 0, key), delay_ms, now_ms)
 
 

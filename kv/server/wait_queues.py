@@ -216,7 +216,11 @@ class SemaphoreTable(WaitQueueTable):
     # -- admitting ----------------------------------------------------------------------------------------------------
 
     def _has_space(self, queue: _WaitQueue, permits: int, *, is_lock: bool) -> bool:
-        """Whether one more contender could hold now. `is_lock`: that contender wants all permits."""
+        """Whether one more contender could hold now. `is_lock`: that contender wants all permits.
+
+        Without holders it can, unless grants are paused after a restore. Beside holders it needs a free permit, and
+        neither it nor the first holder may want the lock. So `permits` of 0 (none are stored) acts like 1.
+        """
         if not queue.holder_count:
             return not self._leases.is_paused
         return queue.holder_count < permits and not is_lock and queue.contenders[0] not in self._locks
@@ -251,6 +255,7 @@ class SemaphoreTable(WaitQueueTable):
 
     @property
     def next_due_ms(self) -> int | None:
+        """0, which means at once, while the backlog needs another log entry; otherwise None."""
         return 0 if self._backlog else None
 
     def resume(self) -> None:
@@ -263,7 +268,7 @@ class SemaphoreTable(WaitQueueTable):
         for name in sorted(self._backlog):
             if not budget:
                 return
-            self._keys.next_number()
+            self._keys.next_number()  # for the notifications (`Keyspace.notify`)
             budget -= self._admit(name, self._queues[name], budget)
 
 

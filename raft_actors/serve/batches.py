@@ -90,8 +90,11 @@ class ClaimedItem:
 
 
 def may_be_shared(claim: kv.types.AsyncBatchClaim) -> bool:
-    """Whether these items may stay in one claim. Only a claim of its own can remove an item without a key, or return an
-    item to the queue with its count of tries."""
+    """Whether these items may stay in one claim: there is only one, or each has a key and is on its first try.
+
+    A shared claim removes an item by its key. And it requeues an item by enqueuing a new one, which would lose the
+    count of earlier tries.
+    """
     return len(claim) == 1 or (None not in claim.keys and max(claim.tries) == 1)
 
 

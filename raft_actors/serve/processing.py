@@ -7,19 +7,30 @@ One claim may hold the items of several tasks, and is then *shared* (batches.py)
 its item. That ends a claim with no other item, but a shared claim continues. A write that carries the claim's *fence*
 fails once the claim has ended.
 
-`process` waits until the replica may run another handler, reads the record, and runs the handler. The task then
+`process` waits for a *slot* (the right to run one handler), reads the record, and runs the handler. The task then
 succeeds, returns to the queue for a retry, or fails. A *dead letter* reports a failed task to another queue.
 
 A single commit finishes a task: it stores the result, removes the queue item, and enqueues the dead letter if
 there is one. Until that commit the item stays in the queue, so a consumer may crash at any line without losing the
 task.
 
+Three words that sound alike mean different things here:
+
+    run       one call of the handler. The record counts the runs, and `max_retries` limits them
+    try       one claim of the item. The queue counts the tries, even if the replica crashes before it writes anything
+    attempt   one call of `_attempt`, which decides whether to run the handler. Nothing counts the attempts
+
+The item leaves the claim in one of three ways (batches.py):
+
+    remove    deletes the item, in the commit that finishes the task
+    release   returns the item to the queue, but only once the other tasks of a shared claim are over
+    requeue   returns the item without waiting for those tasks, as a retry needs
+
+To *abandon* a task is to give it up without an outcome from this replica. `_abandon` chooses release or remove.
+
 The claim is not used as an `async with` block, because the block would cancel the handler when the local clock says
 that the claim has expired. Only the store decides that. A claim survives an outage of any length, so the handler keeps
 running too.
-
-A *run* is one call of the handler, and the record counts the runs. If a replica crashes, any of its tasks may be the
-cause. So a task whose previous run ended in a crash makes its last run *alone*, holding all of the replica's slots.
 """
 
 from __future__ import annotations
@@ -102,7 +113,7 @@ class ClaimedTask:
         self._item = item
         self._id = item.key or new_task_id()
         self._keys = task_keys(self._config.queue_name, self._id)
-        """The keys at which the record may be: the current form, then the legacy form."""
+        """The keys at which the record may be: the current key, then the *legacy* key of development versions."""
         self._key = self._keys[0]
         """The key at which the record was last found."""
         self._record = TaskRecord(name="", created_at=time.time())
@@ -140,13 +151,27 @@ class ClaimedTask:
             LOG.warning("task %s lost its claim, and may run again: %s", self._id, loss)
 
     async def _attempt(self, *, is_alone: bool) -> bool:
-        """Waits for a slot, then runs, rejects or fails the task. Returns False if the task has to run alone."""
+        """Waits for a slot, reads the record, and acts on the first row that applies:
+
+            situation                                     action
+            the task was revoked or has finished          abandon, which removes the item
+            the record is newer than the claim            abandon, which releases the item
+            there is no record, and the claim is shared   release the item
+            the consumer is stopping                      requeue the item for another replica
+            there is no record, or no such handler        reject the task as unprocessable
+            no run is left                                fail the task
+            one run is left, and the previous crashed     return False, unless `is_alone`
+            otherwise                                     run the handler
+
+        After False, `process` attempts again *alone*, holding all of the replica's slots. Any task of a replica may
+        have caused its crash. Alone, this task cannot lose its last run to a crash that another task causes.
+        """
         async with self._context.handlers.slot(is_alone=is_alone):
             record = await self._retrying(self._read)
-            # A first run that crashed is not in the record, so an earlier claim of the item counts as one run.
+            # The runs so far. A first run that crashed is not in the record, so an earlier try counts as one run.
             runs = record.runs if self._item.tries == 1 else max(record.runs, 1)
-            # Versions and fence ids come from one counter, so a higher version was written after the claim began. Such
-            # a record may belong to a new task that reuses the id of a revoked task.
+            # Versions and fence ids come from one counter. If the fence is 50, a record at version 60 was written after
+            # the claim began. Our task may have been revoked, and that record may be of a new task with the same id.
             if record.status != "PENDING" or self._version > self._item.fence.id:
                 await self._abandon()
             elif not self._version and self._item.is_shared:  # the store has no record
@@ -165,8 +190,7 @@ class ClaimedTask:
                     )
                 )
             elif runs > 0 and not record.has_raised and runs + 1 == self._config.runs_max and not is_alone:
-                # The previous run ended in a crash, and one run is left. This task or another on the same replica may
-                # have caused the crashes. Running it alone shows which.
+                # The previous run neither raised nor finished the task, so it is taken to have crashed.
                 return False
             else:
                 await self._run(runs + 1)
@@ -175,7 +199,8 @@ class ClaimedTask:
     # -- running ------------------------------------------------------------------------------------------------------
 
     async def _run(self, run: int) -> None:
-        """Calls the handler and acts on its outcome. `run` counts from 1."""
+        """Calls the handler and acts on its outcome. `run` counts from 1. To save a write, run 1 is not recorded before
+        it begins."""
         if run > 1 and not await self._update(runs=run, has_raised=False):
             return await self._abandon()
         try:
@@ -194,7 +219,11 @@ class ClaimedTask:
             await self._retry(end.failure, run)
 
     async def _wait_for(self, call: HandlerCall) -> HandlerEnd | None:
-        """Waits for the handler, up to its time limit. Returns None if it failed after the task's record changed."""
+        """Waits for the handler, and returns its outcome. Exceeding the time limit is a failure.
+
+        Returns None if the handler failed after the task's record had changed. The failure may then be only the
+        cancellation by `_cancel_after_a_change`, and must not be stored.
+        """
         limit_s, version = self._record.time_limit_s or self._config.adapter_config.time_limit, self._version
         watching = asyncio.create_task(self._cancel_after_a_change(call, version))  # an outage must not delay the limit
         try:
@@ -227,7 +256,12 @@ class ClaimedTask:
         self._context.counts["RETRY"] += 1
 
     async def _requeue(self, pause_s: float, error: str | None = None) -> None:
-        """Returns the task to its queue. A full store takes no delayed item, so there the pause passes in this slot."""
+        """Returns the task to its queue, to be claimed again after `pause_s`.
+
+        In a shared claim that takes a commit, which is repeated while the store is full or unavailable. A delayed item
+        needs more space than a claimed one, so in a full store the task may spend its pause here, in its slot. After
+        any other error, or if the consumer is stopping, the item is released instead.
+        """
         began_s, backoff, delay_s = time.monotonic(), Backoff(*PAUSE_S), pause_s
         while True:
             try:
@@ -264,8 +298,11 @@ class ClaimedTask:
     # -- ending -------------------------------------------------------------------------------------------------------
 
     async def _abandon(self) -> None:
-        """Leaves a pending task to other consumers, or removes the item of a revoked task. Only a revoked task with a
-        legacy key still has an item."""
+        """Releases the item of a pending task, for another claim. Otherwise removes the item, and keeps the status.
+
+        Revoking a task normally removes the item already. But a legacy key names no queue, so the item of such a task
+        stays until a consumer removes it here.
+        """
         await (self._item.release() if self._record.status == "PENDING" else self._finish(self._record))
 
     async def _succeed(self, result: Any) -> None:
@@ -302,15 +339,19 @@ class ClaimedTask:
         return "<unreadable>", "<unreadable>"
 
     async def _finish(self, ended: TaskRecord, letter: _DeadLetter | None = None) -> None:
-        """Finishes the task. If the store has no space for the result or the dead letter, stores a shortened record
-        instead, because only the end of a task frees space."""
+        """Commits the final record `ended`, the dead letter and the removal of the item.
+
+        If the store has no space for them, the commit is repeated for as long as `Shortage` allows, provided that the
+        rejection is retryable. After that the task ends with a shortened record and no dead letter. It cannot wait
+        forever, because finishing tasks is what frees space.
+        """
 
         async def finish() -> TaskRecord:
             try:
                 return await self._commit_end(ended, letter)
             except (kv.StoreFull, kv.Full, kv.errors.SizeLimitExceeded) as rejection:
                 if rejection.retryable and self._context.shortage.may_wait(time.monotonic()):
-                    raise
+                    raise  # `_retrying` calls `finish` again
                 LOG.error(
                     "task %s (%s) ends without its result or dead letter, which the store has no space for: %s",
                     self._id,

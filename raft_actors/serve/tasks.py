@@ -166,7 +166,8 @@ class Tasks:
             if found is None or found.record.status != "PENDING":
                 return False
             revoked = replace(found.record, status="REVOKED").stored()
-            if found.key == legacy_task_key(task_id):  # its item may be in any queue, whose consumer will drop it
+            if found.key == legacy_task_key(task_id):
+                # This key, from a development version, names no queue. The consumer that claims the item removes it.
                 t.put(found.key, revoked)
             else:
                 t.put(found.key, revoked, ttl_s=self.config.adapter_config.result_ttl_s)
