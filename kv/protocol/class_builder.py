@@ -67,7 +67,10 @@ class ClassBuilder:
 
     def fill(self, set_state: Any, cls: type, state: Any) -> None:
         """The second step. Gives a stand-in its attributes, with cloudpickle's `set_state`. The reader's own class
-        stays unchanged. Raises `WrongClassMatched` if the attributes show that another class was meant."""
+        stays unchanged. Raises `WrongClassMatched` if the attributes show that another class was meant.
+
+        For example, the first step knew only the name `Error`, and chose the reader's `A.Error`. Now the attributes
+        show that the stored class is `B.Error`. The load starts again, and its first step then knows the full name."""
         tracker_id, describe = self._unfilled.pop()
         is_first_fill = tracker_id not in self._full_names
         if is_first_fill:
@@ -75,6 +78,7 @@ class ClassBuilder:
         if tracker_id in self._stand_ins:
             set_state(cls, state)
         elif is_first_fill and (found := classes.find(name := self._full_names[tracker_id])) is not cls:
+            # If the name is still partial and now finds no class, the next load goes only by the tracker id.
             self._full_names[tracker_id] = name._replace(is_ambiguous=found is None and name.is_partial)
             raise WrongClassMatched
 

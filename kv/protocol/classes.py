@@ -224,14 +224,15 @@ def _class_named(name: ClassName, original: type | None) -> type | None:
 
 def _search(name: ClassName) -> type | None:
     """Returns the newest class of the process that fits the name. None: there is no such class, or the name is partial
-    and fits nested classes with different qualified names."""
+    and fits nested classes with different qualified names, as `Error` fits both `A.Error` and `B.Error`."""
     module, _, qualname = name.ancestor.partition(":")
     ancestor = _class_at(getattr(sys.modules.get(module), "__dict__", {}), qualname)
     for root in dict.fromkeys((ancestor or object, object)):  # a new version may have other bases
-        meant = (cls for cls in _newest_first(root, name.qualname.rpartition(".")[2]) if _fits_name(cls, name))
-        if (newest := next(meant, None)) is not None:
+        fitting = (cls for cls in _newest_first(root, name.qualname.rpartition(".")[2]) if _fits_name(cls, name))
+        if (newest := next(fitting, None)) is not None:
+            # Without `fields`, the name is provisional: class_builder.py asks again when it has read the attributes.
             is_guess = name.is_partial and name.fields is not None and "." in (full := _qualname_of(newest)[0])
-            has_rival = is_guess and any(_qualname_of(other)[0] != full for other in meant)
+            has_rival = is_guess and any(_qualname_of(other)[0] != full for other in fitting)
             return None if has_rival else newest
     return None
 
@@ -293,7 +294,8 @@ def _takes_fields(cls: type, name: ClassName) -> bool:
     """Whether the class can load objects that were stored with the fields in `name`.
 
     Most classes can. But a named tuple, or a frozen dataclass with slots, restores its fields by position. Such a class
-    must still have each stored field, in its old place unless the names were stored, and a default for each new one."""
+    must still have each stored field, in its old place unless the names were stored, and a default for each new one.
+    So a named tuple that was stored as `(x, y)` may now be `(x, y, z=0)`, but neither `(y, x)` nor `(x, y, z)`."""
     stored, restore = name.fields, getattr(getattr(cls, "__setstate__", None), "__name__", "")
     if stored is None or not (issubclass(cls, tuple) or restore == "_dataclass_setstate") or issubclass(cls, Enum):
         return True
@@ -320,6 +322,8 @@ def _is_complete(cls: type) -> bool:
         is_from_source = "." in cls.__qualname__ or "_fields" in attributes
     if is_from_source or _qualname_in(attributes, cls.__name__) is not None:
         return True
+    # Nothing shows whether this is a real class without methods, or an empty class that an arrival has left behind.
+    # If cloudpickle keeps track of classes of this name, only those are real.
     twins = [each for each in _sent_by_value() if each.__name__ == cls.__name__ and each.__module__ == cls.__module__]
     return not twins or cls in twins
 

@@ -330,10 +330,13 @@ def encode_add(key: str, amount: int, *, limits: Limits) -> bytes:
 def encode_skip(now_us: int, *, from_a_state: bool, pause_ms: int = PAUSE_MS) -> bytes:
     """The first command of a store's generation: write numbers continue from the clock, in microseconds since 1970.
 
-    `from_a_state`: the store starts from an earlier generation's state, whose numbers may exceed the clock if a clock
-    is or was wrong. They then leap by a distance that depends on the time, so that two restores of one state differ.
-    The state's leases end, and nothing is granted for `pause_ms`; 0 is safe only if no earlier holder can still be
-    running.
+    `from_a_state`: the store starts from an earlier generation's state. That has two effects:
+
+    - If the state's last write number is 900 and the clock reads 1,000, the next write gets 1,001, as in a new store.
+      But if some clock was wrong, the state may have reached 1,200. The counter then jumps from 1,200 by a *leap* of at
+      least `LEAP`. The leap depends on the time, so that two restores of one state continue at different numbers.
+    - The state's leases end, and nothing is granted for `pause_ms`. A pause of 0 is safe only if no earlier holder can
+      still be running.
     """
     leap_and_pause = (LEAP + now_us % LEAP, pause_ms) if from_a_state else (0, 0)
     return _SKIP.pack(Opcode.SKIP, min(now_us, CLOCK_US_MAX), *leap_and_pause)

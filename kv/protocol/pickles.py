@@ -295,12 +295,18 @@ def load_each(
     """Opens `count` dumps of one `pickler`, and puts their values into `values`. After a failure, `values` has those
     before the dump that failed. Runs the writer's code, unless `find` replaces every class and function.
 
+    The load starts again from the beginning in two cases:
+
+    - A stored class was matched to the wrong class of this process. The next round knows the class's full name.
+    - A `__hash__` or `__setstate__` has read a field that the class has gained since. New fields normally get their
+      defaults at the end of the load. The next round uses a slow unpickler, which sets them object by object.
+
     `is_trial`: the writer checks that a new process could load the data.
     `defined`: the name of the class, if the data is a class's definition.
     `initial_memo`: makes the objects for those that the pickler has skipped (`cpython.skip_objects`)."""
     names = {} if defined is None else {defined.tracker_id: defined}
-    needs_defaults_early = False  # True: set each object's new fields at once, which needs the slow unpickler
-    while True:  # the load starts again after a class of the pickle was added to `names`, or the flag was set
+    needs_defaults_early = False
+    while True:
         values.clear()
         memo = initial_memo()  # anew, because a `__setstate__` of the last round may have changed the objects
         load, file = _Load(ClassBuilder(names), find, is_trial), io.BytesIO(_MEMOIZE_NEXT * len(memo) + data)
@@ -364,7 +370,8 @@ class _Load:
         self._defaults: dict[int, Defaults] = {}
         """A cache for `on_state`, by the id of the class."""
         self._has_added_defaults = self._has_moved_class = self._has_member_names = False
-        """What the load has met, for `Outdated`. The last: a function that looks an enum's member up by name."""
+        """What the load has met, for `Outdated`: an object without a new field, a class under an old name, and a
+        function that looks an enum's member up by name."""
 
     def find_class(self, module: str, name: str) -> Any:
         module, name = renamed.current_name(module, name)
@@ -409,6 +416,7 @@ class _Load:
         defaults = {id(cls): defaults_of(cls) for cls in (*self._classes, *self._builder.chosen.values())}
         if any(defaults.values()):
             self._has_added_defaults |= add_defaults(cpython.loaded_by(unpickler), defaults)
+        # A pickle that names an enum, and looks no member up by name, is taken to hold the members by their values.
         has_member_values = not self._has_member_names and any(issubclass(cls, Enum) for cls in self._classes)
         return Outdated(self._has_added_defaults, self._has_moved_class or has_member_values)
 

@@ -429,7 +429,9 @@ def decode_claim(command: bytes) -> ClaimItems:
     _, ttl_ms, least, most, ack, waiter, process, goes_on, name_bytes, declared_bytes = head_of(_CLAIM, command)
     declared_at = _CLAIM.size + name_bytes
     holder_at = declared_at + declared_bytes
-    can_wait = least == 1  # a reservation stands for one item; `goes_on` is a byte, and may be 1 only then
+    # A reservation stands for one item, so a claim that needs more items cannot wait. `goes_on` is a raw byte, and
+    # `goes_on > can_wait` rejects both a 1 from such a claim and any value above 1.
+    can_wait = least == 1
     if not 1 <= least <= most <= CALL_KEYS_MAX or goes_on > can_wait or holder_at > len(command):
         raise COMMAND_MALFORMED.of()
     name, declared = decode_name(command[_CLAIM.size : declared_at]), _declared(command[declared_at:holder_at])

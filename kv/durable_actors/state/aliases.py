@@ -53,6 +53,13 @@ def find_aliases(
     """Returns the entries that have to be pickled with the attributes. Raises `TypeMismatch` if an attribute has begun
     to hold a mutable part of an entry, other than through a whole entry.
 
+    For example, `self.current` holds the entry `job`, and both `job` and `job.tags` are in the attributes' pickle:
+
+    1. List the objects that are both in a used entry and in that pickle: `job` and `job.tags`.
+    2. Those that are whole entries are aliases: `job`.
+    3. The other mutable objects are suspects: `job.tags`. Search the attributes again, without entering the aliases.
+       Only a suspect that is still found, as after `self.tags = job.tags`, is a shared part.
+
     `pickled`: the dump of the attributes. `tables`: the tables in the attributes, by id. `is_restart`: whether the
     attributes have just been loaded from the store."""
     if not (used := _used_entries(tables)):
@@ -65,15 +72,16 @@ def find_aliases(
         id(each): each for objects in objects_of_entries if common.intersection(map(id, objects)) for each in objects
     }
 
-    # The attributes hold every part of an alias, which is fine. So search them again, without entering the aliases.
     suspects = {key for key in common.difference(whole_entries) if _can_change(parts[key])}
     held_by = partial(saved_among, suspects, skipped=[codec.actor, *whole_entries.values()], separate_tables=tables)
-    held_directly = suspects and held_by(list(attributes.values()))
+    held_directly = suspects and held_by(list(attributes.values()))  # no search without a suspect
     shared = {key for key in held_directly if not codec.is_saved_by_name(parts[key])}
     for entry in used if shared else ():
         if shared_here := [part for key, part in parts_of([entry.value]).items() if key in shared]:
-            if not (is_restart or entry.entries.aliased.get(entry.key)):  # the sharing is new, and a call's doing
-                part = min(shared_here, key=lambda each: type(each) is dict)  # name an object, not its `__dict__`
+            # Sharing is tolerated if a restart has caused it, or if the last snapshot has tolerated it already.
+            if not (is_restart or entry.entries.aliased.get(entry.key)):
+                # Name a part that is no dict, if there is one: a dict may be merely an object's `__dict__`.
+                part = min(shared_here, key=lambda each: type(each) is dict)
                 name = next((name for name, value in attributes.items() if id(part) in held_by([value])), "")
                 raise _shared_part_error(f"{type(codec.actor).__name__}.{name}", part, entry)
             entry.shares_a_part = True

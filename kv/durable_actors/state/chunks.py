@@ -173,8 +173,9 @@ class _LargeValue:
     def _padding(self, old_sizes: dict[str, int], *, may_grow: bool) -> bytes:
         """Returns the zeros to store with a divided pickle. `old_sizes`: of the chunks before this write.
 
-        A shorter outline may compress worse, and a full store must still accept the removal of an item. So a write
-        that grows the pickle adds zeros, and any other write gives up as many zeros as its chunks have grown."""
+        The removal of an item can make the chunks larger, because a shorter outline may compress worse. A full store
+        must still accept that write. So a write that `may_grow` reserves space with zeros, say 4,096. If a later
+        removal makes the chunks 300 bytes larger, that write stores only 3,796 zeros, and the sum stays the same."""
         compressed_bytes = sum(size for name, size in self.sizes.items() if name.startswith(COMPRESSED))
         wanted = min(4 * KEY_COST_BYTES + compressed_bytes // 8, PADDING_BYTES_MAX)
         growth = sum(self.sizes.values()) - sum(old_sizes.values())
@@ -185,8 +186,12 @@ class _LargeValue:
     def _divide(self, pieces: Pieces, growth_bytes: int) -> DividedPickle | None:
         """Returns the divided pickle, or None if the value is better stored as it is.
 
-        Most writes keep the present form, divided or not, and only now and then a new decision is due. A write that
-        shrinks the value always keeps the form, because the other form might not fit into a full store."""
+        A write keeps the present *form*, divided or not, unless a new decision is due. That needs both of these:
+
+        - The frames have doubled since the last decision, or `WRITES_BETWEEN_SEARCHES` writes have passed.
+        - This write may change the form. A divided value must have grown. An undivided value must not have shrunk,
+          and must have more than a chunk of frames. After a write that shrinks the value, the other form might not
+          fit into a full store."""
         frame_bytes = sum(len(x) for x in pieces if len(x) != CHUNK_BYTES and frame_start(x) is not None)
         self._writes_since_decision += 1
         is_due = (

@@ -4,12 +4,18 @@ A *snapshot* pickles the actor's state to find what has changed; it is unrelated
 
 No call may scan a table, so a snapshot compares only the entries that code can have changed:
 
-- those that were taken from the table or assigned since the last snapshot;
-- those that a call which is still open has used, and the last ones that background work has taken;
-- those to which anything else refers, such as an attribute, a task or a thread.
+    `_uses.touched`   Code has taken the entry from the table, or assigned it, since the last snapshot.
+    `_takers`         A call has taken the entry, and is still open: it may change the entry after an `await`.
+    `_in_background`  *Background work*, a task or thread of no open call, has recently taken the entry.
+    `_shared`         Something outside the table refers to the entry, such as a variable of a thread.
+    `aliased`         A saved attribute holds the entry, as after `self.current = self.jobs["a"]` (aliases.py).
 
-*Background work* is a task or thread that belongs to no open call. The table notes which keys code assigns, takes and
-removes: its *uses*. A snapshot calls four methods of `TableEntries`: `collect_uses`, `compare`, `apply` and `watch`.
+A snapshot calls four methods of `TableEntries`, in this order:
+
+1. `collect_uses` fetches the table's *uses*: its notes of the keys that code has assigned, taken and removed.
+2. `compare` pickles the entries in the list above. It may raise, so it changes no saved entry.
+3. `apply` makes the new pickles the saved ones, and adds the writes.
+4. `watch` updates the list for the next snapshot.
 
 An entry is stored under a number that counts insertions (pages.py). So the numbers give the table's order, and a key
 may have any length. The stored bytes are the key as JSON, a newline, and the encoded value.
@@ -162,7 +168,9 @@ class TableEntries:
     def collect_uses(self) -> bool:
         """Takes over what the table has noted, so that what a thread does during a snapshot is left for the next one.
         Returns whether any entry has to be compared or removed."""
-        if self.table._uses is not self._new_uses:  # another durable object has this table too, and got the notes
+        # If another durable object has this table too, that object has got the notes. Then any entry may have changed,
+        # so treat all saved entries as removed, and all present entries as new.
+        if self.table._uses is not self._new_uses:
             self._new_uses = self.table._uses = TableUses(dict.fromkeys(self.table), set(self._saved))
         if (new := self._new_uses).touched or new.removed:
             self._new_uses = self.table._uses = TableUses()
@@ -242,7 +250,11 @@ class TableEntries:
         self._uses.touched |= {key: None for key, pending in self._pending.items() if any(x.outcome for x in pending)}
 
     def watch(self, shared: set[Any], authors: Collection[Author]) -> None:
-        """Decides which entries the next snapshot compares. `authors`: the calls that have used the table."""
+        """Decides which entries the next snapshot compares. `shared`: the keys in `Comparison.shared`. `authors`: the
+        calls and the background work that have run since the last snapshot.
+
+        The table does not note who has taken an entry, so each of the authors counts as having taken it. A call stays
+        among the entry's takers until a snapshot finds that the call has ended."""
         calls = {call for call in authors if not call.is_background}
         for key in self._uses.touched:
             if type(self.table._entries.get(key)) not in SCALARS:
@@ -280,6 +292,10 @@ class TableEntries:
     def _has_strong_holder(self, key: Any) -> bool:
         """Whether the entry's reference count shows a holder other than the table and the entry's own parts.
 
+        For example, the entry is a job, whose step refers back to the job. Beside the table's reference, the job then
+        has three that are *explained*: the step's, and those of the variables `parts` and `objects` below. A fourth
+        reference would be an outside holder's.
+
         The argument is the key, because a variable with the value would count as a holder."""
         entries = self.table._entries
         bases = dict(enumerate(same_memory(entries[key])[1:]))  # {0: the base of an array}, or empty
@@ -291,7 +307,6 @@ class TableEntries:
         parts = saved_parts([entries[key]], skipped=[self._codec.actor, self.table])
         objects = [part for part in parts.values() if kind_of(part) in (TypeKind.MUTABLE, TypeKind.RECORD)]
         parts |= {id(vars(part)): vars(part) for part in objects if type(part).__dictoffset__}
-        # `parts` and `objects` are included, because these two variables refer to the entry too.
         explained = sum(each is entries[key] for each in cpython.referents(parts, objects, *parts.values()))
         return cpython.outside_references(entries, key) != explained
 
@@ -299,7 +314,8 @@ class TableEntries:
         """Whether other code has a weak reference to the value, through which it could change the value."""
         if not (references := dict(enumerate(weakref.getweakrefs(value)))):
             return False
-        # A pandas frame has one weak reference to itself, and our reducer has one to each lock and semaphore.
+        # Count who holds these weak references. One holder is expected for a pandas frame, which refers to itself, and
+        # for a lock or semaphore that our reducer follows. For any other value, none is expected.
         kind = kind_of(value)
         has_own = kind is TypeKind.DATA_FRAME or (kind is TypeKind.PRIMITIVE and self._codec.primitives.follows(value))
         return sum(cpython.outside_references(references, key) for key in references) != int(has_own)

@@ -91,7 +91,11 @@ class InPlaceLoad:
 
     def fill(self) -> None:
         """Gives the originals the saved contents. What a new thread has done since `__init__` returned comes on top:
-        an event stays set, and an item stays in its queue. The waiters continue to sleep."""
+        an event stays set, and an item stays in its queue. The waiters continue to sleep.
+
+        For example, the saved queue has [a, b], and a new thread has put c into the original. Then c is added to the
+        loaded copy, and the original takes over the copy's attributes, [a, b, c]. The original keeps only its own
+        lock and conditions, because threads are waiting on those."""
         for name, loaded in self._loaded.items():
             if type(original := self.originals[name]) in _LOCKS:
                 continue
@@ -101,7 +105,7 @@ class InPlaceLoad:
                     self._abandoned.append((original, cpython.items_in_progress(loaded)))
                     loaded.unfinished_tasks += max(0, cpython.items_in_progress(original))
                     cpython.put_beyond_maxsize(loaded, added)
-                elif added:
+                elif added:  # an event, which a new thread has set
                     loaded.set()
                 vars(original).update({key: x for key, x in vars(loaded).items() if type(x) not in _LOCKS})
 

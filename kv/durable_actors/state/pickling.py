@@ -211,6 +211,8 @@ class StateCodec:
                 return self._tasks.reduce(obj)
             case TypeKind.FUTURE:
                 return ended.reduce_future(obj)
+            # Two objects are left to the ordinary rules: a standard stream, which cloudpickle saves by name, and a
+            # resource that belongs to the program, such as a metric in a global variable that a method uses.
             case kind if obj in (sys.stdout, sys.stderr) or (kind is TypeKind.RESOURCE and pickles.IN_DEFINITION.get()):
                 return NotImplemented
             case _:
@@ -248,7 +250,9 @@ class StateCodec:
             self._tried_classes |= untried
         if finalized := set(filter(has_finalizer, pickled.classes)):
             passed = self._try_with_placeholders(list(objects), is_whole=is_whole)
-            untried &= finalized | passed  # a class with a finalizer can never be tried, so it counts as passed
+            # Keep the classes that may count as loadable: those that have passed, and those with a finalizer, which
+            # can never be tried. A class that occurs only in a value that the trial has left out stays untried.
+            untried &= finalized | passed
         else:
             self._try_load(pickled)
         self._loadable_classes |= {each for each in untried if not _depends_on_data(each)}

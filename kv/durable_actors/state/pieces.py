@@ -55,7 +55,12 @@ class _KnownPieces:
         """The position of the piece that is expected next."""
 
     def piece_for(self, memory: memoryview) -> bytes:
-        """Returns a piece with these bytes. Copies them unless they are the expected piece."""
+        """Returns a piece with these bytes, if possible the very object of the last snapshot:
+
+        1. Usually the bytes equal the piece that is expected next, and nothing is copied.
+        2. Otherwise they are copied, and looked up among all old pieces. If they are found, the array has moved within
+           the pickle, and its further pieces are expected to follow from there.
+        3. Otherwise the bytes have changed, and the copy is the new piece."""
         expected = self._pieces[self._next] if self._next < len(self._pieces) else b""
         self._next += 1
         if len(expected) == len(memory) and expected.startswith(memory):  # `==` on a view is many times slower

@@ -105,8 +105,11 @@ class PrimitiveReducer:
             free, author = state[cpython.PERMITS_ATTRIBUTE] + self._held_in_blocks(primitive), self._author()
             is_in_a_call = author is not None and not author.is_background
             if (permits := self._permits.get(primitive)) is not None and (self._has_threads() or not is_in_a_call):
-                permits.free = min(permits.free, free)  # a thread may have taken the permits, so they get no holder
+                # A thread may have taken the missing permits. Lower the last snapshot's count too, so that
+                # `_free_after_a_crash` sees no drop, and the permits are saved as acquired.
+                permits.free = min(permits.free, free)
             state[cpython.PERMITS_ATTRIBUTE] = self._free_after_a_crash(primitive, free, at_first=free)
+            # If more permits are saved as free than are free now, an open call or task holds the difference.
             self.has_met_held_lock |= state[cpython.PERMITS_ATTRIBUTE] > vars(primitive)[cpython.PERMITS_ATTRIBUTE]
         arguments = (kind, base, cpython.lock_of(primitive)) if base in _CONDITIONS else (kind, base)
         return new_primitive, arguments, state
@@ -120,6 +123,9 @@ class PrimitiveReducer:
         """Returns the number of permits to save as free: `free`, and those that open calls have taken with `acquire()`.
 
         If `free` has changed since the last snapshot, this snapshot's author has taken or released the difference.
+        For example, `free` drops from 3 to 2 while call A runs, so A has one permit. The result is 2 + 1 as long as A
+        is open, and 2 once A has ended.
+
         `at_first`: stands for the last snapshot's count if the primitive is new."""
         permits = self._permits.setdefault(primitive, _Permits(at_first))
         if (author := self._author()) is not None:

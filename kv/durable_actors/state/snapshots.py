@@ -9,9 +9,15 @@ pickle of an attribute may therefore refer to the earlier ones, by counting thei
 first, so that a change of a small one does not shift these numbers in a large one. Tables (entries.py) and large flat
 containers (diffs/) are stored apart, and the pickles only refer to them. The key `index` lists the attributes.
 
-`take` first does all that can fail: it pickles the attributes, compares the entries of tables, and looks for entries
-that an attribute holds too (aliases.py). Only then does `take` replace the last snapshot. There is one shortcut. If all
-attributes are scalars or tables, and only numbers were replaced, `_take_numbers` pickles only those numbers.
+`take` has four steps. If one of the first three raises, the last snapshot stays as it was.
+
+1. Pickle the attributes.
+2. Compare those entries of the tables that may have changed.
+3. Find the *aliases*: entries that an attribute holds too (aliases.py). Pickle them as one further attribute.
+4. Replace the last snapshot, and return what has to be written.
+
+There is one shortcut. If all attributes are scalars or tables, and only numbers were replaced, `_take_numbers` pickles
+only those numbers.
 """
 
 from __future__ import annotations
@@ -58,7 +64,7 @@ def read_index(data: bytes) -> tuple[list[str], list[str], dict[str, str]]:
     attribute for the path of each container that is saved as diffs."""
     try:
         names, order, *further = json.loads(data)
-        return names, order, dict(*further[:1])
+        return names, order, dict(*further[:1])  # the third element is absent if there is no such container
     except (TypeError, ValueError):
         raise damaged("index") from None
 
@@ -222,7 +228,14 @@ class ObjectSnapshots:
         self, attributes: Mapping[str, Any], *, may_search: bool
     ) -> tuple[Pickled, dict[str, list[bytes]], dict[int, TableEntries]]:
         """Returns the pickler's outcome, each attribute's pickle with the largest first, and the tables by id.
-        `may_search`: whether to look for further containers to save as diffs."""
+        `may_search`: whether to look for further containers to save as diffs.
+
+        One round of pickling is usually enough. But a round can show that its own pickles will not do, and the
+        attributes are then pickled again:
+
+        - The search has found a large container, which from now on is saved as diffs, outside the pickles.
+        - The pickles were not in the order of their sizes. The next round uses the sorted order.
+        - A container can no longer be saved as diffs, and has to return into its attribute's pickle."""
         # CPU time needs a system call, so it is measured only after a snapshot that was slow by the wall clock.
         clock = time.thread_time if self._slow_count else time.perf_counter
         began_s = clock()
@@ -230,7 +243,7 @@ class ObjectSnapshots:
         order += [name for name in attributes if name not in self._pickles]
         containers, tables, may_sort = self._containers, None, len(order) > 1
         containers.begin()
-        while True:  # a further round follows a change of the order, or of which containers are saved as diffs
+        while True:
             pickled, tables = self._dump(attributes, order, tables)
             earlier = [self._pickles.get(name, []) for name in order]
             has_changed = pickled.values != earlier

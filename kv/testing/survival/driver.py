@@ -113,8 +113,15 @@ def _run(order: RunOrder) -> ScenarioEnding:
 
 
 def _inspect(actor: Any, ending: ScenarioEnding) -> None:
-    """Adds the actor's attributes. A crash may have come after the scenario's last answer, so this function also waits
-    for the restart, and fails the run if the state was not loaded."""
+    """Asks the actor for an outline of its attributes, and adds that to `ending`.
+
+    A crash may have come after the scenario's last answer, so this function first waits for the restart. Then:
+
+    - The actor answers with its outline: the normal case.
+    - The actor could not load its state, is still starting, or its constructor has failed: a scenario that has
+      returned now counts as having raised.
+    - The actor does not answer for another reason, as when the scenario has killed it or left it busy: the run has no
+      outline, which is no failure."""
     asked = ray_internals.call_function(actor, _outline_of_actor)
     while (notes := ray.get(monitor_of_job().notes.remote(with_points=False))).is_starting:
         if ray.wait([asked], timeout=0.2)[0]:
@@ -122,7 +129,7 @@ def _inspect(actor: Any, ending: ScenarioEnding) -> None:
     try:
         ending.attributes = ray.get(asked, timeout=OUTLINE_OF_BUSY_ACTOR_S if notes.open_calls else OUTLINE_S)
         problem = "it could not load its state" if ending.attributes is None else None
-    except RayError as failure:  # no problem if the scenario has killed the actor, or has left it busy
+    except RayError as failure:
         problem = str(failure) if notes.is_starting or getattr(failure, "actor_init_failed", False) else None
     if problem is not None and ending.kind == "returned":
         ending.kind, ending.trace = "raised", f"The scenario has returned, but the actor has not started: {problem}"
@@ -154,7 +161,8 @@ def _users_lines(frames: traceback.StackSummary) -> str:
 
 
 def _outline_of_actor(facade: object) -> dict[str, str] | None:
-    if (instance := instance_of(facade)) is None:
+    """Runs in the actor. `facade`: the object that Ray has created. None: a durable actor has no loaded state."""
+    if (instance := instance_of(facade)) is None:  # a run of the plain class
         return outline(facade)
     return None if instance.live is None else outline(instance.live.actor)
 
@@ -181,7 +189,7 @@ def _dumps(ending: ScenarioEnding) -> bytes:
 
 
 def _exit_with_the_test(folder: str) -> None:
-    os.read(0, 1)
+    os.read(0, 1)  # nothing is ever written to stdin, so this returns when stdin is closed
     _exit(folder, _dumps(ScenarioEnding("hung", trace=_users_lines(cpython.stack_of(threading.main_thread())))))
 
 

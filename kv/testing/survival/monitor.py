@@ -30,6 +30,7 @@ class CrashPoint:
     number: int
     """Commits and read-only calls are counted separately, from 1."""
     during: str = field(default="", compare=False)
+    """The calls that were open, as text; empty if there were none."""
 
     def __str__(self) -> str:
         return f"{self.moment} {self.number}, in {self.during or 'background work'}"
@@ -54,6 +55,7 @@ class RunNotes:
     losses: list[str] = field(default_factory=list)
     """What the pickles of the attributes left out at the crash."""
     needs_decorator: bool = False
+    """Whether `kv.atomic` or `kv.enqueue` was given an object that is not durable, as in a run of the plain class."""
 
 
 class CrashMonitor:
@@ -87,12 +89,12 @@ class CrashMonitor:
     # -- from the actor -----------------------------------------------------------------------------------------------
 
     def _on_call(self, number: int, text: str) -> None:
-        if text == CONSTRUCTOR:
+        if text == CONSTRUCTOR:  # a new process: the calls of the crashed process will never be answered
             self._open.clear()
         self._open[number] = text, self._commits
 
     def _on_answer(self, number: int, is_interrupted: bool) -> bool:
-        text, commits_before = self._open.pop(number, ("", -1))
+        text, commits_before = self._open.pop(number, ("", -1))  # with -1, an unknown call never counts as read-only
         if is_interrupted:
             self._notes.interrupted.append(text)
         if text == CONSTRUCTOR:
@@ -123,6 +125,7 @@ class CrashMonitor:
         return [text for text, _ in self._open.values()]
 
     def _reach(self, point: CrashPoint) -> bool:
+        """Returns whether the actor has to crash here. Points after the end of the scenario are ignored."""
         if self._notes.has_ended:
             return False
         if point != self._crash_at:

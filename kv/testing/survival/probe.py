@@ -62,6 +62,7 @@ class _Probe(logging.Handler):
         self.is_plain = is_plain
         self.call_numbers = itertools.count()
         self.facade: object = None
+        """The object that Ray has created for the actor."""
 
     def pass_point(self, event: str, *details: object) -> None:
         """Returns only if this is not the run's crash point."""
@@ -103,7 +104,9 @@ def _installed_probe(is_plain: bool) -> _Probe:
 def _reporting(
     is_plain: bool, name: str, facade: object, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> Iterator[None]:
-    if is_plain and _IS_IN_CALL.get():  # a plain object's own methods come here too, perhaps millions of times
+    """Reports the start and the end of one call to the monitor. The process may be killed at the end."""
+    # On a plain object, `self.helper()` comes here too, perhaps millions of times. It is no call of the actor.
+    if is_plain and _IS_IN_CALL.get():
         yield
         return
     _IS_IN_CALL.set(True)

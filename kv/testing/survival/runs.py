@@ -128,14 +128,18 @@ class ScenarioRunner:
     def _wait(
         self, driver: subprocess.Popen[bytes], timeout_s: float, start_timeout_s: float, *, is_plain: bool
     ) -> bool:
-        """Returns whether the driver has exited in time."""
+        """Returns whether the driver has exited in time.
+
+        The two timeouts are budgets. Time counts against `start_timeout_s` while the actor starts or restarts, and
+        after the scenario has ended. All other time counts against `timeout_s`."""
         while timeout_s > 0 and start_timeout_s > 0:
             began_s = time.monotonic()
             with contextlib.suppress(subprocess.TimeoutExpired):
                 driver.wait(POLL_S)
                 return True
             notes = self._notes()
-            if is_plain and notes.needs_decorator:  # a thread has died of that, and the scenario may wait for it
+            # `kv.atomic` or `kv.enqueue` has raised. If that has ended a thread, the scenario may wait for ever.
+            if is_plain and notes.needs_decorator:
                 break
             if notes.is_starting or notes.has_ended:
                 start_timeout_s -= time.monotonic() - began_s
@@ -152,8 +156,9 @@ class ScenarioRunner:
         self._when_empty = self._store.quota()
 
     def _empty_store(self) -> None:
-        """Deleting keys and queues is quick. What else a run may leave, such as a held lock, goes with the store."""
-        for initial in {key[0] for key, _ in self._store.scan_iter("")}:
+        """Deletes all keys and queues, which is quick. If the last run has left anything else, such as a held lock,
+        starts a new store."""
+        for initial in {key[0] for key, _ in self._store.scan_iter("")}:  # `delete_prefix` rejects an empty prefix
             self._store.delete_prefix(initial)
         for named in self._store.names():
             if named.kind == "queue":

@@ -34,6 +34,7 @@ def first_difference(expected: Any, found: Any) -> str | None:
     Unlike for `==`, types must match, NaN equals NaN, and arrays and objects without `__eq__` are compared by content.
     """
     pending = [("result", expected, found)]
+    # The pairs that were visited, by their ids, so that a cycle ends. Each value keeps its pair alive.
     seen: dict[tuple[int, int], object] = {}
     while pending:
         path, left, right = entry = pending.pop()
@@ -64,7 +65,8 @@ def _size_note(expected: Any, found: Any) -> str:
 
 
 def _parts_to_compare(left: Any, right: Any) -> list[tuple[str, Any, Any]] | None:
-    """For two values of one type, returns the pairs of parts that have to be the same. None: the values differ."""
+    """Compares two values of one type, without their parts. None: the values differ. An empty list: they are the same.
+    Otherwise they are the same if all the listed parts are, each given as (step of the path, left part, right part)."""
     if isinstance(left, _LEAVES):
         return [] if left == right or (isinstance(left, float | complex) and repr(left) == repr(right)) else None
     if isinstance(left, (Mapping, set, frozenset, *_SEQUENCES)):
@@ -96,7 +98,10 @@ def _items_to_compare(left: Any, right: Any) -> list[tuple[str, Any, Any]] | Non
 
 
 def _paired_keys(left: Any, right: Any) -> list[tuple[Any, Any]] | None:
-    """Pairs the keys of two mappings or sets. A key without `__eq__` equals no copy, and is paired by its content."""
+    """Pairs the keys of two mappings or sets of one length. None: a str or int key has no partner.
+
+    Equal keys are paired with each other. But a key without `__eq__` equals no copy, so the remaining keys of each side
+    are sorted by their content, and paired in that order. The keys of an `OrderedDict` are all paired by position."""
     if isinstance(left, OrderedDict):
         equal, one, other = [], list(left), list(right)
     else:

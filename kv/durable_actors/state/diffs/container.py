@@ -49,8 +49,9 @@ CHANGED_SHARE: Final = 16
 """If more than one of this many items has changed, a compaction is cheaper than a diff."""
 COMPACTION_DEBT: Final = 8
 DEBT_MAX: Final = 2 * COMPACTION_DEBT
-"""Each compaction adds `COMPACTION_DEBT` to a container's debt, and each diff pays off 1. A container that would exceed
-this debt is compacted so often that diffs are not worth their cost, and is pickled with its attribute again."""
+"""Each compaction adds 8 to a container's *debt*, each diff pays off 1, and the debt may reach 16. So after two
+compactions in a row, a third needs 8 diffs before it. If it comes sooner, diffs are not worth their cost, and the
+container is pickled with its attribute again."""
 QUIET_SNAPSHOTS: Final = 16
 """After so many snapshots without a change, a list or dict of numbers is compared by its pickle."""
 
@@ -82,7 +83,8 @@ class ContainerUpdate:
 
     def holds_any(self, ids: Collection[int]) -> bool:
         """Whether the container now has a tuple or a record with one of these ids."""
-        earlier = {} if self.base else self.container.identities
+        earlier = {} if self.base else self.container.identities  # with a base, `added` has all items
+        # An earlier object is still there if the container held it more often than the diff removes it.
         keeps_one = any(earlier[key] > self.removed.identities[key] for key in filter(earlier.__contains__, ids))
         return keeps_one or (bool(self.added.identities) and not self.added.identities.keys().isdisjoint(ids))
 
@@ -107,11 +109,12 @@ class TrackedContainer:
         self._open_dump: Pickled | None = None
         """The pickler that the next diff continues. None: that diff begins with a new pickler."""
         self._has_base_pickler = False
-        """Whether that pickler has also written the base, and so can refer to every stored item."""
+        """Whether the pickler of `_open_dump` has also written the base, and so can refer to every stored item."""
         self._is_base_due = True
         """Whether the next snapshot has to write a base: none is stored yet, or the stored items are outdated."""
         self._has_stored_order = True
-        """Whether positions in the columns are those that a load would see."""
+        """Whether the columns have the order of the stored items. If not, as after the load of a set, the positions in
+        a diff would mean other items, so the next change writes a base."""
         self._unchanged_count = 1
         """The snapshots since the last change. A load counts as one."""
         self._numbers_pickle: list[bytes] | None = None
@@ -167,7 +170,7 @@ class TrackedContainer:
         `save`, because this snapshot may still fail. Raises `NotDiffable`, `Unsaveable` and `RuntimeError`."""
         if self._is_base_due or self._shape != _shape_of(self.live) or self._frozen.have_changed():
             return self._compaction(_columns_of(self.live))
-        if self._unchanged_count and self._is_unchanged():
+        if self._unchanged_count and self._is_unchanged():  # tried only if the last snapshot found no change either
             return ContainerUpdate(self, self._columns)
         columns = _columns_of(self.live)
         cost_max = len(columns[0]) // CHANGED_SHARE + 100
@@ -201,8 +204,10 @@ class TrackedContainer:
         if (
             not self._has_stored_order
             or self._shifts + shifts > SHIFTS_MAX
-            or self._names.keys() - names.keys()  # the next release may remove a class that no item has
-            # A later pickler would write a second copy of a tuple or record that is stored already.
+            # The last item of some class has gone. The base must not keep naming a class that the user may now delete.
+            or self._names.keys() - names.keys()
+            # The diff inserts a tuple or record that is stored already. Only the base's pickler is sure to refer to
+            # the stored one. Another pickler may write a copy, and a load would then make two objects.
             or not (self._has_base_pickler or self.identities.keys().isdisjoint(added.identities))
         ):
             return self._compaction(columns, growth_bytes)

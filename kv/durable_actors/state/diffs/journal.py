@@ -5,9 +5,13 @@ here. When the journal is full, container.py writes a new base and empties the j
 
 The journal is a sequence of bytes, split into pages that are one key each. The diffs come first, and zeros fill the
 rest. A new diff overwrites zeros, so a call that removes an item does not grow the store, and succeeds even if the
-store is full. With each diff, the journal's length changes by as much as the container's pickle would have:
+store is full:
 
     | header, diff | header, diff | 0 0 0 0 0 0 0 0 |
+
+With each diff, the journal's length changes by as much as the container's pickle would have. For example, a journal has
+3,000 bytes, and a call removes an item of 20 bytes. The call's diff overwrites the first zeros, 20 zeros are cut off
+the end, and the journal has 2,980 bytes.
 """
 
 from __future__ import annotations
@@ -54,7 +58,10 @@ class DiffJournal:
 
     def has_space(self, diff: bytes, growth_bytes: int) -> bool:
         """Whether the diff can be appended. `growth_bytes`: by how much the diff makes the container's pickle larger;
-        negative for smaller."""
+        negative for smaller.
+
+        All diffs must fit into the journal's new length. And the journal must not become much larger than the base,
+        as it would once the container has doubled."""
         needed_bytes = self._used_bytes + _HEADER.size + len(diff)
         new_bytes = len(self._data) + growth_bytes
         return needed_bytes <= new_bytes <= min(self.base_bytes + SPARE_BYTES_MIN, 2**31)
@@ -70,8 +77,10 @@ class DiffJournal:
         self._write(min(old_bytes, new_bytes), max(old_bytes, new_bytes), changes)
 
     def reset(self, base_bytes: int, changes: Changes, *, may_grow: bool) -> None:
-        """Empties the journal for a new base. Unless `may_grow`, the journal gives up as much as half of its space, so
-        that base and journal together take no more than before."""
+        """Empties the journal for a new base, and fills it with zeros: a 16th of the base's size, and 2 KiB more.
+
+        Unless `may_grow`, the store may be full. The journal then gets only the bytes that the old base and journal
+        leave beside the new base, and only as many pages as it had. But it always gets half of its normal size."""
         spare_bytes = base_bytes // SPARE_SHARE + SPARE_BYTES_MIN
         if not may_grow:
             left_bytes = self.base_bytes + len(self._data) - base_bytes

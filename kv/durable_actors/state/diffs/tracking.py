@@ -106,7 +106,8 @@ class TrackedContainers:
         return memo
 
     def size_bytes(self, attribute: str | None = None) -> int:
-        """Returns the size of all bases, or of one attribute's."""
+        """Returns the size of the containers as they were last written whole: those of one attribute, or with None
+        all of them."""
         if not self._tracked:
             return 0
         return sum(
@@ -124,8 +125,10 @@ class TrackedContainers:
 
     def search(self, pickled: Pickled, new_bytes: int, old_pickles: Mapping[str, Pieces]) -> bool:
         """Now and then, tracks the containers that the pickler has written. Returns whether there was one. Only for a
-        snapshot in which the attributes' pickles have changed, from `old_pickles` to a size of `new_bytes`."""
-        if new_bytes < ITEMS_MIN:
+        snapshot in which the attributes' pickles have changed, from `old_pickles` to a size of `new_bytes`.
+
+        A search is due when the pause is over, or when the state has doubled since the last search."""
+        if new_bytes < ITEMS_MIN:  # each item takes at least a byte, so no container is large enough
             return False
         old_bytes = sum(sum(map(len, pieces)) for pieces in old_pickles.values())
         if self._searched_bytes is None:
@@ -219,9 +222,10 @@ def _sharing_items(updates: dict[str, ContainerUpdate], pickled: Pickled, tables
         return set()
     entries = [value for table in tables if table.collect_uses() for _, value in table.compared_values()]
     records = [each for each in entries if kind_of(each) is TypeKind.RECORD]  # see aliases.py
-    outside = [*map(id, cpython.written_by(pickled.pickler)), *map(id, records)]
-    others_count = len(outside) - len(_FILLERS)
-    # Beside many other objects, the check costs more than diffs save. So such a container counts as sharing.
+    outside = [*map(id, cpython.written_by(pickled.pickler)), *map(id, records)]  # the rest of the state, by id
+    others_count = len(outside) - len(_FILLERS)  # without the objects with which the memo started
+    # The check visits each of those objects. If they are more than twice as many as the container's items, the check
+    # costs more than diffs save. Such a container counts as sharing, without a check.
     sharing = {path for path, x in suspects.items() if others_count > 2 * len(x.columns[0]) or x.holds_any(outside)}
     for path, update in suspects.items():  # two containers may also share an item with each other
         if added := update.added.identities:
