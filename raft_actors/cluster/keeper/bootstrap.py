@@ -48,6 +48,7 @@ def _wait_for_lost_data(context: KeeperContext, answers: Answers) -> None:
     """Shows the members as lost in `status`, and searches the nodes at intervals, because the disks may return."""
     for member_id in answers.descriptions:
         context.state.wait_for(member_id, plan.LOST)
+    context.publish()  # the search is slow if a node hangs, and a start that times out meanwhile quotes the reason
     if context.surveyor.begin_if_due(plan.LOST):
         _yield_to_existing_data(context, answers, context.surveyor.survey_again(answers))
 

@@ -187,8 +187,12 @@ def test_a_restarted_keeper_creates_no_group_after_a_recorded_start() -> None:
     """A replacement that is still empty has kept its node, so the members' nodes do not show that a group existed."""
     keeper = KeeperWithFakeMembers({each: empty(each, 1) for each in MEMBERS})
     keeper.ports.records.write_start()
+    surveyor, shown = keeper.context.surveyor, []
+    survey = surveyor.survey_again
+    surveyor.survey_again = lambda answers: shown.extend(keeper.progress()["waiting_for"].values()) or survey(answers)
     assert keeper.run_check() == {}
-    assert all("the member ran before" in why for why in keeper.progress()["waiting_for"].values())
+    during_and_after = [*shown, *keeper.progress()["waiting_for"].values()]
+    assert ["the member ran before" in why for why in during_and_after] == [True] * 2 * len(MEMBERS)
 
 
 @pytest.mark.parametrize("is_same_cluster", [True, False])
