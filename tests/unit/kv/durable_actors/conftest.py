@@ -12,6 +12,7 @@ from raft_actors.kv.calls import Calls
 from raft_actors.kv.durable_actors import advice
 from raft_actors.kv.durable_actors.calls import crashes, lifecycle, wrappers
 from raft_actors.kv.protocol import type_rules
+from raft_actors.kv.recipes import renewal
 from tests.support.kv.durable import DurableRig, PlayedHost
 from tests.support.kv.watched import WatchedServers
 
@@ -26,6 +27,7 @@ def forget_warnings() -> None:
 @pytest.fixture
 def rig(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Iterator[DurableRig]:
     rig = DurableRig(servers)
+    monkeypatch.setattr(renewal, "POLL_S", 0.02)  # each test waits for the renewal thread, which ends at a poll
     monkeypatch.setattr(wrappers, "choose_host", rig.choose_host)
     monkeypatch.setattr(Calls, "wait", rig.intercept(Calls.wait))
     with stand_ins.installed(rig, any_name=False):
