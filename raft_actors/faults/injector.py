@@ -81,7 +81,12 @@ class Subscriber:
 class Subscribers:
     """The processes that poll for orders: their last reports, and the held messages that each must deliver or drop.
 
-    Time is counted in the injector's own ticks, so a stall of its event loop makes no subscriber look asleep.
+        the process                           a rule change waits for it    its held messages are listed
+        has polled within 3 s (is *awake*)    yes                           yes
+        is paused by the injector             no                            yes
+        has been silent for 3 s               no                            no; after 60 s it is forgotten
+
+    Time is counted in the injector's own ticks, so a stall of its event loop makes no subscriber look silent.
     """
 
     def __init__(self, stands_still: Callable[[Node, int], bool]) -> None:
@@ -270,7 +275,7 @@ class FaultInjector:
         if rules:
             try:
                 fault = self._fault_log.begin(word, _target_of(rules), params, now_ns(), rules=rules, counts=before)
-            except ValueError:
+            except ValueError:  # the run has reached its limit of faults
                 self._plan.set_rules(rules_before)
                 raise
         await self._settle()
@@ -379,10 +384,10 @@ class FaultInjector:
         """
         if action == "last":  # a lasting fault, such as a pause, begins
             await self._synchronize()  # messages from before a pause must not count for rules added during it
-        done = await self._process_faults.do(action, node, *arguments)
+        result = await self._process_faults.do(action, node, *arguments)
         if action == "end_fault":
             await self._synchronize()  # a resumed process applies the rule changes that it missed
-        return done
+        return result
 
     # -- the run ------------------------------------------------------------------------------------------------------
 

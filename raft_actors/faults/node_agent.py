@@ -206,7 +206,7 @@ class NodeAgent:
 
         A member that was kept down stays down. If there is no such file, no process is killed.
         """
-        _files(self._path(member), what)
+        _files(self._path(member), what)  # raises if there is no such file
         with self._locked(member, pids) as path:
             return _flip(path, what, Random(seed))
 
@@ -219,10 +219,10 @@ class NodeAgent:
         The agent also maps each object, because Ray neither evicts nor spills a mapped object.
         """
         pinned: list[Any] = []
-        over = threading.Event()
+        fault_ended = threading.Event()
 
         def undo() -> None:
-            over.set()
+            fault_ended.set()
             pinned.clear()
 
         self._active.begin(f"store {pid}", lambda: undo, for_s)
@@ -232,7 +232,7 @@ class NodeAgent:
                 pinned.append((reference, ray.get(reference, timeout=GONE_S)))
             except RayError:
                 break  # the object store has no free space
-            if over.is_set():
+            if fault_ended.is_set():
                 pinned.clear()  # release the objects put after the fault ended
                 break
         return bool(pinned)
@@ -269,7 +269,8 @@ class NodeAgent:
         return member_path(self._data_dir, self._group, MemberId(member))
 
     def _take_lock(self, member: int) -> None:
-        """Takes the lock of the member's directory before another process has it. Raises `FaultFailed`."""
+        """Takes the lock of the member's directory. If Ray has restarted the member and the new process got the lock
+        first, kills that process too and tries again. Raises `FaultFailed`."""
         for _ in range(LOCK_TIMES):
             try:
                 self._active.begin(f"lock {member}", partial(self._lock, member), None)
@@ -308,22 +309,22 @@ def _stop(process: psutil.Process, for_s: float) -> Undo:
 
 def _slow(process: psutil.Process, for_s: float, stop_s: float, run_s: float) -> Undo:
     guard = _guard(for_s + stop_s, f"kill -CONT {process.pid}")
-    over = threading.Event()
+    fault_ended = threading.Event()
 
     def run() -> None:
         period_s = stop_s + run_s
         # Wait for the next multiple of the period, so that all slowed processes of a machine stop together.
-        while not over.wait(period_s - time.monotonic() % period_s):
+        while not fault_ended.wait(period_s - time.monotonic() % period_s):
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.suspend()
-            over.wait(stop_s)
+            fault_ended.wait(stop_s)
             _resume(process)
 
     thread = threading.Thread(target=run, name=f"slow {process.pid}", daemon=True)
     thread.start()
 
     def undo() -> None:
-        over.set()
+        fault_ended.set()
         thread.join(GONE_S)
         _resume(process, guard)
 

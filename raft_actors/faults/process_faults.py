@@ -1,11 +1,26 @@
 """The part of the fault injector that kills, pauses and slows a member's processes, or breaks its disk or node.
 
 For `kill(0)`, `ProcessFaults` finds the pids and the Ray node of member 0, asks that node's *agent* actor
-(node_agent.py) to send the signal, and logs whether the fault took effect. A *lasting* fault, such as a pause, is
-tracked until it ends. The argument `node` names a member (`0`) or its server (`"s0"`), as in the network rules.
+(node_agent.py) to send the signal, and logs whether the fault took effect. The argument `node` names a member (`0`) or
+its server (`"s0"`). The argument `only` is "peer" or "server" for one of a member's two processes, and None for both.
 
-A lasting fault has a *subject*, the thing that it affects: "run" (whether the process runs), "disk", or "store" (Ray's
-object store). The argument `only` is "peer" or "server" to affect one of a member's two processes, and None for both.
+Each action is logged as one `Fault` (fault_log.py), which goes through three steps:
+
+1. `_begin` logs the fault. `ended_ns` and `took_effect` are None.
+2. `_inject` calls the agent, and sets `took_effect`. In every case but the first, the fault ends and `_inject` raises:
+
+       the agent reports success                     True
+       the agent reports failure, or raises          False: `Faults.check` then rejects the run
+       the process was gone already (`TargetGone`)   None, which means unknown
+       the agent is silent (`FaultUnanswered`)       None
+
+3. The fault ends: `ended_ns` is set. Most faults end with step 2. A kill with `stay_down` ends at `restart`. A
+   *lasting* fault, such as a pause, stays in `_active` until `end_fault`, `expire`, `end_all`, or a newer fault with
+   the same *subject*. The subjects are "run" (whether the process runs), "disk", and "store" (Ray's object store).
+   Killing a process also ends its "run" and "disk" faults.
+
+Once a second, the injector writes the ended faults to the recorded run, each only once. So a method that has more to
+find out after a failed step 2 sets `ended_ns` back to None meanwhile.
 """
 
 from __future__ import annotations
@@ -93,7 +108,7 @@ class ProcessFaults:
         self._mutexes: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         """A lock per member, so that actions on a member run one at a time."""
         self._active: dict[tuple[str, Node], _ActiveFault] = {}
-        """Lasting faults by their subject and the process."""
+        """Lasting faults by subject and process name, such as ("run", "s0")."""
         self._down: dict[int, Fault] = {}
         """By member: the kill with `stay_down` that keeps the member down until `restart`."""
 
@@ -154,15 +169,16 @@ class ProcessFaults:
         """Lets a member that is kept down run again, and returns whether it was down. Asks all agents, because any may
         hold the member's directory lock. Raises `FaultUnanswered` if an agent that may hold the lock is silent."""
         member, asked = _member(node), list(self._agents)
-        found = await asyncio.gather(
+        answers = await asyncio.gather(
             *(self._ask(node_id, "unlock", member) for node_id in asked), return_exceptions=True
         )
-        silent = [node_id for node_id, answer in zip(asked, found, strict=True) if isinstance(answer, BaseException)]
-        # `_ask` removes a dead agent from `_agents`, and the agent's lock died with it.
-        if member in self._down and True not in found and any(node_id in self._agents for node_id in silent):
+        silent = [node_id for node_id, answer in zip(asked, answers, strict=True) if isinstance(answer, BaseException)]
+        # An agent answers True if it held the lock. If none did, a silent agent may still hold the lock, unless that
+        # agent is dead: a lock ends with its process, and `_ask` has removed a dead agent from `_agents`.
+        if member in self._down and True not in answers and any(node_id in self._agents for node_id in silent):
             raise FaultUnanswered(f"no node agent confirmed that member {member} may run again: restart it once more")
         self._end_downtime(member)
-        return True in found
+        return True in answers
 
     def _end_downtime(self, member: int) -> None:
         if (fault := self._down.pop(member, None)) is not None:
@@ -211,7 +227,11 @@ class ProcessFaults:
     # -- what lasts ---------------------------------------------------------------------------------------------------
 
     async def last(self, node: Node, kind: str, for_s: float, only: str | None, *arguments: Any) -> bool:
-        """Begin a fault that lasts: pause, slow, fail_disk, fill_object_store."""
+        """Begins a lasting fault, one of `LASTING`, after ending the processes' earlier fault with the same subject.
+
+        The fault is noted as active before the agent is called. So if that call fails halfway, for example with only
+        one of two processes stopped, `_end` finds the fault and has the agent undo it.
+        """
         subject, action = LASTING[kind]
         processes = await self._processes(node, only if subject == "run" else "peer")
         if subject == "store":
@@ -226,7 +246,7 @@ class ProcessFaults:
 
         note_as_active()
         try:
-            done = await self._inject(fault, processes, action, for_s, *arguments, ends=False)
+            answer = await self._inject(fault, processes, action, for_s, *arguments, ends=False)
         except BaseException:
             fault.ended_ns = None  # the fault ends only when any partial effect is undone
             with contextlib.suppress(FaultFailed):
@@ -235,15 +255,15 @@ class ProcessFaults:
         if subject == "disk":
             fault.took_effect = None  # unknown until the process tries to write
         if subject == "run":  # a busy machine may stop the process a second late; the fault begins then
-            fault.began_ns = now_ns() - int(done)  # the agent has returned the nanoseconds since its first signal
-            note_as_active()
+            fault.began_ns = now_ns() - int(answer)  # the agent has returned the nanoseconds since its first signal
+            note_as_active()  # again, so that the expiry counts from the corrected beginning
         return True
 
     async def end_fault(self, node: Node, kind: str) -> bool:
         """Ends the node's fault of this kind. Returns whether it was still active."""
         subject, _ = LASTING[kind]
-        meant = _process_names(node, None if subject == "run" else "peer")
-        return await self._end(subject, [each for each in meant if self._find(kind, each) is not None])
+        targets = _process_names(node, None if subject == "run" else "peer")
+        return await self._end(subject, [each for each in targets if self._find(kind, each) is not None])
 
     async def _end(self, subject: str, nodes: Iterable[Node]) -> bool:
         """Ends these nodes' faults with this subject. Returns whether any was still active."""
@@ -251,7 +271,9 @@ class ProcessFaults:
         if not ended:
             return False
         pids = [active.process.pid for active in ended]
-        ago_ns = None  # how long ago the fault ended, according to the agent; 0 if this call ends it
+        # The agent says how long ago the fault ended: 0 if this call ends it, more if it has expired, and None if the
+        # agent has no such fault. Without a number, the log records the present time as the end.
+        ago_ns = None
         await self._check_disks(ended)
         try:
             ago_ns = await self._ask(ended[0].process.node_id, "end", subject, *pids, within_s=END_S)
@@ -267,6 +289,7 @@ class ProcessFaults:
                 if await self._ask(process.node_id, "is_gone", process.pid, within_s=DISK_CHECK_TIMEOUT_S):
                     fault.took_effect = True
 
+        # The key "refused" marks a fault that the agent did not inject (`_inject`).
         failed = [each for each in active if each.fault.kind == "fail_disk" and "refused" not in each.fault.params]
         await asyncio.gather(*(check(each.fault, each.process) for each in failed))
 
@@ -286,7 +309,8 @@ class ProcessFaults:
             if now_ns() >= active.until_ns:
                 async with self._mutexes[_member(node)]:
                     if self._active.get((subject, node)) is active:
-                        with contextlib.suppress(FaultFailed):  # the guard process ended the fault, or the node died
+                        # If the agent is dead, a pause or disk failure has ended anyway (node_agent.py says how).
+                        with contextlib.suppress(FaultFailed):
                             await self._end(subject, [node])
 
     async def end_all(self) -> None:
@@ -313,16 +337,14 @@ class ProcessFaults:
     async def _inject(
         self, fault: Fault, processes: Mapping[Node, _Process], action: str, *arguments: Any, ends: bool = True
     ) -> Any:
-        """Has the machine's agent run the action, and records whether it took effect. Raises `FaultFailed` if not.
-
-        If the process was already gone (`TargetGone`), there was no fault: the caller learns that, and the run stays
-        valid. The run also stays valid if the action's outcome is unknown.
+        """Has the machine's agent run the action, and returns the agent's answer. Raises `FaultFailed` unless the
+        action took effect; the module docstring lists the cases.
 
         `ends` is False for a fault that continues after the action, such as a pause.
         """
         pids = [process.pid for process in processes.values()]
         try:
-            done = await self._ask(_node_id_of(processes), action, *arguments, *pids)
+            answer = await self._ask(_node_id_of(processes), action, *arguments, *pids)
         except FaultUnanswered:
             fault.ended_ns = now_ns()
             raise
@@ -330,15 +352,15 @@ class ProcessFaults:
             fault.ended_ns, fault.params["refused"] = now_ns(), str(rejection)
             fault.took_effect = None if isinstance(rejection, TargetGone) else False
             raise
-        fault.took_effect = bool(done)
-        if ends or not done:
+        fault.took_effect = bool(answer)  # an agent reports failure as False or 0
+        if ends or not answer:
             fault.ended_ns = now_ns()
-        if not done:
+        if not answer:
             raise FaultFailed(
                 f"{fault.kind} {fault.target}: the fault had no effect; check the target with `raft-kv status`, and "
                 "try again"
             )
-        return done
+        return answer
 
     async def _ask(self, node_id: str, action: str, *arguments: Any, within_s: float = AGENT_S) -> Any:
         try:

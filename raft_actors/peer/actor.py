@@ -358,7 +358,7 @@ class _Node:
 
     def write_stopped(self, reason: str) -> None:
         """Write the STOPPED file, unless another directory has replaced ours: its member may be running."""
-        if self._opened_id in (None, self.peek()):
+        if self._opened_id in (None, self.peek()):  # None: opening has failed, so there is no id to compare
             write_stopped(self._path, reason)
 
     def clear_stopped(self) -> None:

@@ -12,7 +12,17 @@ A member rejects callers in three cases:
 - The generation is *pending*: not yet restorable, because its first snapshot is not in the bucket. The leader learns
   from a step that this is over, and the other members learn it by asking each other.
 - The group is *superseded*: another cluster has taken the archive over. A member that knows this tells the others.
-- The group shuts down, and rejects only writes: `reject_writes`, then `end`, then steps until `has_ended`.
+- The group shuts down, and rejects only writes.
+
+A shutdown (`UploadDaemon.end`) runs like this on the leader:
+
+1. `reject_writes` sets the time until which writes are rejected.
+2. `end` sets `is_ending`, and requests the upload of the whole log.
+3. A step reports that the log is flushed and that the archive records a clean shutdown. `stepped` sets `has_ended`.
+4. `is_ending` is cleared, at once or after a last snapshot is uploaded or has failed. Stepping down clears it too.
+
+If the member still runs at the time from step 1, the shutdown was interrupted. Writes resume, and the next step clears
+both flags and retracts the clean shutdown.
 """
 
 from __future__ import annotations
@@ -344,6 +354,7 @@ class ArchiveControl:
         if self.term is None or self._due_ms is None:
             return None
         is_requested = self.is_ending or (self._wanted_index > self.flushed_index and not self.has_ended)
+        # A step that was not requested waits until writes resume. Outside a shutdown, that time is in the past.
         return max(self._due_ms, 0 if is_requested else self._writes_resume_ms)
 
     def begin_step(self, now_ms: int) -> UploadOrder | None:
@@ -367,7 +378,7 @@ class ArchiveControl:
         """Handle the end of a step."""
         self._step_began_ms = None
         self._schedule(progress.due_ms)
-        if self.term is None:
+        if self.term is None:  # this peer stopped uploading during the step
             return
         self._owner, self._snapshot_floor = progress.owner, progress.snapshot_floor
         self._settings = progress.settings
@@ -375,7 +386,7 @@ class ArchiveControl:
         if progress.retention_warning and self._retention_warning is None:
             self._retention_warning = progress.retention_warning
             self._ports.note("archive", {"index": progress.flushed_index, "warning": progress.retention_warning})
-        if progress.flushed_index:  # until then a new uploader knows nothing of the lag
+        if progress.flushed_index:  # a new uploader reports 0 at first, and knows nothing of the lag yet
             self._caught_up_ms = max(self._caught_up_ms, progress.current_ms)
         if self.is_ending and progress.has_ended and progress.flushed_index >= self._wanted_index:
             # The clean shutdown is recorded. Steps continue only for a last snapshot, until one of them fails.

@@ -51,7 +51,15 @@ _MEANING: Final = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiskBudget:
-    """The sizes from which a member's disk limits are computed. All fields are bytes."""
+    """The sizes from which a member's disk limits are computed. All fields are bytes.
+
+    For example, in MiB: `free` and `usable` are 300, the reserve is 32, and the next snapshot will take 100. Then
+
+        needed       100 + 3 * 32     = 196    the pressure is LOW, because 300 is less than twice as much
+        for_growth   (300 - 196) / 2  =  52    the limit of ordinary writes
+        for_exempt   300 - 32 / 2     = 284    the limit of exempt writes
+        for_entries  300 - 32 * 3 / 8 = 288    the limit of urgent writes
+    """
 
     free: int
     """What the member can still write, its reserve included."""
@@ -109,7 +117,8 @@ class DiskBudget:
 
     @property
     def for_entries(self) -> int:
-        """Bytes available for entries of any class. Some space stays free for votes and new terms."""
+        """Bytes available for entries of any class. Some space stays free for votes and new terms: 3/8 of the reserve
+        if the unfinished snapshot's file counts as free, and 1/16 of the reserve without that file."""
         return min(self.free + self.unfinished - self.reserve * 3 // 8, self.free - self.reserve // 16)
 
 
@@ -167,10 +176,11 @@ class Capacity:
             # The disk is the tighter limit if its pressure is higher, or is equal with less space for growth.
             is_disk = (disk.pressure, -disk.for_growth) > (pressure, -free_bytes[_ORDINARY])
             free_bytes = list(map(min, free_bytes, (disk.for_growth, disk.for_exempt, disk.for_entries)))
+            # A member that has declined an entry is FULL until that entry would fit.
             pressure = Pressure.FULL if declined > max(0, free_bytes[_URGENT]) else max(pressure, disk.pressure)
         self.pressure, self.free_space = pressure, None
         spare_bytes = free_bytes[_ORDINARY] - self._ample_bytes if pressure is Pressure.OK else 0
-        self.ample_while = range(log_bytes, log_bytes + spare_bytes // 2)
+        self.ample_while = range(log_bytes, log_bytes + spare_bytes // 2)  # empty without spare bytes
         if pressure is not Pressure.OK or free_bytes[_ORDINARY] < self._ample_bytes:
             self.free_space = FreeSpace(
                 ordinary_bytes=max(0, free_bytes[_ORDINARY]),

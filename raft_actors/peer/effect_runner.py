@@ -177,7 +177,10 @@ class Queues:
 
 class EffectRunner:
     """Implements the engine's `Ports` (environment.py), on the engine thread. Each method queues a job, or runs it at
-    once if it is small and waits for no other thread (work_queues.py)."""
+    once if it is small and waits for no other thread (work_queues.py).
+
+    A result comes back as a job in the engine's inbox. A message for the application is dropped while none is attached.
+    """
 
     def __init__(
         self,
@@ -197,14 +200,21 @@ class EffectRunner:
         self.failed = failed
 
     def write(self, persist: Persist) -> None:
+        """Queue a write to the log; `engine.written` follows.
+
+        This wakes no thread. After releasing the engine's mutex, the engine thread wakes the disk daemon, or does the
+        write itself (`afterwards` in work_queues.py).
+        """
         if self._trace is not None:
             self._trace(f"write {persist.seq}: {', '.join(type(record).__name__ for record in persist.records)}")
         self._queues.writes.append(persist)
 
     def compact(self, to: LogIndex) -> None:
+        """Queue the removal of the log up to `to`, behind the earlier writes; `engine.compacted` follows."""
         self._queues.writes.append(Compact(to=to))
 
     def call(self, rpc_id: RpcId, envelope: Envelope) -> None:
+        """Send a Raft request to a peer; `engine.call_ended` follows, with the reply or with None."""
         if self._trace is not None:
             self._trace(f"call {rpc_id} to member {envelope.to}: {_describe(envelope.message)}")
         queues, transport, message = self._queues, self._transport, envelope.message
@@ -219,6 +229,7 @@ class EffectRunner:
         )
 
     def answer(self, request_id: RequestId, envelope: Envelope | None) -> None:
+        """Pass a reply to the thread that waits with a peer's request in `Runtime.receive`. None rejects it."""
         if self._trace is not None:
             self._trace(
                 "reject a request" if envelope is None else f"answer {envelope.to}: {_describe(envelope.message)}"
@@ -226,6 +237,7 @@ class EffectRunner:
         self._queues.waiting.resolve(request_id, envelope)
 
     def apply(self, call: ApplyCall) -> None:
+        """Send committed entries to the application; `engine.applied` follows, with None if the link breaks."""
         queues, link = self._queues, self._queues.application
         if link is None:
             return
@@ -239,16 +251,19 @@ class EffectRunner:
         queues.applies.put(lambda: link.apply(call, ended), direct=is_small and link.has_space)
 
     def cut_application(self) -> None:
+        """Close the link to the application, which will attach again."""
         link, self._queues.application = self._queues.application, None
         if link is not None:
             link.close()
 
     def term_lost(self, news: application_messages.TermLost) -> None:
+        """Tell the application that this peer no longer leads, so the outcome of its open proposals is unknown."""
         link = self._queues.application
         if link is not None:
             self._queues.applies.put(lambda: link.term_lost(news))
 
     def invite(self, to: MemberId, directory_id: DirectoryId) -> None:
+        """Send the genesis to a member that may be new and empty (membership.py); `invitations.ended` follows."""
         queues, transport = self._queues, self._transport
         data = encode_join(Join(directory_id=directory_id, genesis=self._genesis))
 
@@ -258,24 +273,30 @@ class EffectRunner:
         queues.calls.put(lambda: transport.call(to, "join", data, ended))
 
     def others_changed(self, others: tuple[MemberId, ...]) -> None:
+        """Have the transport look up the members of a new configuration."""
         self._transport.know(others)
 
     def report_hashes(self, to: MemberId, report: HashReport) -> None:
+        """Send state hashes to a peer (state_hash.py). The call's outcome is ignored."""
         data, transport = HASH_REPORT.encode(report), self._transport
         self._queues.calls.put(lambda: transport.call(to, "report_hashes", data, lambda _: None))
 
     def wake_uploader(self) -> None:
+        """Have the upload thread check whether a step is due (upload_daemon.py)."""
         self._queues.uploader.wake()
 
     def report_archive(self, archive: application_messages.ArchiveState) -> None:
+        """Send the archive's state to the application."""
         link = self._queues.application
         if link is not None:
             self._queues.applies.put(lambda: link.report_archive(archive), direct=link.has_space)
 
     def announce_superseded(self, to: MemberId, notice: SupersededNotice, ended: Callable[[bool], None]) -> None:
+        """Tell a peer that another cluster owns the archive. `ended` gets whether the peer has stored the notice."""
         self._ask_yes_or_no(to, "supersede", SUPERSEDED_NOTICE.encode(notice), ended)
 
     def ask_is_restorable(self, to: MemberId, ended: Callable[[bool], None]) -> None:
+        """Ask a peer whether it knows that the group can be restored from the archive. `ended` gets the answer."""
         self._ask_yes_or_no(to, "is_restorable", self._genesis.cluster_id, ended)
 
     def _ask_yes_or_no(self, to: MemberId, method: str, data: bytes, ended: Callable[[bool], None]) -> None:
@@ -288,11 +309,13 @@ class EffectRunner:
         queues.calls.put(lambda: transport.call(to, method, data, answered))
 
     def ask_application(self, asked: application_messages.AskSlice) -> None:
+        """Request a slice of the application's state, for a snapshot. The slice arrives at `Runtime.slice_arrived`."""
         link = self._queues.application
         if link is not None:
             self._queues.applies.put(lambda: link.ask_slice(asked))
 
     def ask_peer(self, to: MemberId, job: int, request: SliceRequest) -> None:
+        """Request a slice of a peer's snapshot file. `_fetched` handles the result."""
         queues, transport, data = self._queues, self._transport, SLICE_REQUEST.encode(request)
 
         def ended(fetched: Fetched) -> None:
@@ -301,29 +324,38 @@ class EffectRunner:
         queues.calls.put(lambda: transport.fetch(to, data, ended))
 
     def file(self, order: FileOrder) -> None:
+        """Have the snapshot daemon write, name or delete a snapshot file; `engine.filed` follows."""
         self._queues.files.put(order)
 
     def save_ended(self, number: int, answer: SaveAnswer) -> None:
+        """Answer the caller that requested a snapshot."""
         self._queues.waiting.resolve(number, answer)
 
     def proposal_ended(self, proposal_id: int, answer: application_messages.ProposeAnswer) -> None:
+        """Tell the proposer that its entry was appended, or why not. An appended entry is not yet committed."""
         self._queues.waiting.resolve(proposal_id, answer)
 
     def read_ended(self, read_id: int, answer: application_messages.ReadAnswer) -> None:
+        """Answer the caller that waits to read."""
         self._queues.waiting.resolve(read_id, answer)
 
     def answered(self, answer: Answer) -> None:
+        """Pass the core's answer to the caller that waits in `Runtime.ask`."""
         self._queues.waiting.resolve(answer.question_id, answer)
 
     def tick_soon(self) -> None:
+        """Move the engine's next tick forward, to `TICK_S` after the previous tick, or to now if that has passed."""
         at_s = max(time.monotonic(), self._queues.ticked_s + TICK_S)
         if at_s < self._queues.tick_at_s:
             self._queues.tick_at_s = at_s
             self._queues.inbox.wake()
 
     def timers_changed(self, *, is_redrawn: bool = False) -> None:
-        # A follower draws a new timeout at every append, and about every second one is shorter. That needs no wake-up:
-        # the timer daemon never sleeps longer than the shortest election timeout while a deadline is set.
+        """Wake the timer daemons, unless the election timer has only drawn a shorter random timeout (`is_redrawn`).
+
+        A follower draws a new timeout at every append. The new deadline is at least the shortest election timeout away,
+        and the timer daemon never sleeps longer than that while a deadline is set. So the daemon wakes in time anyway.
+        """
         if not is_redrawn:
             self._queues.wake_timers()
 

@@ -9,7 +9,7 @@ queues the write, and puts the reply into the *outbox*, which holds each message
 durable. The disk later calls `written`, and the outbox releases the reply.
 
 Each added duty has a helper class in a file of its own. The engine passes events to these helpers, and polls them in
-`tick`.
+`tick`. The helper `feed` (feed.py) delivers the entries; `feed.epoch` is None while no application is attached.
 
 In production the threads of runtime.py call the engine, one at a time. The simulator calls the same class directly.
 """
@@ -502,6 +502,7 @@ class PeerEngine:
         self.election_timer.restart(timer_id, self._clock.now_ms(), rank=rank)
         after = self.election_timer.deadline
         if before is None or after is None or after.at_ms < before.at_ms:
+            # Without a rank the timeout is random and long. With a rank it may be only 10 ms, and needs a wake-up.
             self._ports.timers_changed(is_redrawn=before is not None and rank is None)
 
     def _send_released(self, messages: list[Outgoing]) -> None:

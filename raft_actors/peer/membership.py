@@ -175,6 +175,7 @@ class Invitations:
             return
         for progress in leading.progress.values():
             member_id = progress.member_id
+            # A member that has never been invited is due at once.
             due = now_ms - self._invited_ms.get(member_id, now_ms - INTERVAL_MS) >= INTERVAL_MS
             silent = now_ms - progress.last_answer_ms >= SILENT_MS
             if silent and due and self._under_way.get(member_id) != progress.directory_id:

@@ -133,6 +133,8 @@ class Peer:
     # -- bring-up -----------------------------------------------------------------------------------------------------
 
     def _run_bring_up(self) -> None:
+        """Open the directory. Retry while another process holds its lock or the disk fails, until `kill`. Any other
+        error, such as a damaged log or a STOPPED file, fails the peer."""
         lock_backoff, io_backoff = Backoff(*LOCK_RETRY_S), Backoff(*IO_RETRY_S)
         while not self._kill_requested.is_set():
             try:
@@ -214,6 +216,8 @@ class Peer:
         others = tuple(member.member_id for member in state.configurations.others(self._options.member_id))
         hello = Hello(cluster_id=genesis.cluster_id, sender=self._options.member_id, incarnation=recovered.incarnation)
         archive = self._options.archive
+        # The member must wait for the archive's first snapshot if this launch has a `pending_id`, unless the COUNTS
+        # file holds the same id: then the member has learned before its restart that the group is restorable.
         is_pending = archive is not None and archive.pending_id not in (None, self._restorable_id)
         self.runtime = Runtime(
             state=state,

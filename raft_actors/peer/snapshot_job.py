@@ -125,6 +125,8 @@ class Job:
             return None
         if self.meta is None and slice_.last.index > stored_index:  # the first slice of our own application
             self.meta, self._name_after_seq = snapshot_of(self._state, slice_.last), self._state.write_seq
+        # The state is useless if our log cannot place it (`meta` is still None), if it is not the state that this job
+        # began with, or if a stored snapshot covers it already.
         if self.meta is None or slice_.last != self.meta.last or slice_.last.index <= stored_index:
             return f"the state after {slice_.last} is of no use here"
         if len(data) != slice_.size or (slice_.size == 0 and not slice_.ends):

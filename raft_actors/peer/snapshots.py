@@ -6,14 +6,19 @@ or a full disk calls for a snapshot. core/snapshotting.py decides what a durable
 Every member takes a snapshot of its own application when its log has grown enough, and fetches a snapshot when a leader
 offers it (Raft §7). Either is a *job*, and both proceed alike: request the *slices* (byte ranges of the state) in
 order, write each to a temporary file, give the complete file its final name, and tell the core. The storage writes one
-file at a time, so there is one job at a time.
+file at a time, so there is one job at a time. A job ends in `filed`, when the snapshot daemon reports on its file:
+
+    NAMED                       success: the core gets the snapshot, and the callers that it satisfies get `Saved`
+    ENDED, job abandoned        the job failed earlier (`_give_up`), yielded to an offer, or was no longer needed
+    ENDED, job not abandoned    the file could not be written, so the job fails now
 
 Why this is safe, and always makes progress:
 
 - A local snapshot stands for a prefix of the log. Its first slice names the last applied entry, and it gets a
   `SnapshotMeta` only if that entry is committed here, held by our log, and above every snapshot we have.
-- A file gets its name only once all writes issued up to that first slice are durable: they include the term in which
-  its entries were committed. For an offered snapshot, the core names the write to wait for.
+- A file gets its name only once all log writes issued up to that first slice are durable. Otherwise a crash could leave
+  a snapshot with entries of term 5 on a disk whose stored term is still 4. For an offered snapshot, the core names the
+  log write to wait for.
 - Late and duplicate messages change nothing: only the requested slice of the current job is accepted, and reports of
   finished jobs are ignored.
 - Every job ends. A job that receives nothing for STALL_TIMEOUT_MS is abandoned, whatever the application or the other
@@ -249,7 +254,7 @@ class SnapshotManager:
         return None
 
     def durable(self) -> None:
-        """Give the file its name if it is ready. Called when a log write or a slice reaches the disk."""
+        """Give the file its name if it is ready. Called when a log write has become durable."""
         if self._job is not None:
             self._job.name_if_ready()
 

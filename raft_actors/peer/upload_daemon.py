@@ -111,8 +111,13 @@ class UploadDaemon:
     def end(self, timeout_s: float, closed_s: float, *, verifies: bool) -> bool:
         """Record a clean shutdown in the archive, if this peer leads. Returns whether that was done.
 
-        Writes are rejected for `closed_s`. Once a majority has confirmed the leadership, the whole log is uploaded.
-        Raises `FlushFailed` if that takes longer than `timeout_s`, and `Superseded`.
+        Writes are rejected for `closed_s`. Once a majority has confirmed the leadership, the whole log is uploaded
+        (archiving.py lists the steps). The call ends in one of four ways:
+
+            True           the archive records the clean shutdown
+            False          this peer is not the confirmed leader, steps down, or stops; or the shutdown is interrupted
+            `FlushFailed`  the upload takes longer than `timeout_s`
+            `Superseded`   another cluster has taken the archive over
         """
         archive, now_ms, deadline_s = self._archive, self._runtime.engine.now_ms, time.monotonic() + timeout_s
         with contextlib.suppress(_Stopped):

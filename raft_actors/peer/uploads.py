@@ -121,7 +121,7 @@ class Uploads:
         archive, now_ms = self._archive, self._engine.now_ms
         order, due_ms = self._on_engine_thread(lambda: (archive.begin_step(now_ms()), archive.due_ms()))
         if order is None:
-            if due_ms is None:
+            if due_ms is None:  # this peer does not upload any more
                 self.close()
             return due_ms
         try:
@@ -141,7 +141,8 @@ class Uploads:
             return archive.due_ms()
 
         due_ms = self._on_engine_thread(report)
-        return now_ms() if due_ms is None else due_ms  # one more step closes the uploader
+        # If this peer has just stopped uploading, ask for one more call at once, which closes the uploader above.
+        return now_ms() if due_ms is None else due_ms
 
     def close(self) -> None:
         """Abandons the upload in progress, and its open snapshot."""

@@ -134,7 +134,7 @@ class Incarnations:
         starts = self._starts.setdefault(sender, {})
         if starts.get(incarnation.directory_id, 0) >= incarnation.start_count:
             return None
-        is_first = not starts
+        is_first = not starts  # the first process that we hear from replaces none that we know of
         starts[incarnation.directory_id] = incarnation.start_count
         if len(starts) > DIRECTORIES_REMEMBERED:
             del starts[next(iter(starts))]

@@ -86,8 +86,10 @@ class LogState:
             case HardState():
                 self._set_hard_state(record)
             case Truncate(from_index=index) if self.is_cut and 0 < index <= self.base.index:
-                # The truncation reaches into files that were compacted away, so the term of the new last entry is
-                # unknown. The snapshot covers the entries that follow, too; or a reset follows.
+                # The truncation reaches into files that were compacted away. For example, the first file that is left
+                # begins after entry 100, and truncates from entry 90. The base becomes entry 89, whose term was in a
+                # removed file, so term 0 stands in. The snapshot covers entry 100, so recovery.py can later replace
+                # this base. Only the base at index 0, the genesis, really has term 0.
                 self.base, self.entries = EntryId(Term(0), LogIndex(index - 1)), []
                 self.base_is_known = index == 1
             case Truncate(from_index=index):

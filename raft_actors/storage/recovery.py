@@ -190,8 +190,8 @@ def recover(directory: DataDirectory) -> RecoveredLog:
     numbers = segment_numbers(directory)
     found = find_snapshot(directory)
     log = RecoveredLog(number=max(numbers, default=0), snapshots=found)
-    after_head: list[SegmentHeader] = []
-    chain: list[Segment] = []
+    after_head: list[SegmentHeader] = []  # the headers of half-created files, whose opening is incomplete
+    chain: list[Segment] = []  # the log's files, from the first to the head; empty if no file is valid
     has_torn_header = False
     # Search for the head, from the newest file down.
     for number in reversed(numbers):
@@ -208,7 +208,8 @@ def recover(directory: DataDirectory) -> RecoveredLog:
             has_torn_header = True
     if has_torn_header:
         # The start counter in an unreadable header may have been announced, and must not be used again. Each start
-        # creates a file, so count one start for every file number after the head.
+        # creates a file, so count one start for every file number after the head. For example, the head is file 6, of
+        # start 4, and files 7 and 8 are unreadable. They may be of starts 5 and 6, so the present start gets number 7.
         head_number, count = (chain[-1].number, log.start_count) if chain else (0, 0)
         log.start_count = max(log.start_count, count + log.number - head_number)
     _require_continued_files(directory, after_head, chain)
@@ -244,7 +245,9 @@ def _continue_snapshot(directory: DataDirectory, log: RecoveredLog, chain: list[
     except ImpossibleRecord as rejection:
         first = chain[0].name if chain else segment_name(1)
         raise _unreachable(directory, found, first, state.base.index, str(rejection)) from rejection
-    if not state.base_is_known:  # the log holds the snapshot's last entry, so the snapshot covers its first entry too
+    if not state.base_is_known:
+        # A truncation has left the base without a term (log_state.py), so make the first entry the base. That entry
+        # may go: no reset was needed, so the log holds the snapshot's last entry, and the first entry is no later.
         state.compact(LogIndex(state.base.index + 1))
     state.is_cut = False
 
@@ -313,7 +316,7 @@ def _header_of(segment: Segment) -> SegmentHeader:
 
 def _require_continued_files(directory: DataDirectory, after_head: list[SegmentHeader], chain: list[Segment]) -> None:
     """Raises `LogDamaged` if a half-created file continues a missing file: that file was already durable."""
-    known = {0} | {segment.number for segment in chain}
+    known = {0} | {segment.number for segment in chain}  # the log's very first file continues "segment 0"
     if chain:
         known.add(_header_of(chain[0]).continues.segment)  # gone in a compaction, or 0
     for header in after_head:
@@ -434,7 +437,8 @@ class _Walk:
     def _mark_here(self, position: Position) -> None:
         """Note that everything before `position` was synced: what was replayed so far is no longer pending."""
         log = self._log
-        # At the header's end, this file has added nothing yet: keep the position that the header continues.
+        # A mark right after the header shows no data in this file. `continues` then stays in the earlier file, so that
+        # a file which holds only a header and a mark becomes void, and idle starts do not pile up files.
         if position.offset != self._segment.header_end or position.segment != self._segment.number:
             log.continues = position
         log.hard_state, log.before, log.pending = log.state.hard_state, log.state.last, []

@@ -16,8 +16,11 @@ old cluster's, and neither cluster accepts the other's messages.
 **A crash** at any moment leaves the path either unchanged or holding the complete restored directory. All writes go
 through `Storage`, the term last: a directory without a term is incomplete (`is_restored`). Once complete and synced,
 the directory is read back as a start would read it, then renamed, and the rename is synced. The next attempt removes
-anything left under the temporary name. There is one exception: after the old directory is quarantined and before the
-rename, nothing is at the path and the directory beside it is complete. The next attempt then only renames it.
+anything left under the temporary name.
+
+There is one exception. If the member's old directory is at the path, that directory is *quarantined* (renamed away)
+between steps 4 and 5. A crash right then leaves nothing at the path, and a complete directory under the temporary name.
+The next attempt only renames the complete directory.
 """
 
 from __future__ import annotations
@@ -109,6 +112,7 @@ class RestoreWriter:
 
         `origin`: the old cluster's genesis. `slots`: the new group's slots, including the restored member's.
         `snapshot`: describes the state to be written; None if there is no snapshot and the entries begin at index 1.
+        `files`: a test's simulated file system, or None for the real one. Only on the real one are leftovers removed.
         """
         assert target.member_id in slots, f"member {target.member_id} is restored, but is not among {slots}"
         self._target, self._files = target, files
@@ -151,7 +155,7 @@ class RestoreWriter:
         for portion in _write_groups(entries):
             storage.write([Append(entries=portion)])
             last, stamp_ms = portion[-1].id, portion[-1].stamp_ms
-        term = Term(max(term, last.term, 1))
+        term = Term(max(term, last.term, 1))  # at least 1, because term 0 marks an incomplete directory
         if first is not None:
             last = EntryId(term, LogIndex(last.index + 1))
             storage.write([Append(entries=(Entry(id=last, payload=first, stamp_ms=stamp_ms),))])

@@ -370,6 +370,7 @@ class SnapshotRecords:
         """Returns the record at offset `at`, whose CRC starts from `chain`. Raises the error of `damaged`."""
         length = read_length(read_all(self._files, self._descriptor, FRAME_BYTES, at))
         body_bytes_left = self._size - at - FRAME_BYTES
+        # The file is cut short: not even an empty record fits, or a record of a plausible length does not.
         if body_bytes_left < 0 or (length is not None and body_bytes_left < length <= body_bytes_max):
             raise self.damaged(at, f"the file ends at byte {self._size}, within a record or before its last")
         if length is None or length > body_bytes_max:

@@ -21,12 +21,12 @@ its name synced, all before its first group.
 
 **A start** reads (recovery.py) and then always makes a new segment, in steps each of which is durable before the next:
 
-1. the header, with its name: the new start counter, and `continues`, the last mark found. From there on the older files
-   are void, so the torn bytes there are never judged again. The same sync of the directory makes a new name of the
-   newest snapshot durable (snapshots.py);
-2. the group after that mark, if it is complete, written again: it was read from the page cache, which a power cut
-   empties, and syncing the old file would not help if an earlier sync failed;
-3. a synced mark. Then `open` returns; only then may the member reveal the recovered state or the start counter.
+1. Write the header, and sync it and the file's name. The header holds the new start counter, and `continues`, the
+   position of the last mark found. All later bytes of the older files are void, so torn bytes are never judged again.
+   The newest snapshot gets a new name too, which the same sync of the directory makes durable (snapshots.py says why).
+2. Write the group after that mark again, if the group is complete. Recovery may have read it from the page cache, which
+   a power cut empties. Syncing the old file would not help: after a failed sync, a later one falsely reports success.
+3. Write a synced mark. Then `open` returns; only then may the member reveal the recovered state or the start counter.
 
 A crash during a start is harmless:
 
@@ -45,9 +45,13 @@ file behind, not many.
 
 **Compaction** removes the segments before one that begins at or below a durable snapshot's index, because a start can
 read from that segment on (recovery.py). Which of the earlier segments are left, or come back, makes no difference; so
-no removal is synced. If the snapshot covers the whole log, the last segment may still hold a large group, or follow
-files of entries that were truncated since. The next segment is then created and marked, as by an idle start, and all
-earlier ones are removed.
+no removal is synced. If the snapshot covers the whole log, that rule can still leave much on the disk, in two cases:
+
+- The last segment is full, for example with one large group.
+- The last segment begins after entry 120, but the log was since truncated to end at 100, the snapshot's index. So the
+  segment before it has to stay too.
+
+In both cases a new segment is created and marked, as by an idle start, and all earlier segments are removed.
 """
 
 from __future__ import annotations
@@ -241,7 +245,7 @@ class FileStorage:
         for name in snapshots.values():
             if name.index < to:
                 self._remove(name.file)
-        # The removals come first: they make free space for the new segment on a full disk.
+        # The two cases at the end of the module docstring. The removals above make space for the new segment.
         if to == self._state.last.index and (self._is_segment_full or self._log_files[-1].before.index > to):
             self._next_segment(self._state.hard_state, self._state.last)
             self.mark_synced()

@@ -157,18 +157,18 @@ class FaultyWire:
         """Delivers a delayed request, or a duplicate of it."""
         if call.over or call.answered or self.closed:
             return
-        first, call.begun = not call.begun, True
+        is_first_delivery, call.begun = not call.begun, True
         try:
             future = call.begin()
         except Exception as rejection:  # `send` has returned, so its caller cannot catch this
             future = failed(rejection)
-        if first:
+        if is_first_delivery:  # a duplicate's answer is dropped
             future.add_done_callback(partial(self._answered, call))
 
     def _answered(self, call: _Call, future: Future[Any]) -> None:
         """Sends the real call's answer back through the rules, as the reply."""
         call.answered = True
-        if future.exception() is not None:
+        if future.exception() is not None:  # a failure bypasses the rules
             self._end(call, future)
             return
         message = Message(call.dst, self.node, call.method, Part.REPLY)
@@ -179,8 +179,8 @@ class FaultyWire:
     def _end(self, call: _Call, future: Future[Any]) -> None:
         """Passes the outcome to the caller, at most once."""
         with self._changed:
-            first, call.over = not (call.over or self.closed), True
-        if first:
+            caller_waits, call.over = not (call.over or self.closed), True
+        if caller_waits:
             call.ended(future)
 
     def _lose(self, call: _Call) -> None:
@@ -279,7 +279,7 @@ class _Subscriber:
     def _is_connected(self) -> bool:
         """Whether Ray is connected. Forgets an injector that was found over an earlier connection."""
         present = connection()
-        if present is not None and self._connection not in (None, present):
+        if present is not None and self._connection not in (None, present):  # the process has reconnected to Ray
             self._forget()
         self._connection = present or self._connection
         return present is not None
@@ -318,7 +318,7 @@ class _Subscriber:
         return True
 
     def _obey(self, orders: Orders) -> None:
-        if not self._version:
+        if not self._version:  # these are this injector's first orders
             self._wire.seed(orders.seed)
         if orders.version != self._version:
             self._wire.set_rules(orders.rules)
