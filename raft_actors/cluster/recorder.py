@@ -201,6 +201,7 @@ class RunRecorder:
     def _collect(self) -> None:
         """Fetches each peer's new events, its own recorded rows and its status, and writes them to the run."""
         peers = peers_of(self._group)
+        # A peer sends what follows the (process, number) that it is given. (0, 0) names no process, so it sends all.
         events = {each: begin(peer, "events", *self._newest_event.get(each, (0, 0))) for each, peer in peers.items()}
         clocks = {each: self._clock_of(each, peer) for each, peer in peers.items()}
         rows = {
@@ -231,12 +232,13 @@ class RunRecorder:
         clock, boots = self._writer.clock, set()
 
         def theirs() -> int:
+            """Reads the member's clock, and notes the boot id of the member's machine in `boots`."""
             boot, time_ns = ray.get(peer.run_time.remote(clock), timeout=ANSWERED_S)
             boots.add(boot)
             return int(time_ns)
 
         try:
-            theirs()
+            theirs()  # only for the boot id: on this machine, the clocks need no comparison
             is_here = boots == {clock.boot_id}
             ahead_ns, bound_ns = (0, 0) if is_here else compare(self._writer.now_ns, theirs)
         except RayError:  # the member does not answer; its rows are fetched later, too
@@ -293,11 +295,11 @@ class RunRecorder:
             row["in_flight"] = status["calls_open"]
             row["longest_stall_ms"] = status["stall_ms_max"]
         row["rss_bytes"] = status["rss_bytes"]
-        time_ns, before = self._sampled.get(member_id, (0, status))
+        before_ns, before = self._sampled.get(member_id, (0, status))  # `before is status` for the first sample
         self._sampled[member_id] = row["time"], status
         # A rate needs an earlier sample of the same process. 1e11 is 100 % times the nanoseconds of a second.
         if before is not status and before["pid"] == status["pid"]:
-            row["cpu_percent"] = 1e11 * (status["cpu_s"] - before["cpu_s"]) / (row["time"] - time_ns)
+            row["cpu_percent"] = 1e11 * (status["cpu_s"] - before["cpu_s"]) / (row["time"] - before_ns)
             if "log_syncs" in before and "log_syncs" in status:
                 row["fsyncs"] = syncs = status["log_syncs"] - before["log_syncs"]
                 row["fsync_ms"] = 1000 * (status["log_sync_s"] - before["log_sync_s"]) / syncs if syncs else None

@@ -88,8 +88,12 @@ def unpacker(key: str) -> Callable[[], Path]:
 def installer(key: str, *, owns_process: bool = False) -> Callable[[], None]:
     """Returns a function that installs whatever its process lacks.
 
-    Ray may give an actor a process in which a task has imported the node's own release. The installer unloads that
-    release if no client of a store can be using it, which is certain if the caller `owns_process`.
+    The installer puts the uploaded raft-actors on `sys.path` if the node has none. In an actor it also does so if the
+    node has another release. Missing dependencies are added in the same way.
+
+    Ray may give an actor a process in which a task has already imported the node's own release. The installer unloads
+    that release only if no client of a store can be using it: either `raft_actors.kv` was never imported, or the actor
+    is one of ours (`owns_process`), such as a member.
     """
     unpack = unpacker(key)
 

@@ -67,6 +67,7 @@ def write_report(group: str, report: StartReport) -> None:
 
     Ray's head has no compare-and-set, so two writers may overwrite each other. Each repeats this call later."""
     if report not in (reports := read_reports(group)):
+        # Drop the reports that show neither a recent restart nor a failure. If too many remain, keep the crash loops.
         others = [x for x in reports if x.actor_id != report.actor_id and (x.restart_count or x.failure)]
         kept = sorted([*others, report], key=lambda each: each.has_looped)[-ACTORS_MAX:]
         ray_internals.write_to_head(_key(group), json.dumps(kept))

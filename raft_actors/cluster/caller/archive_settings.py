@@ -47,6 +47,7 @@ def change_archive_settings(group: str, given: Mapping[str, Any], deadline_s: fl
             in_force = ArchiveSettings.from_fields(fields)
             latest = in_force.updated_by(ArchiveSettings.from_annotations(view.annotations))
             wanted = latest.changed(given)
+            # `requested` in force is a success too, even if another caller has committed other values since.
             if in_force in (wanted, requested):
                 return
             # A repeated request waits for another caller's change, so that two callers do not keep undoing each other.

@@ -102,7 +102,7 @@ def save_group(group: str, path: str, *, replace: bool, timeout_s: float, begun:
             f"store {group!r} has no leader that a majority confirms, so nothing was saved: check the members with "
             "`raft-kv status`, then try again"
         )
-    last: Exception | None = None
+    error: Exception | None = None
     while time.monotonic() < deadline_s:
         member, header, chunks = _state_covering(group, view.commit_index, deadline_s)
         begun(member)
@@ -113,7 +113,7 @@ def save_group(group: str, path: str, *, replace: bool, timeout_s: float, begun:
                 on_bytes(len(chunk))
             writer.commit()
         except _TRANSFER_FAILURES as failure:  # a newer snapshot replaced this one, or its member is gone
-            last = failure
+            error = failure
             continue
         finally:
             writer.abandon()
@@ -121,7 +121,7 @@ def save_group(group: str, path: str, *, replace: bool, timeout_s: float, begun:
         return Backup(path=path, member=member, index=at.index, term=at.term, state_bytes=writer.size)
     raise BackupError(
         f"nothing was saved within {timeout_s:.0f} s from store {group!r} "
-        f"({last or 'no member finished sending its snapshot'}): try again, with a longer timeout if the state is "
+        f"({error or 'no member finished sending its snapshot'}): try again, with a longer timeout if the state is "
         "large"
     )
 
@@ -129,7 +129,7 @@ def save_group(group: str, path: str, *, replace: bool, timeout_s: float, begun:
 def _state_covering(group: str, index: LogIndex, deadline_s: float) -> _Source:
     """Returns a member's state that covers `index`. The member takes a snapshot if needed."""
     ask_leader_at_s = time.monotonic() + FOLLOWERS_S
-    last: object = "no member has applied all committed entries"
+    reason: object = "no member has applied all committed entries"
     while time.monotonic() < deadline_s:
         for row in _members_that_applied(group, index, leader_too=time.monotonic() >= ask_leader_at_s):
             try:
@@ -137,7 +137,8 @@ def _state_covering(group: str, index: LogIndex, deadline_s: float) -> _Source:
             except HeadUnreachable:
                 raise
             except (OperationError, RayError, ValueError) as failure:
-                last = failure
+                reason = failure
+                # "not_done": the member has given up on the snapshot, for example because its disk is full.
                 is_rejected = isinstance(failure, OperationError) and failure.outcome == "not_done"
                 if is_rejected and (source := _state_in_memory(group, row.member_id, index)) is not None:
                     return source
@@ -146,7 +147,7 @@ def _state_covering(group: str, index: LogIndex, deadline_s: float) -> _Source:
                 return row.member_id, header, _state_of(group, row.member_id, header)
         time.sleep(POLL_S)
     raise BackupError(
-        f"no snapshot of store {group!r} was taken in time ({last}), so nothing was saved: check the members with "
+        f"no snapshot of store {group!r} was taken in time ({reason}), so nothing was saved: check the members with "
         "`raft-kv status`, then try again"
     )
 
@@ -177,6 +178,7 @@ def _snapshot_of(group: str, member: MemberId, deadline_s: float) -> SnapshotHea
             get(peer.save_snapshot.remote(left_s), left_s + ASK_TIMEOUT_S)
         except (RayTaskError, GetTimeoutError) as failure:
             cause = failure.cause if isinstance(failure, RayTaskError) else None
+            # After a timeout the outcome is "unknown": the snapshot continues, and the next call waits for it again.
             is_rejected = isinstance(cause, OperationError) and cause.outcome != "unknown"
             if is_rejected or time.monotonic() >= deadline_s:
                 raise

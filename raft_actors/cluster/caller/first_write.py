@@ -140,7 +140,8 @@ def _committed_write(group: str, deadline_s: float, timeout_s: float, phases: Ph
                 rows = group_status(group, DIAGNOSE_S)
                 errors = each_reason_once({row.id: row.error for row in rows if row.error})
                 phases.report(AWAITING_LEADER, reasons=errors or archive_problem(rows) or "")
-                # A member that has stopped retrying counts no failures. Then each check is new evidence.
+                # `Blocked` raises only after `evidence` has changed. Members that have stopped retrying count no
+                # failures, so the time then serves as a value that changes at every check.
                 evidence = sum(row.failure_count for row in rows) or diagnose_at_s
                 blocked.raise_if_lasting(blocked_by(group, rows), evidence)
                 diagnose_at_s = time.monotonic() + DIAGNOSE_S

@@ -120,7 +120,15 @@ class _KeeperEnded(Exception):
 def _start_or_attach(
     options: GroupOptions, given: Mapping[str, Any], deadline: Deadline, phases: PhaseReporter
 ) -> Began:
-    """Polls one keeper until the group has started. Raises `_KeeperEnded` if the start needs another keeper."""
+    """Polls one keeper until the group has started. Each answer is handled in this order:
+
+    1. The keeper has rejected a start: kill the keeper, and raise its error. If the keeper was created with another
+       caller's options, raise `_KeeperEnded` instead, so that this start gets a keeper of its own.
+    2. The keeper runs with other options than the caller has `given`: raise `ConfigError`.
+    3. The group has lost its majority with its nodes: ask the keeper for a recovery, and continue.
+    4. The group has started: compare the options once more, log the warnings, and return.
+    5. Failures persist, or the deadline has passed: raise `StartFailed` or `StartTimeout`.
+    """
     if options.archive is None and given.keys() & ARCHIVE_SETTINGS and find_actor(keeper_name(options.group)) is None:
         raise _no_archive(given, f"store {options.group!r} is not running", "give its storage_path too")
     keeper, existed = _find_or_create_keeper(options, deadline, phases)
@@ -151,7 +159,7 @@ def _start_or_attach(
         first = first or progress
         saw_recovery = saw_recovery or progress["phase"] == RECOVERING
         if progress["phase"] == AWAITING_NODES and not may_reject:
-            # A start that is going to be rejected must not cause a recovery, which can lose writes.
+            # Called only for its `ConfigError`. A recovery can lose writes, so a start that will fail must cause none.
             unused_requests(options, ask("options"), lambda: ask("rollbacks"), was_running=existed)
             keeper.request_recovery.remote()
         if progress["started"]:
@@ -164,7 +172,8 @@ def _start_or_attach(
                 for warning in dict.fromkeys((*warnings, *unused, *unused_code(options, running))):
                     LOG.warning("store=%s %s", options.group, warning)
                 return began
-        # Only a keeper or a member that keeps retrying counts its failures. Otherwise each check is new evidence.
+        # `Blocked` raises only after `evidence` has changed. While the keeper or a failed member retries, wait for the
+        # next failure. Members that have stopped or crashed count no failures, so wait for the keeper's next check.
         is_retrying = progress["stuck"] or set(progress["failed"]) - {*progress["stopped"], *progress["crashes"]}
         evidence = progress["failure_count"] if is_retrying else progress["rounds"]
         blocked.raise_if_lasting(_why_blocked(options.group, progress), evidence)

@@ -204,7 +204,7 @@ class Members:
 
         def change(view: Membership, may_be_done: bool) -> Change | None:
             taken = {int(member.member_id): member for member in view.members}
-            if may_be_done and wanted and wanted[0] in taken:
+            if may_be_done and wanted and wanted[0] in taken:  # our earlier request has added it: choose no second id
                 return None
             new = member_id if member_id is not None else min(set(range(MEMBERS_MAX + 1)) - taken.keys())
             if new in taken and taken[new].voter:
@@ -339,8 +339,8 @@ class Members:
         directory_id = member.directory_id
 
         def change(view: Membership, _: bool) -> Change | None:
-            now = view.member(member_id)
-            voting = now is not None and now.voter and now.directory_id == directory_id
+            current = view.member(member_id)
+            voting = current is not None and current.voter and current.directory_id == directory_id
             return None if voting else Promote(directory_id=directory_id)
 
         self._change(change, deadline_s)
@@ -534,8 +534,13 @@ class Members:
     def _change(self, change: Callable[[Membership, bool], Change | None], deadline_s: float) -> None:
         """Requests changes until `change` returns None for a committed configuration.
 
-        The second argument of `change` says whether an earlier request may have taken effect. A rejected request has
-        not.
+        Each round reads the configuration, calls `change(view, may_be_done)` for the change that is still needed, and
+        sends that change. `may_be_done` says whether an earlier request may have taken effect. The leader may:
+
+        - accept the request: the next rounds wait for its commit, and `change` then returns None;
+        - reject it for a transient reason (`PASSING`): the next round asks again;
+        - reject it for any other reason: this method raises `MembershipError`;
+        - not answer: the next round's configuration shows whether the change was made.
         """
         why = "another change is not committed yet"
         was_unanswered = False
@@ -577,8 +582,8 @@ class Members:
 
     def _removal(self, view: Membership, wanted: MemberView, *, keep_slot: bool) -> Change | None:
         """Returns the change that removes `wanted`, or None if it is already gone."""
-        now = view.member(wanted.member_id)
-        if now is None:
+        current = view.member(wanted.member_id)
+        if current is None:
             return None
         for source, target in view.moves:
             if wanted.member_id in (source, target):
@@ -587,16 +592,16 @@ class Members:
                     "until `raft-kv member list` shows only one of them, and try again",
                     retryable=True,
                 )
-        if now.directory_id != wanted.directory_id:
-            if keep_slot:
+        if current.directory_id != wanted.directory_id:
+            if keep_slot:  # a replacement only has to remove the old directory, and that has happened
                 return None
             raise MembershipError(
                 f"member {wanted.member_id} of store {self._group!r} was replaced meanwhile, and was not removed: "
                 "check `raft-kv member list`, and repeat the removal if you still want it"
             )
-        if now.directory_id is None:
-            return RemoveSlot(member_id=now.member_id)
-        return RemoveMember(directory_id=now.directory_id, keep_slot=keep_slot)
+        if current.directory_id is None:
+            return RemoveSlot(member_id=current.member_id)
+        return RemoveMember(directory_id=current.directory_id, keep_slot=keep_slot)
 
     def _stop_leading(self, member_id: MemberId, deadline_s: float) -> None:
         """Tries to move leadership away from a member that is about to be removed. A leader that removes itself leaves

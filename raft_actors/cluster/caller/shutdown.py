@@ -102,11 +102,11 @@ def stop_group(
         raise UnknownStore.of(group)
     note_change()
     try:
-        ended, unflushed = _stop_keeper_and_members(
+        member_failures, unflushed = _stop_keeper_and_members(
             group, keeper, delete_data=delete_data, flush_s=flush_timeout_s if flush else None, timeout_s=timeout_s
         )
-        failures += ended
-        if find_actor(keeper_name(group)) in (None, keeper):
+        failures += member_failures
+        if find_actor(keeper_name(group)) in (None, keeper):  # no new group has taken the name
             # Again, because the next group would adopt a recorder or an injector that was created meanwhile.
             failures += _stop_injector_and_recorder(group)
     finally:
@@ -114,7 +114,9 @@ def stop_group(
         if keeper is not None:
             end_keeper(group, keeper)
     successor = find_actor(keeper_name(group))
-    if successor not in (None, keeper):  # a keeper created during the shutdown may have seen dying members
+    # A keeper that a start has created during the shutdown may have taken the dying members for its own. This kill
+    # makes Ray restart that keeper, which then lists the members again.
+    if successor not in (None, keeper):
         ray.kill(successor, no_restart=False)
     if unflushed is not None:
         raise _stopped_without_flush(group, unflushed) from unflushed
@@ -171,6 +173,7 @@ def _stop_keeper_and_members(
     delete_data = delete_data and unflushed is None
     failures = _end_members(group, timeout_s, with_snapshots=not delete_data)
     deletion_failures = delete()
+    # `stop` returns an id of the keeper's process. Another id means a restart, and no answer leaves a restart possible.
     may_have_restarted = process_id is not None and answer_of(keeper.stop.remote(), timeout_s) != process_id
     # If another keeper holds the name, another process has shut this group down, and the members are a new group's.
     if may_have_restarted and _has_its_name(group, keeper):

@@ -60,6 +60,9 @@ class Keeper(Supervisor):
     def __init__(self, options: GroupOptions) -> None:
         set_up_logging()
         probe_idle_connections()
+        # If a node lacks raft-actors, send it the release that the group was started with, not this node's own.
+        # `unpacker` returns a function that unzips that release from Ray's head and returns the folder. The package
+        # is at FOLDER/raft_actors/raft_actors. The lambda postpones the download until a node needs the files.
         supply_from(lambda: release.unpacker(options.release_key)() / OURS / OURS)
         super().__init__(options, ray_ports(options))
         self._relays = Relays(options.group, options.release_key)
@@ -140,9 +143,9 @@ def end_forgotten(group: str, stopped_again: threading.Event) -> None:
     """Kills the group's keeper permanently if `stop` was last called `STOPPED_S_MAX` ago. The process that was shutting
     the group down must have crashed."""
     while True:
-        while stopped_again.wait(STOPPED_S_MAX):
+        while stopped_again.wait(STOPPED_S_MAX):  # ends once `stop` has not been called for that long
             stopped_again.clear()
-        with contextlib.suppress(RayError):
+        with contextlib.suppress(RayError):  # a successful kill ends this process; a failed kill is repeated
             ray.kill(find_actor(keeper_name(group)), no_restart=True)
 
 

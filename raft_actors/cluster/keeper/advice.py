@@ -3,6 +3,16 @@
 For example, the node of member 2 has died. While members 0 and 1 run, they can commit a replacement. Once member 1 is
 lost too, nothing can be committed, and only a recovery helps. So a member's own error says only what is wrong with that
 member, and the command comes from here.
+
+Here a voter is *lost* if it has no usable peer, has failed permanently, or runs on another directory than the
+configuration names. If any voter is lost, the first row that applies gives the advice:
+
+    situation                                    advice
+    a majority of the voters runs                `member replace`, unless the keeper will do that by itself
+    the other voters would be a majority         first find out why some of them do not run
+    no majority; the group has an archive        bring the data back, or `recover --from-archive`
+    no majority; at least one voter is not lost  bring the data back, or `recover --from` such a voter
+    all voters are lost                          bring the data back, or shut down and restore a backup
 """
 
 from __future__ import annotations
@@ -23,6 +33,7 @@ def advise(state: KeeperState, answers: Answers) -> str | None:
     if state.phase in (phases.AWAITING_NODES, phases.RECOVERING):
         return None  # lost_majority.py says what happens next
     if state.configuration is None:  # for example, the keeper has restarted after all members were lost
+        # Some members wait for a dead node, and every remaining peer has an empty directory.
         has_no_data = state.actors.displaced and state.actors.peers <= answers.empty
         is_lost = state.is_start_recorded and has_no_data
         return _without_majority(state, answers, sorted(state.actors.members), ()) if is_lost else None
@@ -43,12 +54,13 @@ def advise(state: KeeperState, answers: Answers) -> str | None:
 
 
 def _replacement(state: KeeperState, answers: Answers, member_id: MemberId) -> str:
+    """Returns the advice for one lost voter, while a majority runs."""
     options = state.options
     command = shell_command(options.group, f"member replace {member_id}")
-    if options.replace_after_s is None:
+    if options.replace_after_s is None:  # the default: the keeper replaces only a member whose node is dead
         is_automatic = options.placement is None and member_id in state.gone(answers)
     else:
-        is_automatic = options.replace_after_s < math.inf
+        is_automatic = options.replace_after_s < math.inf  # infinity means never
     if is_automatic:
         return (
             f"the keeper replaces member {member_id} by itself once a machine is free; to replace the member now, if "
@@ -60,11 +72,13 @@ def _replacement(state: KeeperState, answers: Answers, member_id: MemberId) -> s
 def _without_majority(
     state: KeeperState, answers: Answers, lost: Sequence[MemberId], others: Sequence[MemberId]
 ) -> str:
+    """Returns the advice in the table's last three rows. `others` are the voters that are not lost."""
     group = state.options.group
     if state.options.archive is not None:
         nodes = "" if state.options.placement is None else "add the nodes that the placement names, and "
         cure = f"{nodes}run {shell_command(group, 'recover --from-archive')}, which loses the unflushed writes"
-    elif others:  # the command compares the survivors' logs before it asks for confirmation
+    elif others:
+        # Prefer a voter that has answered. The command compares the survivors' logs before it asks for confirmation.
         survivor = min(others, key=lambda each: answers.descriptions.get(each) is None)
         command = shell_command(group, f"recover --from {survivor} --force-new-cluster")
         cure = f"run {command}, which loses the writes that member {survivor} lacks"

@@ -277,6 +277,7 @@ class ArchiveStart:
         if self._archive is None:
             return None
         archive, decision = replace(self._archive, about=self._restorers.about_this_cluster()), self.decision
+        # A peer with a `pending_id` serves no requests until it learns that the generation is restorable.
         if decision is None:
             return replace(archive, pending_id=os.urandom(8).hex())
         pending_id = os.urandom(8).hex() if decision.needs_flush else None
@@ -296,6 +297,14 @@ class ArchiveStart:
             return self._review(reports, replaced_cluster)
 
     def _review(self, reports: Sequence[NodeReport], replaced_cluster: str | None) -> Review:
+        """Reads the local directories, asks a restorer for its decision (the `preview`), and ends in one of these ways:
+
+        - The members open the local data unchecked, because the group has only a `restore_from`, or because too little
+          of the data is readable. In the second case, a request to go back to a restore point takes precedence.
+        - The preview is a restore, but nodes with newer data may still join: `Undecided`, for up to `MINORITY_S`.
+        - The user has asked for a restore point, but there is nothing to restore: `NotFound`.
+        - Otherwise the preview and the directories that it makes outdated are kept for `acquire` and `apply`.
+        """
         options = self._options
         held = placement.directories_with_data(reports)
         contents = self._nodes.read_contents(held, READ_S)
@@ -303,15 +312,14 @@ class ArchiveStart:
             if isinstance(holds, str) and holds.startswith(NOT_READ):
                 raise Undecided(f"member {found.member_id} on node {node.address}: {holds}")
         local = local_state(held, contents, options.members, replaced_cluster)
-        # Local data is opened as it is if the group has no archive of its own (only `restore_from`), or if too much of
-        # the data is unreadable to compare it. A restore point in the group's own archive (`own_point`) overrides the
-        # latter.
+        # `is_opaque`: too much of the data is unreadable. `own_point`: a restore point in the group's own archive.
         if held and (self._archive is None or (local.is_opaque and options.own_point is None)):
             self._require_same_origin(contents, [data.cluster_id for data in local.clusters if data.has_majority])
             return self._open_unchecked(reports, local)
         resumable = [
             each for data in local.clusters if data.has_majority for each in local.directories[data.cluster_id]
         ]
+        # The members will run where the resumable data is, or else on the nodes that a new group would get.
         nodes = _distinct([node for node, _ in resumable]) or self._first_nodes(options, reports)
         preview = self._preview(nodes, local, may_resume=bool(resumable))
         # A retried job passes the same restore point again. Such a *repetition* is an ordinary start.
@@ -323,7 +331,9 @@ class ArchiveStart:
             return self._open_unchecked(reports, local)
         restored = None
         if preview.action is Action.RESTORE:
-            if self._is_recovery:  # the keeper has waited for dead nodes, but a survivor may be slow or still locked
+            if self._is_recovery:
+                # The keeper has already waited for the dead nodes. It waits again only for an unreadable directory
+                # (the key None), which may be a survivor's and still locked, or for a live node that has not answered.
                 if None in local.directories or not all(report.answered for report in reports):
                     self._wait_for_a_majority(reports)
             # A minority of the data was found. The rest may still come, and may be newer than the archive.
@@ -419,10 +429,10 @@ class ArchiveStart:
         cluster_id = decision.cluster_id
         if decision.action is Action.RESTORE:
             self.progress = "downloading"
-            cluster_id = self._call("stage")
+            cluster_id = self._call("stage")  # writes the new directory under a temporary name
             self._require_no_more_data(held)
-            self._call("begin", cluster_id)
-        elif decision.action is Action.ADOPT:
+            self._call("begin", cluster_id)  # writes the generation's record
+        elif decision.action is Action.ADOPT:  # the members continue with local data that the archive does not know
             self._call("begin", decision.cluster_id)
         self._warn(*decision.warnings)
         if not decision.is_new:
@@ -431,6 +441,7 @@ class ArchiveStart:
         for each in outdated:
             if each != source:  # the restorer replaces its source in one call
                 self._warn_of_old_data(each, self._nodes.quarantine(*each, permanently=True))
+        # `settle` gives the new directory its final name, and returns the new path of a directory that it replaces.
         if decision.action is Action.RESTORE and (quarantined := self._call("settle")) and source is not None:
             self._warn_of_old_data(source, quarantined)
         if decision.loss is not None:
@@ -481,7 +492,8 @@ class ArchiveStart:
     def _preview(self, nodes: Sequence[RayNode], local: LocalState, *, may_resume: bool) -> Decision:
         """Probes the archive from `nodes`, and returns the decision that a restorer on the first node would make.
 
-        If the probe fails on every node, the bucket itself is failing. Local data that can resume then does so anyway.
+        A failed probe normally rejects the start. The exception is an outage of the bucket, which shows as a probe that
+        fails on every node: if the decision is to resume the local data, the group then starts anyway.
         """
         self.abandon()
         self._restorer = self._restorers.create(nodes[0], self._options)
@@ -489,10 +501,10 @@ class ArchiveStart:
         try:
             self._call("probe", nodes)
         except BucketError as failure:
-            is_first = failure.details.get("node") == probing.name_of(nodes[0])
-            if not (may_resume and is_first) or isinstance(failure, BucketUnsupported):
+            has_first_node_failed = failure.details.get("node") == probing.name_of(nodes[0])
+            if not (may_resume and has_first_node_failed) or isinstance(failure, BucketUnsupported):
                 raise
-            if self._call("any_passes", nodes[1:]):
+            if self._call("any_passes", nodes[1:]):  # the bucket works, so the first node is at fault
                 raise
             decision: Decision = self._call("preview", local.clusters, survivors)
             if decision.action is not Action.RESUME:
@@ -547,7 +559,7 @@ class ArchiveStart:
             if self._stop.wait(5 * self._poll_s):
                 return
             if is_excused:
-                self.extension.note(None)
+                self.extension.note(None)  # a wait has only one state, which is excused for up to `STALLED_S`
 
     def _call(self, step: str, *arguments: Any) -> Any:
         """Calls the restorer's method `step`, and reports its progress while waiting. Raises the method's own error."""
@@ -615,7 +627,7 @@ class ArchiveStart:
         """Asks the recovered member whether it awaits its first snapshot. If so, searches the nodes for the directories
         of `replaced_cluster`. Reads the directories again only after a node has joined, or has failed to answer."""
         options, nodes = self._options, [node for node in self._nodes.live() if not node.draining]
-        rows = self._actors.statuses([recovered.member_id]).values()
+        rows = self._actors.statuses([recovered.member_id]).values()  # empty if the member does not answer
         if not all(row.get("archive_pending") and not row.get("superseded") for row in rows):
             return ReplacedMajority.OUTDATED
         if not rows or self._searched.issuperset(node.node_id for node in nodes):
@@ -627,7 +639,7 @@ class ArchiveStart:
         local = local_state(held, self._nodes.read_contents(held, READ_S), options.members, replaced_cluster)
         if any(data.has_majority and data.is_being_replaced for data in local.clusters):
             return ReplacedMajority.RETURNED
-        if None not in local.directories:
+        if None not in local.directories:  # every directory was readable, so these nodes need no second search
             self._searched = {report.node.node_id for report in reports if report.answered}
         return ReplacedMajority.MAY_RETURN
 
@@ -636,6 +648,8 @@ class ArchiveStart:
 
         Raises `Undecided` while the probe is running, so that a hanging bucket does not block the keeper's other work.
         """
+        # A probe compares this node's view of the archive with that of a member's node. So no probe is needed without
+        # an archive or a member, on a member's own node, or on a node that the current start has just probed.
         if (
             self._archive is None
             or not members_nodes
@@ -682,7 +696,7 @@ def outdated_directories(local: LocalState, decision: Decision) -> list[Held]:
         return [each for held in local.directories.values() for each in held]
     if not decision.is_checked or not any(each.has_majority for each in local.clusters):
         return []
-    kept = None, decision.cluster_id
+    kept = None, decision.cluster_id  # the unreadable directories, and those of the resumed cluster
     return [each for cluster_id, held in local.directories.items() if cluster_id not in kept for each in held]
 
 

@@ -5,6 +5,9 @@ keeper submits an empty task that fits on no member's node. That pending task is
 machine for the task, and the keeper then starts a member there.
 
 A *check* is one pass of the keeper's loop (check.py). The demand ends with the first check that does not renew it.
+
+The new machine may be *useless*: it cannot take a member, for example because `data_dir` is not writable there. The
+next machine would probably be the same. So the keeper pauses the demand for 10 minutes, then for 20, and so on.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from raft_actors.core.types import DirectoryId
 LOG: Final = logging.getLogger("raft_actors.keeper")
 
 USELESS_MAX: Final = 3
-"""A new machine that cannot take a member is *useless*. The keeper asks for none while this many of them are alive."""
+"""The keeper asks for no machine while this many useless machines are alive."""
 PAUSE_S: Final = 600.0
 """Seconds from the first useless machine to the next demand. Ray may still be installing packages for this long."""
 PAUSE_S_MAX: Final = 86_400.0
@@ -94,11 +97,12 @@ class MachineDemand:
         if self._known is not None and (new := min(shortage.unfit.keys() - self._known, default=None)):
             self._known = None  # until the keeper asks again, new nodes have come for someone else
             self._useless.add(new)
-            doubled_s = min(2 * self._pause_s or PAUSE_S, PAUSE_S_MAX)
+            doubled_s = min(2 * self._pause_s or PAUSE_S, PAUSE_S_MAX)  # the first pause, after 0, is `PAUSE_S`
             self._pause_s = PAUSE_S_MAX if shortage.unfit[new] == EPHEMERAL else doubled_s
             self._paused_at_s = self._now_s()
 
     def _is_paused(self) -> bool:
-        if self._pause_s <= PAUSE_S and not self._useless:  # the only useless machine is gone: perhaps preempted
+        # The first pause ends early if its machine is gone, because that machine may only have been preempted.
+        if self._pause_s <= PAUSE_S and not self._useless:
             return False
         return len(self._useless) >= USELESS_MAX or self._now_s() < self._paused_at_s + self._pause_s

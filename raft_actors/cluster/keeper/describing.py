@@ -62,18 +62,21 @@ def _update_configuration(state: KeeperState, answers: Answers) -> None:
 def update_settings(context: KeeperContext, answers: Answers) -> None:
     """Takes the dynamic settings, such as `recover_after_s`, from the log, and copies them to a record on Ray's head.
 
-    The record supplies the settings where the log is lost, new, or older than the record.
+    The record's values stay in force if no configuration is known, or if the log lacks them, as a new log does. They
+    also win over an older log: for example, the record is from index 40, and the only member that answers knows
+    index 30. Once a majority runs, the log always wins.
     """
     state = context.state
     configuration, record = state.configuration, state.recorded_settings
     cluster, index = state.configuration_id
     values: dict[str, Any] = {} if record is None else {**record.values}
-    is_lagging = record is not None and record.cluster == cluster and index < record.index
-    if configuration is not None and (not is_lagging or answers.does_majority_run(configuration)):
+    is_log_older = record is not None and record.cluster == cluster and index < record.index
+    if configuration is not None and (not is_log_older or answers.does_majority_run(configuration)):
         values.update(Annotations.decode(configuration.annotations).settings)
         record = SettingsRecord(values=values, cluster=cluster, index=index)
     if any(getattr(state.options, name) != value for name, value in values.items()):
         state.options = replace(state.options, **values)
+    # Write the record if it has changed. Only a group with an archive keeps this record.
     if record is not None and values and record != state.recorded_settings and state.options.archive is not None:
         state.recorded_settings = record
         context.ports.records.write_settings(record)

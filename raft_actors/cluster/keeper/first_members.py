@@ -72,10 +72,12 @@ def _open_directories(context: KeeperContext, answers: Answers, reports: Sequenc
     """Creates each missing member on the node that has its directory. Returns the pins of those members."""
     state = context.state
     chosen = _choose_directories(context, reports)
-    # The data of a member that runs on an empty directory is opened only once all members have answered (bootstrap.py).
+    # A member may already run on an empty directory, while its data is on another node. That data does not count here,
+    # because it is opened only after all members have answered (bootstrap.py).
     openable = (found for member_id, (_, found) in chosen.items() if member_id not in answers.empty)
     has_data = any(found.directory_id is not None and not found.empty for found in openable)
-    # An interrupted start leaves empty directories anywhere. The data's configuration says which are needed.
+    # An interrupted start may have left empty directories on any node. If there is data, skip them for now: once a
+    # member has opened the data, its configuration says which of the empty directories belong to the group.
     to_open = {
         member_id: (node, found)
         for member_id, (node, found) in sorted(chosen.items())
@@ -151,7 +153,8 @@ def _wait_for_absent_directories(context: KeeperContext, reports: Sequence[NodeR
 
 
 def _may_create_empty_members(context: KeeperContext, answers: Answers, reports: Sequence[NodeReport]) -> bool:
-    """A directory that is away, or that no peer has reported as empty, may contain the genesis."""
+    """Whether no directory can contain the genesis: none is on a node that is gone, and every member that has a
+    directory has answered that it is empty."""
     return not _absent_members(context, reports) and _members_with_a_directory(reports) <= answers.empty
 
 

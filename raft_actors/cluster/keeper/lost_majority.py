@@ -22,24 +22,33 @@ NODES_WAIT_S: Final = 30.0
 
 def lost_voters(state: KeeperState, answers: Answers) -> list[MemberId]:
     """Returns the voters that are lost with their nodes, if the others are no majority and the keeper may recover the
-    group. Otherwise returns an empty list."""
+    group. Otherwise returns an empty list.
+
+    With a known configuration, a voter is lost if its node is dead and its directory is on no live node. Without a
+    configuration, the keeper must guess the voters from the options and the actors, and judges each by its actors.
+    """
     if not _may_be_recovered(state):
         return []
     if state.configuration is None:  # no member that holds a configuration has answered this keeper
         voters = sorted({*plan.presumed_members(state.actors.members, state.options.members), *state.actors.members})
         lost = [member_id for member_id in voters if _has_no_data_running(state, answers, member_id)]
-        if state.cluster is not None and state.actors.peers <= answers.empty:  # the newcomers of a lost restored member
+        # This start has restored or resumed data, but only empty peers are left. For example, the restored member 0
+        # has died before members 1 and 2 could copy its data. Those two are no majority, although they run.
+        if state.cluster is not None and state.actors.peers <= answers.empty:
             lost = voters
     else:
         voters = [member.member_id for member in state.configuration.voters()]
         gone = state.gone(answers)
-        if state.recovery is not None and not state.has_seen_majority:  # a node may have died before it had its member
+        # During a recovery, an empty node may replace a member's node before the member has first run. `gone` misses
+        # that member, because its actor has never run on the dead node.
+        if state.recovery is not None and not state.has_seen_majority:
             not_found = state.last_search.not_found
             gone |= answers.empty & {
                 each.member_id for each in state.configured_members if each.directory_id in not_found
             }
         lost = [member_id for member_id in voters if member_id in gone]
-    # If no lost voter has an actor in a group that has started, no node has died: someone has killed the actors.
+    # Ray keeps an actor whose node has died, and waits for the node. So if the lost voters have no actors at all,
+    # either someone has killed the actors, which is no reason to recover, or the actors were not created yet.
     has_dead_node = not state.actors.members.isdisjoint(lost) or _have_nodes_died_in_the_start(state)
     return lost if has_dead_node and len(voters) - len(lost) < majority(len(voters)) else []
 
@@ -50,7 +59,8 @@ def _may_be_recovered(state: KeeperState) -> bool:
     options = state.options
     if options.archive is None or (options.placement is not None and not options.recovers_by_itself):
         return False
-    # The data that the first start has resumed or restored may not be in the archive yet.
+    # Until the first start's snapshot is uploaded, the archive may lack the data that this start has resumed or
+    # restored, and a recovery would lose that data. A group that was created empty has nothing to lose.
     is_first_start = state.generation.is_pending and state.recovery is None
     return not is_first_start or state.began == "created" or state.is_restorable
 
@@ -68,6 +78,7 @@ def _have_nodes_died_in_the_start(state: KeeperState) -> bool:
     """Whether the directories that are missing now were found by the start that is under way, on nodes that have died
     before the keeper could create their members."""
     is_complete = state.is_start_recorded if state.recovery is None else state.recovery.is_complete
+    # `cluster` is set once the start has found data to resume, or has restored the archive.
     has_found_a_majority = state.configuration is not None and state.cluster is not None
     return has_found_a_majority and not (is_complete or state.has_seen_majority or state.last_search.has_silent_node)
 

@@ -96,6 +96,7 @@ def of_the_present_cluster(descriptions: Descriptions, cluster: str | None = Non
     records = {
         each["genesis"]: decode_genesis(each["genesis"]) for each in descriptions.values() if each and each["genesis"]
     }
+    # Superseded: every cluster but `cluster`; or, if that is None, each cluster that another one here has replaced.
     superseded = {
         record
         for record, genesis in records.items()
@@ -229,7 +230,7 @@ def presumed_members(present: Collection[MemberId], size: int) -> list[MemberId]
     """Returns the members of a group of this size whose configuration is not known yet. `present` have actors.
 
     A new group has the ids 0 to `size` - 1. After moves, a group has other ids, and those of its missing members are
-    unknown. The lowest free ids stand for them.
+    unknown. The lowest free ids stand for them: with size 3 and members 0 and 4 present, the result is [0, 1, 4].
     """
     first = [MemberId(number) for number in range(size)]
     absent = [member_id for member_id in first if member_id not in present]
@@ -269,7 +270,7 @@ def blocking_failures(
 
 def is_stray(member: Member, description: PeerDescription | None) -> bool:
     """Whether this peer runs on a directory other than the one configured for its slot. The configured directory may be
-    on another node."""
+    on another node. False for a peer that has not opened a directory yet, and so reports None."""
     return description is not None and description["directory_id"] not in (None, member.directory_id)
 
 
@@ -295,17 +296,17 @@ def leaves(
     stops. A voter that is killed loses no vote or acknowledged entry.
     """
     draining = {node.node_id for node in nodes if node.draining}
-    here: Mapping[MemberId, PeerDescription] = {
+    answered: Mapping[MemberId, PeerDescription] = {
         member_id: each for member_id, each in descriptions.items() if each is not None
     }
-    going = [member_id for member_id, each in sorted(here.items()) if each["node_id"] in draining]
+    going = [member_id for member_id, each in sorted(answered.items()) if each["node_id"] in draining]
     voters = () if configuration is None else configuration.voters()
     successors = [
         member.directory_id
         for member in voters
-        if member.member_id in here.keys() - set(going)
-        and here[member.member_id]["directory_id"] == member.directory_id
-        and here[member.member_id]["state"] == PeerState.RUNNING.value
+        if member.member_id in answered.keys() - set(going)
+        and answered[member.member_id]["directory_id"] == member.directory_id
+        and answered[member.member_id]["state"] == PeerState.RUNNING.value
     ]
     voter_ids = {member.member_id for member in voters}
     # The voters on other nodes would be a majority, but too few of them run now.
@@ -457,8 +458,11 @@ def lost_learners(view: Membership) -> list[DirectoryId]:
 def lost_voters(view: Membership, silent_s: float) -> list[MemberView]:
     """Returns the voters that have been silent for `silent_s`, if the slots without an answering voter are a minority.
 
-    The target of a move counts as a slot only once it votes. A group of two then has three voters, and must replace a
-    lost one first: without the move's source, the answering voter would be no majority.
+    For example, in a group of three, one silent voter is returned, unless another slot is empty or has a learner.
+
+    The target of a move counts as a slot only once it votes. So near the end of a move, a group of two has three
+    voters, and a silent one is returned. It must be replaced before the move's source is removed, because only one of
+    the two remaining voters would answer.
     """
     voters = [member for member in view.members if member.voter and _is_silent(member, silent_s)]
     targets = {move.target for move in view.moves}

@@ -333,7 +333,9 @@ class Reconciler:
         self._states[member_id] = state, since_s
         if description is not None:
             self._answered.add(member_id)
-        if member_id not in self._actors.peers:  # a server without its peer is useless, and blocks its actor name
+        # A server without its peer is useless, and blocks its actor name. It counts as silent forever, so that
+        # plan.py ends it at once if its slot is empty.
+        if member_id not in self._actors.peers:
             return plan.Seen(state=None, directory_id=None, for_s=float("inf"), is_past_startup=True, in_the_way=False)
         return plan.Seen(
             state=state,
@@ -350,7 +352,8 @@ class Reconciler:
             return plan.is_empty(description) and self._has_outlived_its_node(member_id)
         if (requested_node := requests[member_id]) is None:  # the user accepts any node
             return False
-        if description is None:  # the node is stale: only a peer that is still starting is given more time
+        # A silent peer does not say where it runs. If it has never answered, it may be starting on the requested node.
+        if description is None:
             return member_id in self._answered
         return not any(names(requested_node, node) for node in self._nodes if node.node_id == description["node_id"])
 

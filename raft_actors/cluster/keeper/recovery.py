@@ -89,7 +89,10 @@ def cluster_being_replaced(state: KeeperState) -> str | None:
 
 
 def record_loss(context: KeeperContext, loss: str | None, cluster: str | None) -> None:
-    """Records what a recovery may lose by continuing from the data of `cluster`. Does nothing in a plain start."""
+    """Records what a recovery may lose by continuing from the data of `cluster`. Does nothing in a plain start.
+
+    `loss` is None if the local data resumes. If that data is the lost majority's own, the recorded loss is cleared.
+    """
     state, record = context.state, context.state.recovery
     if record is None:
         return
@@ -107,11 +110,16 @@ def record_loss(context: KeeperContext, loss: str | None, cluster: str | None) -
 
 
 def search_for_replaced_majority(context: KeeperContext, answers: Answers) -> ReplacedMajority:
-    """Searches the nodes for the lost members' directories, while a recovered group has only its first member."""
+    """Searches the nodes for the lost members' directories, while a recovered group has only its first member.
+
+    `OUTDATED` means that the keeper does not wait for those directories, so it is also the result without a recovery.
+    """
     state, members = context.state, context.state.configured_members
     if state.recovery is None or (replaced := cluster_being_replaced(state)) is None or state.is_restorable:
         return ReplacedMajority.OUTDATED
-    if state.recovery.abandoned_cluster == state.cluster:  # a cluster is abandoned at most once
+    # The keeper has already abandoned this cluster for the returned majority, but the next attempt has resumed the
+    # cluster anyway. Abandoning it again could repeat forever.
+    if state.recovery.abandoned_cluster == state.cluster:
         return ReplacedMajority.OUTDATED
     description = answers.descriptions.get(members[0].member_id) if len(members) == 1 else None
     if description is None or is_draining(description["node"], state.actors.nodes):  # a drain needs a successor at once

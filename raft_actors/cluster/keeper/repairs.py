@@ -4,20 +4,23 @@ In each pass of the keeper's loop (a *check*), reconciler.py gathers a `Situatio
 `RepairPlan`. `decide` has no side effects. It chooses a node (a *home*) for each new member, and then picks the first
 repair that `_repairs` yields.
 
-For example, Ray drains the node of member 2. The keeper adds the empty slot 3 as the *target* of a *move* whose
-*source* is slot 2. It fills slot 3 on a free machine, promotes the learner there, and then removes member 2.
+For example, Ray announces that it will stop the machine of member 2, so member 2 is *draining*. The keeper adds the
+empty slot 3 as the *target* of a *move* whose *source* is slot 2. It fills slot 3 on a free machine, promotes the
+learner there, and then removes member 2.
 
-A member can be several of these at once:
+Or the node of member 2 dies without notice. Member 2 is *gone* once its directory is found on no live node, and *lost*
+once it has been silent for long enough to be replaced (30 s by default). The keeper then empties slot 2 and refills it.
 
-    answering   a voter that has answered the leader within the last second
-    draining    Ray has announced that the member's machine will stop
-    gone        its node is dead, and its directory is on no live node
-    doomed      draining or gone
-    stopped     doomed, and already silent
-    staying     a voter that answers and is not doomed
-    lost        a voter that has been silent for long enough to be replaced
-    expendable  a doomed voter that may be removed at once, so that the staying voters become a majority
-    leaving     a draining voter that should stop now, without waiting for a successor
+In both cases member 2 is *doomed*, which means draining or gone. Members 0 and 1 are *staying*: voters that are not
+doomed, and have answered the leader within the last second. The repairs are, most urgent first:
+
+    situation                                          repair
+    a move's target votes, or its source has stopped   remove the source; or the target, if the source is safer
+    drains will take the majority within 10 s          remove doomed voters (*shrink*)
+    a move is no longer needed, or has no node         remove the target
+    a voter is draining, and a successor has a node    begin a move
+    a learner is doomed, or a voter is lost            empty the slot
+    members share a machine, and a machine is free     begin a move, to restore the spread
 
 The *spread* is the number of machines that the members are on. `target_spread` in the log is the spread to restore. It
 is 0 while there is none to restore: before the first repair, and again once the group is whole.
@@ -227,6 +230,7 @@ class _Planner:
         """Removes one of a move's two members once the target votes, or the source has stopped."""
         for move in self._view.moves:
             source, target = self._members[move.source], self._members[move.target]
+            # If the target's own node is doomed, keep the source if it stays, or if only the source still answers.
             is_source_better = source in self._staying or (source in self._answering and self._has_stopped(target))
             if target.voter and self._is_doomed(move.target) and is_source_better:
                 reason = f"it was to succeed member {move.source}, and its node is draining or gone"
@@ -245,13 +249,17 @@ class _Planner:
         """Removes voters whose nodes are about to stop, until the other voters are a majority."""
         if self._has_staying_majority() or not any(map(self._is_urgent, self._draining)):
             return
-        # A silent voter goes first, or the others could not commit their own removal.
+        # Silent voters go first, or the others could not commit their own removal. Next go those that stop soon.
         for member in sorted(self._expendable(), key=lambda each: (each in self._answering, not self._is_urgent(each))):
             reason = "a drain is about to take the majority of the voters"
             yield from self._removal("shrink", member, reason, keep_slot=member.member_id not in self._targets)
 
     def _expendable(self) -> list[MemberView]:
-        """Returns the voters that `_shrink` may remove; none if the staying voters would still be no majority."""
+        """Returns the doomed voters that `_shrink` may remove; none if the staying voters would still be no majority.
+
+        For example, two of three voters are draining. Without those two, the staying voter is a majority of one. A
+        voter whose data needs a persistent disk is removed only if a staying voter has such a disk too.
+        """
         keeps_a_disk = any(self._site(member.member_id).is_persistent for member in self._staying)
         doomed = (member for member in self._voters if self._may_move and self._is_doomed(member.member_id))
         members = [member for member in doomed if keeps_a_disk or not self._needs_disk(member.member_id)]
@@ -342,9 +350,14 @@ class _Planner:
         return leader is not None and removed == leader.directory_id
 
     def _must_leave(self, member_id: MemberId) -> bool:
-        """Whether this draining voter should stop now, instead of waiting for its successor."""
+        """Whether this draining voter should stop now, instead of waiting for its successor.
+
+        If the staying voters are a majority, the voter waits only while a successor or a machine is on its way, and
+        stops `LEAVE_S` before the deadline at the latest. Otherwise the voter stays for as long as its vote is useful.
+        """
         is_late = self._stops_in_s(member_id) < LEAVE_S
         if self._has_staying_majority():
+            # Infinity is a drain without a deadline, in which the wait for the autoscaler might never end.
             awaits_machine = LAUNCH_S < self._stops_in_s(member_id) < math.inf and self._lacks_a_machine()
             return is_late or not (self._has_successor(member_id) or awaits_machine)
         if is_late and not self._staying:  # no voter would remain, so use the time to flush the archive
@@ -357,7 +370,7 @@ class _Planner:
 
     def _choose_homes(self) -> None:
         sources = {target: source for source, target in self._view.moves}
-        # A slot that takes a free machine first may make it unnecessary for a successor to share one.
+        # The targets of moves come last: once the other slots have nodes, a target may not need to share a machine.
         for member_id in sorted(self._unfilled(), key=lambda member_id: member_id in sources):
             if member_id in sources:
                 self._reserve(member_id, self._successor_home(sources[member_id]))
@@ -468,6 +481,7 @@ class _Planner:
         """Whether the members would be left on fewer machines than the spread that the keeper wants to keep."""
         if not self._may_move or self._options.replace_after_s == math.inf:
             return False
+        # During a move, `_spread` may count the machines of both the source and the target.
         spread = self._target_spread() if self._view.moves else max(self._spread(), self._target_spread())
         return len(self._kept_machines()) < spread
 
@@ -481,7 +495,8 @@ class _Planner:
     def _needs_machine(self, member: MemberView) -> bool:
         """Whether this slot is empty, or its member is doomed and can soon be moved or replaced.
 
-        A machine that came long before a replacement is due would be idle, and the autoscaler would remove it.
+        A machine that came long before a replacement is due would be idle, and the autoscaler would remove it. So with
+        `replace_after_s=600`, a gone member needs a machine only after 570 s of silence. By default it does at once.
         """
         is_due_soon = (member.silent_ms or 0) / 1000 + GRACE_S >= (self._options.replace_after_s or 0)
         can_go = is_due_soon or member.member_id in self._unmoved()
@@ -493,6 +508,7 @@ class _Planner:
             return "new members have failed to start there"
         homeless = [member.member_id for member in self._view.members if self._needs_machine(member)]
         is_ephemeral = any(each.node == node and each.ephemeral_scope for each in self._situation.reports)
+        # If no member is homeless, the machine is wanted for the spread, so for a member that shares its machine.
         if is_ephemeral and all(map(self._needs_disk, homeless or filter(self._shares_its_machine, self._members))):
             return EPHEMERAL
         return self._situation.problems.get(node.node_id)
@@ -515,7 +531,8 @@ class _Planner:
         return is_recent and (member.has_answered or self._site(member.member_id).is_running)
 
     def _has_stopped(self, member: MemberView) -> bool:
-        """Whether the member is certain not to return soon, although its grace time may not be over."""
+        """Whether the member is doomed and already silent, or its slot is empty. Such a member will not return soon,
+        although it may not count as lost yet."""
         is_silent = not self._answers(member) and not self._site(member.member_id).is_running
         return member.directory_id is None or (is_silent and self._is_doomed(member.member_id))
 

@@ -99,13 +99,14 @@ class NodeSurveyor:
     def _is_fruitless(self, report: NodeReport, answers: Answers) -> bool:
         """Whether the node is healthy, and has neither a member nor a directory that may be a member's."""
         occupied = {each["node_id"] for each in answers.descriptions.values() if each is not None}
+        # A directory whose id is unreadable (None) may be a member's. So may any directory, without a configuration.
         listed = {None, *(member.directory_id for member in self._state.configured_members)}
         has_directory = any(self._state.configuration is None or each.directory_id in listed for each in report.found)
         return report.problem is None and report.node.node_id not in occupied and not has_directory
 
     def _miss(self, report: NodeReport) -> Miss:
         before = self._misses.get(report.node.node_id)
-        if before is not None and before.is_resting(self._began_s):
+        if before is not None and before.is_resting(self._began_s):  # keep its times, so that its rest ends when due
             return before
         return Miss(report, self._began_s if before is None else before.first_s, self._began_s)
 
