@@ -25,11 +25,12 @@ position if its floor is 9. This greedy choice is exact: a call's upper bound is
 calls that returned earlier, and smaller positions constrain later calls less. If every call has a position, sorting by
 position (the write first, then its reads by invocation) gives an order; otherwise no order exists.
 
-Unknown outcomes. A put of unknown outcome that no read saw is left out: it need not have happened, and no answer needs
-it. A number that was seen but never acknowledged belongs to such a put, with the value seen and a floor below the
-number. The checker sorts the puts that wrote the same value by their floors, and hands out the numbers in that order.
-If this matching fails, all do, because no matching changes a floor. A conditional put fits only one number, and takes
-it first. Unknown appends and deletes are left out too: an order without them is a valid order.
+Unknown outcomes. A write that timed out need not have happened. So such appends and deletes are left out, and so is
+such a put that no read saw. But a number that was seen and never acknowledged needs a put that wrote the value seen,
+and whose floor is below the number. For example, two puts of "x" time out, with the floors 3 and 8, and gets see "x" as
+versions 6 and 10. The lowest number goes to the put with the lowest floor: 6 to the first put, and 10 to the second. No
+other matching can do better, because a floor that is below one number is below all higher numbers too. A conditional
+put fits only one number, and takes it first.
 
 Undecided keys. A key is undecided if something left out or not recorded could explain a call that otherwise fits no
 order: a removal with an unknown number, a type rejection, an unrecorded value that matters, or a put_many of unknown
@@ -279,7 +280,11 @@ class _Order:
         self._leave_undecided_if_missing(operation, lowest - 1)
 
     def _place(self, operation: OperationAnswers, floor: int, floor_setter: OperationAnswers | None) -> None:
-        """Gives an operation without a write number the lowest position, from `floor` on, that fits all its calls."""
+        """Gives an operation without a write number the lowest position, from `floor` on, that fits all its calls.
+
+        For example, a get_many saw one key as it was in the span [5, 9), and another as it was in [7, 12). With floor
+        4, its position is 7. With floor 9, no position fits, and the method raises `NoOrder`.
+        """
         position, tries_again = floor, True
         while tries_again:
             spans = [self._span(call, position) for call in operation.calls]

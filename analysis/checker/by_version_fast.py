@@ -8,10 +8,12 @@ Write v has position v. A call that saw a version comes after that write and bef
 the key missing goes where the key is missing. No call may be below its *floor*, the largest position of the calls that
 had returned when it began.
 
-"Returned before" is transitive, so the floor is the newest version that any of those calls wrote or saw, or the delete
-that one of them must follow. For example, a key is put as 3 and deleted as 8. A get with floor 5 that found the key
-missing must follow the delete, and so raises the floor of later calls to 8. Only such a delete depends on a floor, so
-floors are recomputed until they stop rising, usually once.
+All floors are computed at once, from the versions that the calls wrote or saw. A get that saw version 3 and has floor 5
+is really at position 5. But it may count as 3, because the call that set its floor also precedes every later call.
+
+The exception is a call that found its key missing. For example, a key is put as 3 and deleted as 8. A get with floor 5
+that found the key missing must follow the delete, and so raises the floor of later calls to 8. That may move another
+such get. So the floors are recomputed until they stop rising, usually once.
 """
 
 from __future__ import annotations

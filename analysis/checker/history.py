@@ -397,6 +397,7 @@ def _missing_from_scan(row: Mapping[str, Any], keys: Sequence[str], gone: Mappin
     scanned, found = row.get("scanned"), row.get("parts")
     if scanned is None or found is None:
         return {}
+    # If more pages follow, this page's range ends at the last key that it found.
     covered_keys = _covered(scanned, keys, max(found) if scanned["more"] else None)
     return {key: [0, None] for key in covered_keys if gone.get(key, inf) >= row["t_invoke"]}
 

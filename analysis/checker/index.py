@@ -253,7 +253,12 @@ def find_missing_intervals(index: AnswersIndex) -> None:
 
 
 def _missing_span(key: KeyAnswers, removal: OperationAnswers, clock: _Clock) -> Span:
-    """The span in which this removal explains that the key is missing. Ends the version before it, if there was one."""
+    """Returns the span in which the key may be missing because of this delete, whose write number is unknown.
+
+    For example, the key has the numbers 5 and 12. The counter had reached 7 when the delete began (`floor`), and write
+    10 began after the delete had returned (`ceiling`). The key may then be missing in [7, 12). If the delete is known
+    to have found the key, version 5 was gone before write 10, so `key.next[5]` is lowered to 10.
+    """
     floor, ceiling = clock.floor(removal.invoked), clock.ceiling(removal.returned)
     newest = bisect_right(key.numbers, floor) - 1
     if newest >= 0 and removal.calls[0].result == Deleted(found=True):
@@ -304,8 +309,11 @@ _UNSEEN_CLASS: Final = class_of(UNSEEN)
 def find_unacknowledged(index: AnswersIndex) -> None:
     """Finds the unacknowledged versions. Each belongs to a put of unknown outcome, or is from before the run.
 
-    A key has at most one version from before the run, its first, and every number of the run is above all of these.
-    Assigning as many versions as possible to the time before the run leaves the fewest for the puts to explain.
+    If the store did not begin empty, a key's first version may be from before the run, provided that it is below every
+    number of the run. For example, the run's lowest number is 20, and gets saw a key's versions 8 and 25, which no
+    write acknowledged. Version 8 becomes `key.before`, and only 25 stays in `key.unacknowledged`.
+
+    As many versions as possible are assigned to the time before the run, which leaves the fewest for puts to explain.
     """
     ceiling = min(index.writers, default=NEVER)  # becomes the lowest number that must belong to this run
     maybe_before: list[KeyAnswers] = []
@@ -317,7 +325,7 @@ def find_unacknowledged(index: AnswersIndex) -> None:
         # The key's first version can be from before the run, unless the key was found missing and never deleted.
         if key.unacknowledged[0] == key.numbers[0] and (key.missing is None or key.removals or key.removed_at):
             maybe_before.append(key)
-            ceiling = min([ceiling, *key.unacknowledged[1:2]])
+            ceiling = min([ceiling, *key.unacknowledged[1:2]])  # a second version, if any, belongs to this run
         else:
             ceiling = min(ceiling, key.unacknowledged[0])
     for key in maybe_before:
@@ -328,9 +336,14 @@ def find_unacknowledged(index: AnswersIndex) -> None:
 
 
 def place_groups(index: AnswersIndex) -> None:
-    """Classifies each put_many of unknown outcome: no part was seen, all parts happened, or undecided.
+    """Decides for each put_many of unknown outcome whether it happened.
 
-    It happened if no other write explains some unacknowledged version. Its unread parts then get adjacent versions.
+    For example, `put_many({"a": "x", "b": "y"})` times out. There are three cases:
+
+    - No unacknowledged version of "a" or "b" can have those values. The put_many is left out.
+    - A get saw "x" as version 9 of "a", and no other write can explain that. The whole put_many happened, so the part
+      for "b" gets a number too: 8 or 10, if no call saw that part.
+    - Several versions fit one part, or another write could explain a version. Both keys are undecided.
     """
     views: dict[str, _UnacknowledgedView] = {}
     happened: list[OperationAnswers] = []
@@ -393,14 +406,23 @@ def _number_unseen_parts(index: AnswersIndex, happened: list[OperationAnswers]) 
 
 
 def match_puts(index: AnswersIndex, key: KeyAnswers) -> None:
-    """Matches each unacknowledged number to a distinct put; else raises `NoOrder` or marks the key undecided."""
+    """Finds an open put for each unacknowledged number of the key, from the lowest number to the highest.
+
+    A put fits a number if it wrote the value that was seen, and its floor is below the number. For each number:
+
+    1. Take a fitting put whose `if_version` is the key's previous version.
+    2. Otherwise take the fitting put without a condition that has the lowest floor. Each put is used only once.
+    3. Otherwise mark the key as undecided if a write that this matching misses could explain the number.
+    4. Otherwise raise `NoOrder`.
+    """
     puts = [operation for operation in key.open_puts if len(operation.calls) == 1]
     values = [key.observed_value(number) for number in key.unacknowledged]
     any_observed = any(value is not UNSEEN for value in values)
     all_observed = all(value is not UNSEEN for value in values)
     any_put_recorded = any(put.calls[0].value is not UNSEEN for put in puts)
     all_puts_recorded = all(put.calls[0].value is not UNSEEN for put in puts)
-    # Values are compared only if both sides have recorded some. The matching is exact unless they have only some.
+    # A value may be unrecorded. If the gets or the puts have recorded none, values are ignored. If values are compared
+    # although some are unrecorded, the matching may miss a fitting put, so its failure proves nothing.
     by_value = any_observed and any_put_recorded
     is_exact = (all_observed and all_puts_recorded) or not by_value
     # The puts by value, and by `if_version`. Each list ends with the put that has the lowest floor.

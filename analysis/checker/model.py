@@ -125,7 +125,7 @@ class KeyModel:
         lowest = state[2]
         if number is None:
             return None
-        if not isinstance(result, Written):
+        if not isinstance(result, Written):  # the outcome is unknown, and so is the new version
             return number, UNHEARD, lowest + 1
         return (number, result.version, result.version) if result.version > lowest else None
 
@@ -151,8 +151,9 @@ class KeyModel:
         if narrowed is None:
             return None
         found, version = (result.found, result.version) if isinstance(result, Deleted) else (None, None)
+        # `found` and `version` are None if the delete's outcome is unknown, or if they were not recorded.
         number, _, lowest = narrowed
-        if number == MISSING:
+        if number == MISSING:  # an answered delete must not have found the key; an unanswered one changes nothing
             return narrowed if call.outcome is Outcome.OK and not found else None
         if number == ANYTHING and not found:  # the key was missing, or the result is unknown
             return (MISSING, 0, lowest) if found is None else self._at_version(narrowed, 0)
@@ -167,7 +168,10 @@ class KeyModel:
     # -- versions and types -------------------------------------------------------------------------------------------
 
     def _at_version(self, state: State, version: int) -> State | None:
-        """Returns the state narrowed to this version, or None if the key cannot have that version."""
+        """Returns the state after an answer has shown this version (0: missing), or None if that is impossible.
+
+        For example, (number of "b", UNHEARD, 6) becomes (number of "b", 9, 9) with version 9, and None with version 5.
+        """
         number, known, lowest = state
         if known == version:
             return state
@@ -185,6 +189,7 @@ class KeyModel:
         may still see the rejected version.
         """
         if result.current is not None:
+            # A rejection is right only if the call had a condition, and the condition named another version.
             rejects = call.if_version not in (None, result.current)
             return self._at_version(state, result.current) if rejects else None
         differs = state[1] == UNHEARD or state[1] != call.if_version

@@ -352,6 +352,7 @@ def _search(calls: Sequence[Call], beginning: State, budget: _Budget) -> bool | 
         if ranks[number] not in (-1, ranked_count):  # a write with a lower version has to go first
             continue
         after = model.step(state, calls[number])
+        # Skip the call if it does not fit, or if it makes a key that only grows larger than a remaining read saw.
         if after is None or (read_count < len(sizes) and model.size_of(after) > sizes[read_count]):
             continue
         with_call = placed_bits | 1 << number

@@ -160,7 +160,7 @@ def _check_with_one_clock(run: Run, *, time_budget_s: float, states_max: int, pr
         calls = [call for call in calls if _actor_of(call.key) not in killed]
     begins_empty = run.meta.get("began") == "created" or any(call.result == Written(version=1) for call in calls)
     order = judge_by_version(calls, begins_empty=begins_empty)
-    # The write numbers have decided most keys. Only the others need the search.
+    # Search only the keys that the write numbers left undecided. After a violation, search all keys (None).
     only_keys = None if order.judgement is Judgement.ILLEGAL else frozenset(order.undecided_keys)
     verdicts = _search(calls, only_keys, begins_empty, time_budget_s, states_max, progress)
     if unnamed_write_count:

@@ -140,7 +140,11 @@ async def create_owner_marker(bucket: Bucket, owner: Owner) -> bool:
 
 
 async def next_floor_us(bucket: Bucket, listing: Listing, number: int, now_us: int) -> int:
-    """Returns `Owner.floor_us` for owner `number`: at least the current time, and far above every earlier floor."""
+    """Returns the *floor* of owner `number`: the value above which the key versions of its generation begin.
+
+    The floor is at least the current time, and far above the latest earlier floor. A damaged marker reads as floor 0,
+    and is skipped. For example, if marker 7 is damaged, owner 8 begins at least two gaps above the floor of owner 6.
+    """
     for marker in reversed(listing.owner_markers):
         if marker.number < number and (floor_us := (await read_owner(bucket, marker.number)).floor_us):
             return max(now_us, floor_us + (number - marker.number) * FLOOR_GAP_US)

@@ -55,10 +55,15 @@ class Source(Protocol):
 async def joins(bucket: Bucket, found: Survey, source: Source, cluster_id: bytes, proven_index: int) -> bool:
     """Whether the source's log continues the archive's newest restore point, without a gap or a damaged object.
 
-    The log and the archive are already known to agree up to `proven_index`.
+    For example, the restore point ends at entry 150. There are three endings:
 
-    Raises `ArchiveDamaged` if the archive has entries that the source lacks. The source is then a deposed Raft leader,
-    or its data directory was replaced by an older copy. Also raises `BucketError`, `ArchiveTooNew`.
+    - True: the source has the same entry 150. The entries' terms are compared. Their contents are compared too, unless
+      150 is within `proven_index`, up to which the log and the archive are already known to agree.
+    - False: the source has compacted entry 151, or the restore point is incomplete, or its last object is damaged.
+    - `ArchiveDamaged` is raised: the source has committed less than the archive has held, or has another entry 150. The
+      source is then a deposed Raft leader, or its data directory was replaced by an older copy.
+
+    Also raises `BucketError`, `ArchiveTooNew`.
     """
     point, before = found.newest, found.own.predecessor
     own_generations = {record.generation for record in found.listing.records if record.cluster_id == cluster_id}
@@ -89,7 +94,7 @@ async def _ends_alike(bucket: Bucket, point: Point, source: Source) -> bool:
 
     Comparing terms is not enough, because two forks of one log may use the same terms.
     """
-    log = source.read_log(LogIndex(point.last.index - 1), 0)
+    log = source.read_log(LogIndex(point.last.index - 1), 0)  # a limit of 0 bytes reads one entry
     if log is None:  # the entry is compacted, so there is nothing to compare
         return True
     _, entries = log

@@ -183,6 +183,17 @@ def decide(
 ) -> StartPlan:
     """Decides between local data and the archive. The arguments are those of `Starter`.
 
+    The first row that applies decides:
+
+        a backup or a member's data is given (`replaces`)   ADOPT it, unless that loses data by accident
+        the user has chosen a restore point                 RESTORE that point
+        there is no local data                              RESTORE the newest point, or CREATE if nothing is archived
+        the archive is another store's                      reject, unless `take_over`
+        the archive is a better source than the local data  RESTORE the newest point (`_outdated` has the reasons)
+        a clone of the disks may have uploaded last         reject
+        the best source is the local data of a minority     RESUME, without ownership for now
+        otherwise                                           RESUME, or ADOPT if the archive does not know the cluster
+
     Raises `ArchiveRejected`, and `RecoveryRejected` for a member that lacks flushed writes.
     """
     _reject_a_deletion(found)
@@ -284,6 +295,8 @@ def _outdated(found: Survey, generation: Generation, data: LocalData, number: in
     writer, uploaded = found.last_upload
     if data.last is not None and (data.last < uploaded or data.last.index < found.required_index):
         return f"the local data ends at index {data.last.index}, and the archive reaches index {found.required_index}"
+    # An upload that `data.starts` does not record proves a clone only if the uploader cannot have been omitted there:
+    # enough directories were read, and the starts without a recorded id ended before the uploaded entry.
     knows_all_starts = data.last is not None and data.starts.get(UNNAMED_STARTS, GENESIS_ID) < uploaded
     if knows_all_starts and _is_last_upload_unrecorded(found, data):
         return f"owner {writer.number} has uploaded other writes since, from a clone of the same directories"
@@ -453,6 +466,7 @@ class Starter:
         found, point = self._preview.survey, self._preview.point
         if found is None or point is None or point == self._intact:
             return
+        # The poll returns None if the owner has stopped. No running store is then at risk, so nothing is read.
         if await OwnerWatch(self._bucket, self._clock, self._limits).poll(present) is not None:
             await require_intact(self._bucket, found, point, self._on_progress, self._limits)
         self._intact = point
@@ -637,12 +651,19 @@ class LeaderStarter(Starter):
         )
 
     def _decide(self, found: Survey) -> StartPlan:
+        """The first case that applies decides:
+
+        1. This start wrote the restorable generation, and has not replaced this leader's cluster since: resume.
+        2. The archive has newer data than this leader's cluster, or may have been written from a clone: raise.
+        3. Otherwise decide as any start does.
+        """
         (local,), owner = self._local, found.owner
         _reject_a_deletion(found)
         # Whether the highest marker is that of the restorable generation, rather than of a later one.
         is_highest_owner = owner is not None and owner.generation == found.generation
         number = _number_of(found, local.cluster_id)
-        # A start that restores the archive again keeps its id, so an outdated cluster may run under that id.
+        # The start id alone does not prove case 1. This leader's cluster may have been owner 7, and its keeper may have
+        # restored the archive again as owner 8: with the same start id, but as another cluster.
         is_replaced = number > 0 and found.cluster_id not in (None, local.cluster_id)
         # Which start wrote the restorable generation? Its record or heartbeat says so, and so does its marker.
         writer_ids = (found.own.start_id, owner.start_id if owner and is_highest_owner else None)

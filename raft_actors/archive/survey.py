@@ -340,7 +340,7 @@ async def _read_generations(
     }
     oldest = min([*segments, *snapshots], default=None)
     generations: dict[Generation, GenerationObjects] = {}
-    surveyed = of
+    surveyed = of  # if None, the loop sets it to the first restorable generation, going from the newest to the oldest
     for generation in sorted({*listing.generations(), *filter(None, [of])}, reverse=True):
         if of is not None and generation > of:
             continue

@@ -217,9 +217,12 @@ class Uploader:
         return None
 
     async def _continue_from(self, found: Survey, record: RecordName) -> None:
-        """Continues uploading where the survey shows the archive to end.
+        """Decides from a survey how uploading continues. If `_tail` is left None, a snapshot is uploaded next.
 
-        If this member's log does not connect to that end, `_tail` stays None, which makes a snapshot due.
+        - The archive has entries that this member lacks: raises `ArchiveDamaged`.
+        - The archive has no complete restore point, or has lost an object: no `_tail`, and nothing counts as flushed.
+        - This member's log continues the newest restore point: that point becomes `_tail`, and segments extend it.
+        - Otherwise, for example if this member has compacted the entries that the archive needs next: no `_tail`.
         """
         context, point = self._context, found.newest
         try:
@@ -421,7 +424,10 @@ class Uploader:
         return self._integrity.has_unverified(self._tail, self._demand)
 
     def _may_end(self) -> bool:
-        """Whether the heartbeat may record a clean shutdown."""
+        """Whether the heartbeat may record a clean shutdown: the log is flushed, and the archive has passed its checks.
+
+        A group that has committed nothing has no restore point to check.
+        """
         is_inspected = self._tail is not None and self._integrity.is_inspected_for_shutdown(self._demand)
         is_whole = is_inspected and not self._has_unverified()
         return self._is_flushed_for_shutdown() and (is_whole or not self._demand.committed.index)

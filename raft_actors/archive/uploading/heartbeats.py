@@ -3,6 +3,8 @@
 A start on another cluster watches this object, to learn whether it may take the archive over (archive/owners.py). So
 the leader's upload loop rewrites the heartbeat regularly, each time with a new random `nonce`, and sooner if its
 content has changed. The last heartbeat of a clean shutdown has `ended` set, so that the next start need not wait.
+
+A heartbeat also announces the *horizon*: the earliest time that can still be restored after old objects are deleted.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from raft_actors.archive.uploading.inputs import Context
 class Heartbeats:
     def __init__(self, context: Context) -> None:
         self._context = context
-        # Both have an empty nonce, so they differ only if there is something new to report.
+        # `_next` and `_written` are kept with an empty nonce, so they differ only if there is something new to report.
         self._next = Heartbeat(nonce="")  # what the next heartbeat will say
         self._written: Heartbeat | None = None  # what the last heartbeat said
         self._written_s = -inf
@@ -56,8 +58,9 @@ class Heartbeats:
     def due_s(self, *, ended: bool) -> float:
         """Returns when to write the next heartbeat. `ended`: whether it would record a clean shutdown.
 
-        The first heartbeat, and any change that concerns a shutdown, is due at once. Other news is due after a short
-        pause. Without news, a heartbeat is due at the regular interval, or never once the shutdown is recorded.
+        - At once (`-inf`): the first heartbeat, a change of `ended`, and any news after a shutdown was recorded.
+        - After a short pause: other news, such as a higher index.
+        - Without news: at the regular interval, or never (`inf`) once the shutdown is recorded.
         """
         heartbeat, last = replace(self._next, ended=ended), self._written
         if last is None or heartbeat.ended != last.ended or (heartbeat.ended and heartbeat != last):

@@ -33,7 +33,7 @@ class Integrity:
 
     def is_inspected_for_shutdown(self, demand: Demand) -> bool:
         """Whether a shutdown is waiting, and an inspection has begun and finished since the shutdown began."""
-        return self._inspected_s >= demand.ending_since_s
+        return self._inspected_s >= demand.ending_since_s  # `ending_since_s` is infinite while no shutdown waits
 
     async def inspect(self, tail: Tail) -> bool:
         """Returns False if an object is missing or has changed."""
@@ -63,7 +63,11 @@ class Integrity:
         self._damaged = None if flaw.why == MISSING else flaw  # a survey sees for itself what is missing
 
     def confirmed_flaw(self, found: Survey) -> Flaw | None:
-        """Returns a missing or damaged object that the archive still needs, according to this survey."""
+        """Returns a missing or damaged object that the archive still needs, according to this survey.
+
+        A survey finds missing objects, but cannot see damage. So the damaged object that an earlier check found is
+        remembered, and is forgotten only when the newest restore point no longer includes it.
+        """
         point = found.newest
         if point is None or self._damaged is None or self._damaged.name not in map(str, point.objects()):
             self._damaged = None

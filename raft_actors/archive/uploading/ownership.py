@@ -1,9 +1,12 @@
-"""Lets a running leader become the archive's *owner*, and recognise a later owner that has superseded it.
+"""Handles two unusual situations in which the leader's upload loop finds that it does not own the archive.
 
-Only the owner, one start of one group, may write to the archive (archive/owners.py). Usually the keeper has acquired
-ownership before the members start. If the bucket was unreachable then, or was emptied since, the leader's upload loop
-takes the same steps itself, with `LateOwnership`. When the loop finds an owner with a higher number, `read_successor`
-says whether that is another cluster, or only this start again.
+A start of a group may upload only as the archive's *owner*. It becomes owner 7 by creating the *marker* object with
+that number. It then writes a *record*, an object that says which Raft cluster uploads as owner 7. Normally the keeper
+has both written before the members run (archive/owners.py). The two situations are:
+
+1. The archive has no record of this start, because the bucket was unreachable at the start or was emptied since.
+   `LateOwnership` then acquires ownership from within the leader.
+2. The leader uploads as owner 7, and finds marker 8. `read_successor` says whether the leader has to stop.
 """
 
 from __future__ import annotations
@@ -22,13 +25,16 @@ class LateOwnership:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._starter: LeaderStarter | None = None
-        """Kept between calls of `acquire` while it watches whether the current owner still runs."""
+        """The attempt in progress, if any. It remembers how long the current owner's heartbeat has been silent."""
 
     async def acquire(self) -> RecordName:
-        """Acquires ownership for a group that is already running, and returns the record of the new generation.
+        """Tries once to acquire ownership, without waiting. The upload loop retries. A call ends in one of four ways:
 
-        Raises `ArchiveInUse` if another owner is running or has continued the archive, `ArchiveRejected` while that is
-        undecided, and `BucketError`.
+        - No other owner is running. The call writes this start's record, and returns the record's name.
+        - The current owner may still be running. The call raises `ArchiveRejected`, and the next call keeps watching.
+        - This group must not write to the archive. The call raises `ArchiveInUse` if another owner is running or has
+          newer data, and otherwise another `ArchiveRejected`. A further call would begin a new attempt.
+        - The bucket fails. The call raises `BucketError`.
         """
         cluster_id = self._context.genesis.cluster_id
         starter = self._starter = self._starter or LeaderStarter(
@@ -57,11 +63,16 @@ class LateOwnership:
 
 
 async def read_successor(context: Context, number: int) -> Owner | None:
-    """Returns the owner with this higher number, or None if that owner is this same start and cluster.
+    """Returns the owner with the higher `number` if that owner supersedes this leader's group, and otherwise None.
 
-    The keeper or another leader of this start may have acquired ownership again. That supersedes the members only if
-    the keeper has also restored the archive again, which creates another cluster.
+    The higher marker may be this start's own, because its keeper or another of its leaders can acquire ownership again:
+
+        the marker is from   the cluster in its record      result
+        another start        any                            superseded
+        this start           ours, or no record exists yet  None: the group continues under a higher number
+        this start           another                        superseded: the keeper has restored the archive again
     """
+    # If the marker's format is too new to read, only its number is known, and it counts as another start's marker.
     successor = Owner(generation=Generation(number, ""))
     with suppress(ArchiveTooNew):
         successor = await read_owner(context.bucket, number)

@@ -4,8 +4,9 @@ A restore reads a snapshot and all log segments after it (the *tail*). So a new 
 too many or too large, when the snapshot is too old, or when there is no intact tail. Each step of the loop uploads one
 *part* of the snapshot, so that a flush never waits long. The *manifest* comes last, and completes the snapshot.
 
-A snapshot follows a *gap* if the archived log ends (`reached_index`) before the snapshot's index. The manifest then
-says where the log ends, which takes a new *survey*: an analysed listing of the bucket.
+Suppose that the archived log ends at index 150 (`reached_index`), and the snapshot is at 200. The snapshot then follows
+a *gap*, and its manifest's name records that the gap begins at 151. Another leader may have uploaded beyond 150, so the
+manifest waits for a new *survey*: an analysed listing of the bucket.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class SnapshotUploader:
     ) -> None:
         self._context, self._timestamps, self._write, self._request_survey = context, timestamps, write, request_survey
         self._upload: _SnapshotUpload | None = None  # the upload in progress
-        self.floor: LogIndex | None = None  # the index that a due snapshot must cover
+        self.floor: LogIndex | None = None  # the index that a due snapshot must cover; None if none is awaited
         self._polled_s = -inf  # when the member was last asked for a snapshot that reaches `floor`
 
     @property
@@ -103,7 +104,8 @@ class SnapshotUploader:
             self.floor = LogIndex(upload.upload.index + 1)
             raise
         if isinstance(name, ManifestName) and not upload.follows_a_gap and 0 < reached_index < name.upload.index:
-            # The manifest must say where the archived log ends. Another leader may have uploaded more, so survey first.
+            # A gap has just been noticed (with `reached_index` 0 there is no log, and so no gap). A later call writes
+            # the manifest, after the survey.
             upload.note_gap()
             self._request_survey()
             return None

@@ -39,8 +39,8 @@ class RestoreAttempt:
         return not self.abandoned.wait(POLL_S)
 
     def with_retries(self, step: Callable[[], T]) -> T:
-        """Runs `step`, and retries while the bucket is unreachable. The probe has just passed, so the outage is new."""
-        until_s = math.inf
+        """Runs `step`. While the bucket is unreachable, retries for up to `REPEAT_S`, and then raises the failure."""
+        until_s = math.inf  # the first failure sets this deadline
         while True:
             try:
                 return step()
@@ -51,4 +51,5 @@ class RestoreAttempt:
                     raise
 
     def disable_retries(self) -> None:
+        """For a bucket that was unreachable from the beginning. Retries are meant for an outage during the restore."""
         self._repeat_s = 0

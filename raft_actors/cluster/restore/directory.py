@@ -80,11 +80,14 @@ class RestoredDirectory:
             return restoring.stage(self.target, source, first).cluster_id
 
     def rename_into_place(self) -> str | None:
-        """Gives the staged directory its name. The directory there is empty, or is the source.
+        """Renames the staged directory to the member's path. Returns the path of the quarantined directory, or None.
 
-        Quarantines the source, and returns its new path. If the keeper's restore (`RESTORING_SUFFIX`) is interrupted
-        here, no later start completes the rename, and some writes may exist only in the source. So that source is
-        quarantined *permanently*, which means that no later quarantine deletes it.
+        An empty directory at the member's path is deleted first. If the member's old directory is there, as the source
+        of this restore, it is quarantined first.
+
+        Suppose that the keeper's restore (`RESTORING_SUFFIX`) crashes between the quarantine and the rename. No later
+        start completes the rename, so some writes may exist only in the old directory. The keeper's restore therefore
+        quarantines *permanently*, which means that no later quarantine deletes the directory.
         """
         target, quarantined = self.target, None
         with self._named_failures():

@@ -181,6 +181,8 @@ class OwnArchive:
         if self.plan.survey is None:
             return None
         record = self.plan.survey.listing.generation_of(cluster_id)
+        # If the cluster last wrote as owner 5 and this start is owner 8, three generations have begun since. If the
+        # archive does not know the cluster, only this start's generation counts.
         generations = 1 if record is None else self.owner.generation.number - record.generation.number
         return Succession(floor_us=self.owner.floor_us, generations=generations, has_survivors=True)
 
@@ -195,8 +197,10 @@ class OwnArchive:
     def _has_survivors(self, found: Survey) -> bool:
         """Whether clients of the previous generation may still be running, and holding locks.
 
-        These "survivors" are processes, unlike a `Survivor`, which is a directory. Clients stop with their Ray cluster,
-        so after an ordinary restore they can be running only if the previous owner ran in this Ray cluster.
+        These "survivors" are processes, unlike a `Survivor`, which is a directory. They are assumed to exist after a
+        recovery, a take-over or a return to a chosen restore point, and if the previous generation is unknown. After an
+        ordinary restore, they can exist only if the previous owner ran in this Ray cluster, because clients stop with
+        their Ray cluster.
         """
         options = self._options
         goes_back = options.own_point is not None and not self.plan.is_repetition
