@@ -114,7 +114,7 @@ class ReadRounds:
         self._under_way: list[tuple[int, Known]] | None = None
         """The deadline and the callback of each read that the request in flight serves; None without a request."""
         self._next: list[tuple[int, Known]] = []
-        """The same for the reads that wait for the next request."""
+        """The deadline and the callback of each read that waits for the next request."""
 
     def __len__(self) -> int:
         return len(self._under_way or ()) + len(self._next)

@@ -62,8 +62,8 @@ class ClientLimits:
     session_idle_ms: int = 1_800_000
     """The client reopens a session that was unused for this long. The group drops an unused session after an hour."""
     session_doubt_ms: int = 10_000
-    """The same for a session of which no batch has succeeded yet. The group may meanwhile have been restored from a
-    backup, so its log may now end before the index that the session opens with."""
+    """The client reopens a session this soon if none of its batches has succeeded yet. The group may meanwhile have
+    been restored from a backup, so its log may now end before the index that the session opens with."""
 
     def __post_init__(self) -> None:
         require_positive(self)

@@ -240,7 +240,7 @@ class HashWatch:
                 self._compare(report, checkpoint)
 
     def _compare(self, report: HashReport, checkpoint: Checkpoint) -> None:
-        """As the leader, count one reported checkpoint. If its index has the newest agreement, announce that."""
+        """The leader counts one reported checkpoint. If its index has the newest agreement, announces that."""
         voters = {voter.directory_id for voter in self._state.configurations.in_force.voters()}
         is_newly_agreed = self._comparison.add_report(
             report.directory_id, checkpoint, voters, computed_by=report.computed_by

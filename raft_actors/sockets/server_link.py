@@ -31,7 +31,7 @@ from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_f
 READ_BYTES: Final = 256 * 1024
 """The most bytes that the reader thread takes in one read."""
 DIRECT_READ_BYTES: Final = 64 * 1024
-"""The same for `exchange`. Python allocates this much for each read, and a larger block costs system calls."""
+"""The most bytes in one read of `exchange`. Python allocates them for each read, and more cost system calls."""
 
 
 class NotSent(Exception):

@@ -8,7 +8,7 @@ So a crash loses a call's record and its changes together, and no retry applies 
 
 A call takes one of three paths (`end_call`):
 
-- Usually it *shares* the timer's snapshot, and answers at once. Nobody knows yet whether the call has changed anything,
+- Usually it *shares* the timer's snapshot, and answers at once. It is not yet known if the call has changed anything,
   so even a read gets a record.
 - A generator, or a method with large results, takes its own snapshot first, and needs no record if it has only read.
 - The call waits for its commit, as without write-behind, if it uses `kv.once` or `kv.enqueue`, if it is a generator

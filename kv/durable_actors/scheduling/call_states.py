@@ -2,7 +2,7 @@
 
 Each table is an enum whose values are rows of booleans, which the enum's `__init__` names. For example,
 `Sharing.ALLOWED = True, False` means `is_allowed` and not `has_happened`. A table lists only the combinations that can
-occur, so nobody can write a state such as "has shared, but was not allowed to".
+occur, so no code can write a state such as "has shared, but was not allowed to".
 
 The tables are separate because different threads write them, and share no lock:
 

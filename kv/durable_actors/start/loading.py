@@ -98,7 +98,7 @@ class Loader:
             self._require_successor(owner, manifest)
         admission = _Admission(found, manifest, head_version, owner and owner.actor, committed_s)
         if manifest is not None:
-            self._check_noting_attempt(
+            self._check_and_record_attempt(
                 admission, lambda: require_compatible(manifest, self.settings, self.class_name, self.current.key)
             )
         elif self.host.former_key is not None:
@@ -134,7 +134,7 @@ class Loader:
                 "that looks like an anonymous one is not part of the key: give each of them its own key= in kv.durable"
             )
 
-    def _check_noting_attempt(self, admission: _Admission, check: Callable[[], object]) -> None:
+    def _check_and_record_attempt(self, admission: _Admission, check: Callable[[], object]) -> None:
         """Runs `check`. If the class cannot use the state, notes the attempt, so that this process's later attempts do
         not replace an actor that starts in between."""
         try:
@@ -165,7 +165,7 @@ class Loader:
             if (attributes := read_generation(self.current.store, self.current.keys, old)) is None:
                 raise HeadChanged
             # The running instance may still change these attributes, so `_read` reads them again.
-            self._check_noting_attempt(admission, lambda: trial(old, attributes))
+            self._check_and_record_attempt(admission, lambda: trial(old, attributes))
         manifest = old or ActorManifest(
             class_name=self.class_name,
             version=self.settings.version,

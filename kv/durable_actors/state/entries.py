@@ -108,7 +108,7 @@ class TableEntries:
         self._references: dict[Any, list[SavedReference]] = {}
         """The `ObjectRef`s in each entry that has any. This keeps their outcomes alive (references.py)."""
         self._pending: dict[Any, list[SavedReference]] = {}
-        """Of each entry's references, those that were not ready when the entry was last pickled."""
+        """For each entry, the references that were not ready when the entry was last pickled."""
         table._uses = self._new_uses
 
     def load(self, values: Mapping[str, Pieces]) -> None:

@@ -109,7 +109,7 @@ class Reconciler:
         """Ray's live nodes, as of the beginning of `reconcile`."""
         self._known_indexes: set[int] = set()
         """The log indexes of the configurations that this check has observed or created. Any other index means that
-        somebody else has changed the members since, so a member's id may belong to another member by now."""
+        an operator has changed the members since, so a member's id may belong to another member by now."""
         self._node_requests: dict[MemberId, tuple[str | None, float]] = {}
         """By slot: the node that a user has asked for (None: any node), and when the user last asked."""
         self._states: dict[MemberId, tuple[PeerState | None, float]] = {}

@@ -7,7 +7,6 @@ command with the number of commands so far.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import gc
 import queue
 import threading
@@ -188,8 +187,8 @@ class TestReentrancy:
         async def ask() -> bytes:
             return await group_client.perform(RawRequest(b"?", OperationKind.READ), LONG_S)
 
-        loop = asyncio.new_event_loop()
-        with client(FakeServers()) as group_client, contextlib.closing(loop):
+        with client(FakeServers()) as group_client, asyncio.Runner() as runner:
+            loop = runner.get_loop()
             interruptions = ctrl_c_at_each_line(
                 lambda: loop.run_until_complete(ask()), lambda: loop.run_until_complete(asyncio.wait_for(ask(), 5.0))
             )
