@@ -67,6 +67,8 @@ _MOVED = {
 }
 
 # These names are imported on first use, so that `raft_actors.kv.server.machine` loads without Ray.
+# The imports below never run. `lazy_exports` parses this file's source to find each `import Name as Name`, and returns
+# a module `__getattr__` that does the import when the name is asked for.
 if TYPE_CHECKING:
     from raft_actors.client.timeouts import USE_DEFAULT as USE_DEFAULT
     from raft_actors.cluster.caller.start_configs import ArchiveConfig as ArchiveConfig

@@ -28,6 +28,8 @@ from raft_actors._exports import lazy_exports
 from raft_actors._version import __version__ as __version__
 
 # These names are imported on first use, so that the modules that need no Ray load without Ray.
+# The imports below never run. `lazy_exports` parses this file's source to find each `import Name as Name`, and returns
+# a module `__getattr__` that does the import when the name is asked for.
 # `kv` and `analysis` are symbolic links to top-level folders of the repository.
 if TYPE_CHECKING:
     from raft_actors import analysis as analysis

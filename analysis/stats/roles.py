@@ -50,23 +50,37 @@ def spans_of(run: Run, member: int, t_end: int) -> list[Span]:
 
 
 def _changes(run: Run, member: int, kills: list[int]) -> Iterator[tuple[int, str, int | None]]:
-    """Yields (time, state, term) for each change of the member's state, in order."""
+    """Yields (time, `Span.state`, term) for each change in the member's timeline, in order.
+
+    It reads the member's events and the injected `kills` as rows in order of time. A row has either a new state of the
+    peer, or a new role and term:
+
+        row                           the member is from then on
+        the peer is "running"         "follower". If it was up already, it is first "down" from when it was last seen
+        a kill, another peer state    "down"
+        a role                        in that role. But after a kill, roles are ignored until the next peer state
+    """
     events = run.events[(run.events["member"] == member) & run.events["kind"].isin(["role", "state"])]
     sampled = run.samples.loc[run.samples["member"] == member, "t_sample"]
     rows = zip(events["t_event"], *(detail(events, name) for name in ("state", "role", "term")), strict=True)
-    is_up, is_killed, last_ns = False, False, 0
+    is_up = False  # whether the timeline so far ends with a role, and not with "down"
+    is_killed = False  # whether the latest peer state is "killed"
+    last_row_ns = 0
     kill_rows = ((at_ns, "killed", None, None) for at_ns in kills)
-    # A row has either the peer's new `state`, such as "running", or its new `role` and `term`.
-    for at_ns, state, role, term in sorted([*rows, *kill_rows], key=lambda row: row[0]):
-        if state == "running" and is_up:  # a new process: the one before died after it was last seen
-            yield max([last_ns, *sampled[sampled < at_ns].tail(1)]), "down", None
-        if state is not None:
-            is_up, is_killed = state == "running", state == "killed"
+    for at_ns, peer_state, role, term in sorted([*rows, *kill_rows], key=lambda row: row[0]):
+        if peer_state == "running" and is_up:  # a new process: the one before died after it was last seen
+            last_sample = sampled[sampled < at_ns].tail(1)  # empty if there is no earlier sample
+            last_seen_ns = max([last_row_ns, *last_sample])
+            yield last_seen_ns, "down", None
+        if peer_state is not None:
+            is_up, is_killed = peer_state == "running", peer_state == "killed"
             yield at_ns, "follower" if is_up else "down", None
-        elif not is_killed:  # a kill is stamped before its signal is sent, and the process keeps running until then
+        elif not is_killed:
+            # A kill is stamped before its signal is sent, so the dying process may still record a role. That role is
+            # ignored, because it would show a dead member as up.
             is_up = True
             yield at_ns, str(role), term
-        last_ns = at_ns
+        last_row_ns = at_ns
     # A member whose samples end long before those of the others has died, and has not come back.
-    if is_up and len(sampled) and run.samples["t_sample"].max() - max(last_ns, sampled.max()) > SILENT_NS:
-        yield max(last_ns, sampled.max()), "down", None
+    if is_up and len(sampled) and run.samples["t_sample"].max() - max(last_row_ns, sampled.max()) > SILENT_NS:
+        yield max(last_row_ns, sampled.max()), "down", None

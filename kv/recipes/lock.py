@@ -8,6 +8,10 @@ admitted, and releasing the permit ends that lease.
 `lock.release()` and the end of a `with lock:` block name no permit, and many threads or tasks may share one lock
 object. So the object remembers which caller has which permit (`_PermitsByCaller`, at the end of the file).
 
+Every way to acquire ends in `_attempt`, which returns None if it gets no permit in time. `_acquire` (wait_queue.py)
+calls `_attempt`, and raises `Timeout` instead. Both take a function `hand_over`, which turns the granted lease into the
+caller's permit. It runs inside `_attempt`, so that an interruption such as Ctrl-C at that point still ends the lease.
+
 A holder that stalls may resume and keep writing after another process has acquired the lock. So data under a lock is
 safe only if each write passes the permit as `fence=`.
 """
@@ -97,8 +101,17 @@ class _Permits(WaitQueue):
     ) -> P | Literal[False]:
         """Implements `acquire`, whose argument `blocking` is `waits` here.
 
-        `acquire()` and `acquire(timeout_s=5)` raise `Timeout` if they get no permit. `acquire(blocking=False)` and
-        `acquire(timeout=5)` return False instead, as in the standard library, where a timeout of -1 means no limit.
+        `timeout_s` is this library's argument. `blocking` and `timeout` behave as in the standard library. A timeout
+        that was not passed is `USE_DEFAULT`.
+
+            arguments                                waits                    without a permit
+            none                                     this object's timeout    raises `Timeout`
+            timeout_s=5, 0, None                     5 s, 0 s, forever        raises `Timeout`
+            timeout=5, 0, None or -1                 5 s, 0 s, forever        returns False
+            blocking=False                           0 s                      returns False
+            blocking=False, a timeout of None or -1  0 s                      returns False
+
+        `blocking=False` with any other timeout raises `InvalidArgument`. So does passing both timeouts.
         """
         hand_over = partial(self._remember, caller, kind)
         if waits and timeout is USE_DEFAULT:
@@ -360,7 +373,7 @@ class _PermitsByCaller:
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._permits: list[tuple[ReferenceType[Any], BaseLease]] = []
-        """Each permit after its caller (a thread or a task), oldest first."""
+        """Pairs of a weak reference to the caller (a thread or a task) and its permit, oldest first."""
 
     def add(self, caller: object, permit: P) -> P:
         self._permits.append((ref(caller), permit))
@@ -392,8 +405,12 @@ class _PermitsByCaller:
         handler adds meanwhile.
         """
         # `should_renew` is used because reading `alive` would end a permit that is overdue by the local clock.
-        ended = [entry for entry in self._permits if not entry[1]._held.should_renew()]
-        lost_by_caller = [entry for entry in ended if entry[0]() is caller and not entry[1]._held.is_released]
+        ended = [(caller_ref, permit) for caller_ref, permit in self._permits if not permit._held.should_renew()]
+        lost_by_caller = [
+            (caller_ref, permit)
+            for caller_ref, permit in ended
+            if caller_ref() is caller and not permit._held.is_released
+        ]
         for entry in ended:
             caller_ref, permit = entry
             if permit._held.is_released or caller_ref() is None or entry in lost_by_caller[:-count]:

@@ -1,10 +1,12 @@
 """The implementation of a queue's calls, written once for threads and coroutines.
 
 `Queue` and `AsyncQueue` (queue.py) inherit from `QueueCalls`. A consumer sends a claim command. If the queue is empty,
-the store grants it a *waiter* lease instead. When an item arrives, the store gives the first waiter a *reservation* and
-notifies it, and the consumer claims again. Producers wait for free capacity in the same way.
+the store grants it a *waiting lease* instead, which is its place among the waiting consumers. When an item arrives, the
+store gives the first waiting lease a *reservation* and notifies its consumer, which claims again. Producers wait for
+free capacity in the same way.
 
-`self._waiter` is unrelated to a waiter lease: it is the `Waiter` of kv/calls.py, which blocks or awaits.
+The protocol's field `waiter` is the id of a waiting lease. `self._waiter` is unrelated: it is the `Waiter` of
+kv/calls.py, which blocks or awaits.
 
 A call has two time limits. It waits for an item, or for free capacity, until its deadline `until_s`. It waits for the
 answer to each command until that deadline too, but at least for the client's timeout. The store's answer, not the
@@ -63,19 +65,20 @@ ACKNOWLEDGED: Final = "the claim given as ack= was acknowledged; only the wait f
 
 @functools.cache
 def _process_id(pid: int) -> bytes:
-    """Identifies this process among a queue's waiters, on any node. A forked child gets its own."""
+    """Identifies this process among those that wait in a queue, on any node. A forked child gets its own."""
     return os.urandom(PROCESS_BYTES)
 
 
 class _Contender:
-    """The leases of one call. Each command of the call ends its previous waiter lease, and may grant another lease."""
+    """The leases of one call. Each command of the call ends its previous waiting lease, and may grant another."""
 
     def __init__(self, until_s: float) -> None:
         self.until_s: Final = until_s
-        self.waiter: HeldClaim | None = None
+        self.waiting_lease: HeldClaim | None = None
         """The lease with which the call waits in the queue, and which its next command ends."""
         self.requested: HeldClaim | None = None
-        """The lease that the command in flight may grant. After the answer, it is set only if it holds items."""
+        """Set by `QueueCalls._request`. While a command is in flight: the lease that the command may grant. After the
+        answer: the granted claim on items, or None if the store has granted no items."""
         self.has_acknowledged = False
         """Whether the store has acknowledged the claim that was passed as `ack=`."""
 
@@ -85,19 +88,20 @@ class _Contender:
 
     def wait_field(self) -> Wait:
         """Returns the `Wait` field of the call's next command."""
-        return Wait(0 if self.waiter is None else self.waiter.id, _process_id(os.getpid()), self.has_time)
+        waiting_lease_id = 0 if self.waiting_lease is None else self.waiting_lease.id
+        return Wait(waiting_lease_id, _process_id(os.getpid()), self.has_time)
 
-    def mark_waiter_gone(self) -> None:
-        if self.waiter is not None:
-            self.waiter.mark_gone()
-            self.waiter = None
+    def mark_waiting_lease_gone(self) -> None:
+        if self.waiting_lease is not None:
+            self.waiting_lease.mark_gone()
+            self.waiting_lease = None
 
     def withdraw(self) -> None:
         """Releases the leases that the call has in the store, or is granted later. Does not wait."""
-        for lease in (self.requested, self.waiter):
+        for lease in (self.requested, self.waiting_lease):
             if lease is not None:
                 lease.withdraw()
-        self.requested = self.waiter = None
+        self.requested = self.waiting_lease = None
 
 
 class QueueCalls(NamedHandle):
@@ -116,13 +120,15 @@ class QueueCalls(NamedHandle):
     ) -> Granted | None:
         """Sends a command that may grant a lease, and records the answer in the contender.
 
-        A claim on items is left in `contender.requested`, and a waiter lease in `contender.waiter`. If the store grants
-        nothing, both are None.
+        A claim on items is left in `contender.requested`, and a waiting lease in `contender.waiting_lease`. If the
+        store grants nothing, both are None.
 
         `late`: the outcome of the call if the store does not answer.
         """
         answer_until_s = time.monotonic() + self._answer_s(contender.until_s)
         lease = contender.requested = HeldClaim(self._leases, ttl_s, encode_name(self._name))
+        # `lease.count` is how many items the command that ends the lease may affect. Until the answer gives the real
+        # number, the request's count is an upper bound.
         lease.count = request.count
         try:
             granted = await self._waiter.result(lease.request(self._waiter, request, answer_until_s), answer_until_s)
@@ -135,7 +141,7 @@ class QueueCalls(NamedHandle):
             )
             raise self._calls.shared.explained(silence) from None
         self._note_settings_ok()
-        contender.mark_waiter_gone()
+        contender.mark_waiting_lease_gone()
         if granted is None:
             lease.mark_gone()
             contender.requested = None
@@ -143,17 +149,17 @@ class QueueCalls(NamedHandle):
             lease.count = granted.item_count
             lease.mark_granted(granted.lease_id)
         else:
-            lease.count = 1
+            lease.count = 1  # a waiting lease holds no items, and ending it counts as an ordinary command
             lease.mark_waiting(granted.lease_id)
-            contender.waiter, contender.requested = lease, None
+            contender.waiting_lease, contender.requested = lease, None
         return granted
 
     async def _wait_for_reservation(self, contender: _Contender) -> None:
-        """Returns when the next command should be sent: the waiter has or may have a reservation, was removed from the
-        wait queue, or has reached its deadline."""
-        waiter = contender.waiter
-        assert waiter is not None, "only a waiter gets a reservation"
-        news = Notifications(self._waiter, reservation_news(waiter.id), contender.until_s, waiter, since=waiter.id)
+        """Returns when the next command should be sent: the waiting lease has or may have a reservation, or it was
+        removed from the wait queue, or the deadline has come."""
+        lease = contender.waiting_lease
+        assert lease is not None, "only a waiter gets a reservation"
+        news = Notifications(self._waiter, reservation_news(lease.id), contender.until_s, lease, since=lease.id)
         with news, contextlib.suppress(Timeout, LeaseEnded):
             await news.wait()
 
@@ -180,7 +186,7 @@ class QueueCalls(NamedHandle):
             return make(held)
         except BaseException as failure:
             contender.withdraw()
-            note_release(failure)
+            note_release(failure)  # adds a note to a `CancelledError`: what the call had acquired is released
             if contender.has_acknowledged:
                 failure.add_note(ACKNOWLEDGED)
                 if isinstance(failure, OperationError):
@@ -193,8 +199,9 @@ class QueueCalls(NamedHandle):
         """Claims from `least` to `most` items. What follows each claim command depends on the store's answer:
 
         - Items: return the claim. If the claim has expired on its way here, claim again.
-        - A waiter lease: wait for a reservation or for the deadline, and claim again.
-        - Nothing: return None. Only a command that is sent after the deadline gets this answer.
+        - A waiting lease: wait for a reservation or for the deadline, and claim again.
+        - Nothing: return None. The time is up: a command asks for a waiting lease only before the deadline
+          (`wait_field`). So a call that waits in vain ends with one last command, which gets items or nothing.
         - `GrantsPaused`, for a while after a restore: pause and claim again, or raise if the deadline has passed.
         """
         while True:
@@ -210,16 +217,17 @@ class QueueCalls(NamedHandle):
                 ack, contender.has_acknowledged = None, True
             if granted is None:
                 return None
-            if (held := contender.requested) is None:  # the store has granted a waiter lease, not items
+            held = contender.requested  # the granted claim, which `_request` has left there
+            if held is None:  # the store has granted a waiting lease, not items
                 await self._wait_for_reservation(contender)
                 continue
             try:
                 held.items = granted.items or await self._read_items(held, contender.until_s)
                 held.require_alive()
             except ClaimLost:
-                # The claim expired before it arrived. Name it as the next command's waiter lease: the store then ends
-                # it, and requeues its items without using up a try.
-                contender.waiter, contender.requested = held, None
+                # The claim expired before it arrived. Name it as the next command's waiting lease: the store then
+                # ends it, and requeues its items without using up a try.
+                contender.waiting_lease, contender.requested = held, None
             else:
                 return held
 
@@ -228,8 +236,9 @@ class QueueCalls(NamedHandle):
     ) -> Granted | None:
         """Sends one claim command, which first acknowledges the earlier claim `ack`, if there is one."""
         earlier = ack._held if isinstance(ack, BaseClaim) else None
-        if earlier is not None and earlier.should_renew():
-            # A bare token skips the check by the local clock: the store decides whether it is too late to acknowledge.
+        if earlier is not None and earlier.should_renew():  # the store may still have the earlier claim
+            # `lease_id` below would raise for a claim that is overdue by the local clock, although the store might
+            # still accept the acknowledgement. A plain `LeaseToken` has no clock, so with it the store decides.
             ack = LeaseToken(earlier.leases.group, earlier.id)
         ack_id = 0 if ack is None else self._requests.lease_id(ack)
         name, ttl_ms, holder = encode_name(self._name), self._requests.ttl_ms(ttl_s), self._leases.holder()
@@ -290,8 +299,8 @@ class QueueCalls(NamedHandle):
 
     # -- producing ----------------------------------------------------------------------------------------------------
 
-    def _enqueue(self, items: Sequence[NewItem], waiter: int = 0) -> Enqueue:
-        return Enqueue(encode_name(self._name), self._declared(), items, waiter)
+    def _enqueue(self, items: Sequence[NewItem], waiting_lease_id: int = 0) -> Enqueue:
+        return Enqueue(encode_name(self._name), self._declared(), items, waiting_lease_id)
 
     async def _put(self, items: Sequence[NewItem], until_s: float = NO_WAIT, fence: LeaseToken | None = None) -> int:
         """Enqueues the items, and returns how many were added. If the queue is full, waits for a reservation before it
@@ -309,7 +318,7 @@ class QueueCalls(NamedHandle):
                         ) from None
                 else:
                     self._note_settings_ok()
-                    contender.mark_waiter_gone()
+                    contender.mark_waiting_lease_gone()
                     return added
         except BaseException:
             contender.withdraw()

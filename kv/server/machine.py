@@ -661,7 +661,7 @@ class KVMachine:
         1. Run all checks, so that a rejection changes nothing.
         2. Acknowledge the consumer's previous claim `ack` (0: none).
         3. End the lease with which the consumer has waited so far, if any.
-        4. If enough items are available, grant a claim on them. Otherwise grant a new waiter lease, or nothing if the
+        4. If enough items are available, grant a claim on them. Otherwise grant a new waiting lease, or nothing if the
            consumer does not want to keep waiting (`wait.goes_on`).
         """
         name, declared, ttl_ms, least, most, ack, holder, wait = queue_commands.decode_claim(command)

@@ -131,17 +131,36 @@ user callback can delay a coroutine or a task."""
 
 
 _needs_lock: Final[dict[Future[Any], bool]] = {}
-"""Decides a race between `DecodedFuture.deliver` and a thread that asks for the same future's `_condition`. Both call
-`setdefault`, and the first one wins. True: the lock was asked for first, so `deliver` must take it. False: `deliver`
-came first, and finishes the future without the lock. A finished future is removed."""
+"""Decides whether `DecodedFuture.deliver` takes the future's lock, `_condition`. Few futures need the lock, and
+creating it costs more than the rest of `deliver`.
+
+Another thread may ask for the lock at any time, as `concurrent.futures.wait` does. Under the lock, that thread reads
+the state, and registers for a notification if the future is unfinished. Both sides call `setdefault` on this dict, and
+the first one wins:
+
+    the other thread is first: True                 `deliver` is first: False
+    1. The thread sets True.                        1. `deliver` stores the result, and sets False.
+    2. `deliver` stores the result, and finds True. 2. The thread finds False, and sets FINISHED itself.
+    3. Under the lock, `deliver` sets FINISHED,     3. So the thread sees a finished future, and needs no
+       and notifies the thread if it registered.       notification. `deliver` never takes the lock.
+
+A finished future is removed from the dict."""
 
 
 class DecodedFuture(Future[T], Generic[T]):
     """A future that receives bytes from the sender; `result()` decodes them once.
 
-    This class has the attributes that `concurrent.futures` relies on, except for the `Condition`. Creating a
-    `Condition` costs the calling thread more than all the rest of a `put`, so this class implements waiting and waking
-    itself.
+    `Future.__init__` is skipped on purpose. It creates a `Condition`, which costs the calling thread more than all the
+    rest of a `put`. The attributes that `concurrent.futures` relies on are created on first use instead, and
+    `_condition` is only a lock. So this class implements waiting and waking itself. `deliver` serves three lists:
+
+        list                                  who waits there
+        `_wakeups`                            threads in `result()` or `exception()`
+        `_waiting`, alias `_waiters`          calls of `concurrent.futures.wait` and `as_completed`
+        `_attached`, alias `_done_callbacks`  the functions given to `add_done_callback`
+
+    An alias is the name that `concurrent.futures` uses: a property that creates the list. `_callbacks` is no such list,
+    but the client's callback thread, to which `_attached` passes the user's functions.
     """
 
     _state: str = RUNNING  # never cancellable, because a command that was sent may still be applied
@@ -180,10 +199,10 @@ class DecodedFuture(Future[T], Generic[T]):
         if _needs_lock.setdefault(self, False):  # True: a thread, as in `concurrent.futures.wait`, asked for the lock
             with self._condition:
                 waiting = tuple(self._waiting or ())  # copy first: a later waiter sees the finished state itself
-                self._state = FINISHED
+                self._state = FINISHED  # under the lock, so that no waiter registers after the copy
                 for waiter in waiting:
                     (waiter.add_result if self._exception is None else waiter.add_exception)(self)
-        self._state = FINISHED
+        self._state = FINISHED  # for the path without the lock; the other path has set it already
         _needs_lock.pop(self, None)
         for wakeup in tuple(self._wakeups or ()):
             wakeup.release()
@@ -230,12 +249,11 @@ class DecodedFuture(Future[T], Generic[T]):
 
     @property
     def _condition(self) -> Any:  # type: ignore[override]
-        """The lock that `concurrent.futures` and `deliver` hold. Each future has its own: `wait` acquires several in
-        the order of the futures' ids, so shared locks could deadlock two threads.
+        """An `RLock`, created on first use, in place of the `Condition` of `Future`. `_needs_lock` explains the race
+        with `deliver`.
 
-        Few futures need the lock, and creating it costs more than the rest of `deliver`. So `deliver` acquires the lock
-        only if another thread has asked for it. A thread that asks while `deliver` is running without the lock marks
-        the future as finished itself.
+        Each future has its own lock: `wait` acquires several in the order of the futures' ids, so shared locks could
+        deadlock two threads.
         """
         lock: Any = self.__dict__.setdefault("_lock", threading.RLock())
         if not _needs_lock.setdefault(self, True):  # False: `deliver` came first, and will not take the lock

@@ -9,6 +9,9 @@ of a deque of 1,000 arrays of 10 kB, for example, is divided into three parts:
 - the *outline*: all other bytes, here 25 kB of opcodes;
 - the *lengths*: how many bytes to take from the outline and from the buffers, in turn.
 
+The pickle arrives as a list of *pieces* (pieces.py). A piece is either one frame, or bytes of a large buffer, which the
+pickler writes outside the frames. Only frames are divided.
+
 The parts give the same bytes again wherever the pickle was cut. So a misread opcode costs space, and never data.
 """
 
@@ -82,26 +85,29 @@ class _DividedPiece:
     lengths: list[int]
     """Pairs of lengths: bytes of the outline, then bytes of a buffer. The last pair has 0 for the buffer."""
     buffers: list[memoryview]
+    """The bytes of the piece's buffers. `_divide` makes one view for each buffer, and `DividedPickle` replaces them by
+    one view of them all. So only `lengths` says where each buffer ends."""
     is_frame: bool
 
 
 def _divide(piece: bytes) -> _DividedPiece:
     """Takes the buffers out of a frame. A piece that is no frame goes into the outline as a whole."""
-    if (at := frame_start(piece)) is None:
+    if (scan_at := frame_start(piece)) is None:
         return _DividedPiece(piece, piece, [len(piece), 0], [], is_frame=False)
     view, outline, lengths, buffers, taken = memoryview(piece), [], list[int](), [], 0
-    # Each round skips to the next opcode with a buffer, which is `piece[start:at]`. `piece[:taken]` is divided already.
-    while skipped := _OTHER_OPCODES.match(piece, at):
-        opcode = skipped.end()
-        if (width := _LENGTH_WIDTHS.get(piece[opcode : opcode + 1])) is None:
+    # Each round skips to the next opcode with a buffer. The opcode is followed by the buffer's length in `width` bytes,
+    # and then by the buffer, `piece[start:end]`. `piece[:taken]` is divided already.
+    while skipped := _OTHER_OPCODES.match(piece, scan_at):
+        opcode_at = skipped.end()
+        if (width := _LENGTH_WIDTHS.get(piece[opcode_at : opcode_at + 1])) is None:
             break
-        start = opcode + 1 + width
-        if (at := start + int.from_bytes(piece[opcode + 1 : start], "little")) > len(piece):
+        start = opcode_at + 1 + width
+        if (end := start + int.from_bytes(piece[opcode_at + 1 : start], "little")) > len(piece):
             break  # a large buffer, which is in the next pieces
         outline.append(piece[taken:start])
-        buffers.append(view[start:at])
-        lengths += start - taken, at - start
-        taken = at
+        buffers.append(view[start:end])
+        lengths += start - taken, end - start
+        taken = scan_at = end
     lengths += len(piece) - taken, 0
     return _DividedPiece(piece, b"".join([*outline, piece[taken:]]), lengths, buffers, is_frame=True)
 
@@ -117,22 +123,34 @@ class DividedPickle:
             for position, piece in enumerate(pieces)
         ]
         self.buffers: Final = b"".join(chain.from_iterable(each.buffers for each in self._divided))
-        view, at = memoryview(self.buffers), 0
-        for each, piece in zip(self._divided, pieces, strict=True):  # lets go of the earlier pickle's memory
-            start, at = at, at + len(piece) - len(each.outline)
-            each.piece, each.buffers = piece, [view[start:at]]
+        # A reused `_DividedPiece` still refers to the earlier pickle's memory. To free that memory, give each one the
+        # new piece, and a single view of its share of `self.buffers`.
+        view, end = memoryview(self.buffers), 0
+        for each, piece in zip(self._divided, pieces, strict=True):
+            start, end = end, end + len(piece) - len(each.outline)
+            each.piece, each.buffers = piece, [view[start:end]]
 
     def is_worthwhile(self, margin: float) -> bool:
-        """Whether the saved writes outweigh dividing and compressing. `margin`: a factor that eases each limit."""
+        """Whether the saved writes outweigh dividing and compressing. The first rule that applies decides:
+
+        1. No, if the buffers are at most 10% of the frames (`BUFFER_SHARE_MIN`).
+        2. No, if the frames have less than 40 bytes for each buffer (`BUFFER_DISTANCE_MIN`).
+        3. Yes, if the buffers are in sum at least as large as the outline, and average 256 bytes (`TINY_BYTES`).
+        4. Otherwise yes only if the outline compresses to at most 20% of the frames (`OUTLINE_SHARE_MAX`).
+
+        Those numbers hold for a `margin` of 1. For a pickle that is stored divided, chunks.py passes 1.25, which moves
+        each limit towards yes: 10% becomes 8%. So a pickle near a limit does not keep changing its form.
+        """
         frames = [each for each in self._divided if each.is_frame]
         frame_bytes, buffer_bytes = sum(len(each.piece) for each in frames), len(self.buffers)
-        count, outline_bytes = sum(len(each.lengths) // 2 - 1 for each in frames), frame_bytes - buffer_bytes
+        buffer_count = sum(len(each.lengths) // 2 - 1 for each in frames)  # every pair but the last has a buffer
+        outline_bytes = frame_bytes - buffer_bytes
         if (
             buffer_bytes * margin <= BUFFER_SHARE_MIN * frame_bytes
-            or frame_bytes * margin < BUFFER_DISTANCE_MIN * count
+            or frame_bytes * margin < BUFFER_DISTANCE_MIN * buffer_count
         ):
             return False
-        if buffer_bytes * margin >= max(outline_bytes, TINY_BYTES * count):
+        if buffer_bytes * margin >= max(outline_bytes, TINY_BYTES * buffer_count):
             return True
         sample = b"".join(each.outline[-4096:] for each in frames[:: 1 + len(frames) // 8])  # of up to 8 frames
         compressed_bytes = outline_bytes * len(zlib.compress(sample, 1)) / len(sample)
@@ -156,6 +174,7 @@ class DividedPickle:
         full = [pack[:PACK_BYTES] for pack in stored if len(pack) >= PACK_BYTES]
         prefixes, hashes = {bytes(pack[:_PREFIX_BYTES]) for pack in full}, set(map(xxh3_64_intdigest, full))
         data, view = self.buffers, memoryview(self.buffers)
+        # `lengths` is [outline, buffer, outline, buffer, ..., outline, 0]. Take the buffers, without the final 0.
         buffer_lengths = chain.from_iterable(each.lengths[1:-1:2] for each in self._divided)
         bounds = [0, *accumulate(buffer_lengths)]  # where each buffer begins: only there may a pack begin
         starts, position = list[int](), 0

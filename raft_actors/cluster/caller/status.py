@@ -2,6 +2,19 @@
 
 Each member is two Ray actors, a *peer* and a *server*, and a row merges their answers. The *keeper*, the actor that
 supervises the members, explains the members that do not answer.
+
+A row's `error` is the first of these that exists:
+
+1. The keeper's report that one of the member's actors cannot be created or keeps exiting, unless the member's server is
+   attached to its peer (`_status_rows`).
+2. For an unreachable member, the reason why the keeper waits for it (`with_missing_members`).
+3. What the member says: the peer's error, or else the `failure` of either actor, or else the server's error
+   (`status_of`).
+4. For an unreachable member, a recent kill by Ray's memory monitor (`_with_memory_kills`).
+5. For an unreachable member, `SILENT`: a fixed text that says only that the member does not answer.
+
+The keeper's reason in 2 may itself be `SILENT`, and 4 then replaces it too. A member without any actor gets a text that
+says so, in place of 3 to 5.
 """
 
 from __future__ import annotations
@@ -190,10 +203,11 @@ def _with_memory_kills(group: str, rows: Sequence[MemberStatus]) -> tuple[Member
 
 def _status_rows(answers: Sequence[MemberAnswers], progress: StartProgress | None) -> tuple[MemberStatus, ...]:
     """Builds the rows from the members' answers, and adds what the keeper knows, if the keeper has answered."""
-    rows = with_missing_members([status_of(row) for row in answers], {} if progress is None else waited_for(progress))
+    answered = [status_of(each) for each in answers]
+    rows = with_missing_members(answered, {} if progress is None else waited_for(progress))
     if progress is None:
         return rows
-    serving = {row.member_id for row in answers if row.server is not None and row.server["attached"]}
+    serving = {each.member_id for each in answers if each.server is not None and each.server["attached"]}
     crashes = {member_id: why for member_id, why in progress["crashes"].items() if member_id not in serving}
     return tuple(
         replace(
@@ -209,23 +223,24 @@ def _status_rows(answers: Sequence[MemberAnswers], progress: StartProgress | Non
     )
 
 
-def status_of(row: MemberAnswers) -> MemberStatus:
+def status_of(answers: MemberAnswers) -> MemberStatus:
     """Merges the answers of a member's two actors."""
-    peer: Mapping[str, Any] = row.peer or {}
-    server: Mapping[str, Any] = row.server or {}
+    peer: Mapping[str, Any] = answers.peer or {}
+    server: Mapping[str, Any] = answers.server or {}
     columns = {column: value for column, value in peer.items() if column in _PEER_COLUMNS}
     columns |= Annotations.decode(peer.get("annotations", b"")).settings
     directory_id = peer.get("directory_id")
     failing = peer if peer.get("failure") else server
     failure = failing.get("failure")
+    is_still_retrying = failure and peer.get("state") != "failed"
     columns |= {
         "error": peer.get("error") or failure or server.get("error"),
         "failure": failure,
-        "failure_count": failing["failure_count"] if failure and peer.get("state") != "failed" else 0,
+        "failure_count": failing["failure_count"] if is_still_retrying else 0,
         "niceness": max((each["niceness"] for each in (peer, server) if "niceness" in each), default=None),
     }
     return MemberStatus(
-        id=int(row.member_id),
+        id=int(answers.member_id),
         directory_id=directory_id.hex() if directory_id else None,
         incarnation=peer.get("start_count") or None,
         server_pid=server.get("pid"),
@@ -233,7 +248,7 @@ def status_of(row: MemberAnswers) -> MemberStatus:
         state_bytes=server.get("state_bytes"),
         state_bytes_max=server.get("state_bytes_max"),
         server_stall_ms_max=server.get("stall_ms_max"),
-        **{"node": row.last_node, **columns},
+        **{"node": answers.last_node, **columns},
     )
 
 
