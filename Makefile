@@ -93,7 +93,7 @@ run-parts = start=$$(date +%s); rm -f $(1:%=build/tests/%.*); \
 	$(RUN) tests.summary $$(($$(date +%s) - start)) $(1:%=build/tests/%.xml)
 
 # The parts run in parallel, because the tests on Ray spend much of their time waiting. `make part-long` runs one part.
-# Only one part at a time uses Ray: on two cores, two of them slow each other down until starts time out.
+# At most two Ray clusters run at a time: on two cores, more of them slow each other down until starts time out.
 # The tests in CPU_ONLY do not depend on real time, so they run at the lowest priority on the CPU that the others leave.
 CPU_ONLY := tests/simulation tests/unit/analysis/test_figures.py
 REST := part-long part-long-on-ray part-cpu-only
@@ -101,7 +101,7 @@ ON_RAY := tests/integration/cluster tests/repository
 part.quick        = $(PYTEST) -n 2 --dist loadfile -m 'quick and not cluster' --ignore=tests/integration
 part.quick-on-ray = $(PYTEST) -m 'quick and cluster and not catalogue and not slow_cluster' tests/integration/cluster
 part.long         = $(PYTEST) -m 'not quick and not cluster' $(addprefix --ignore=,tests/integration/cluster $(CPU_ONLY))
-part.long-on-ray  = $(PYTEST) -m 'not quick and cluster and not catalogue and not slow_cluster' $(ON_RAY)
+part.long-on-ray  = $(PYTEST) -n 2 --dist loadfile -m 'not quick and cluster and not catalogue and not slow_cluster' $(ON_RAY)
 part.cpu-only     = nice -n 19 $(SIMULATE) -m 'not quick and not catalogue' $(CPU_ONLY)
 
 part-%: $(STAMP)

@@ -34,11 +34,13 @@ QUICK_ON_RAY = (
     *("every_call", "store", "cli", "faults", "fixtures", "ray_internals", "workers"),
     *("durable_actors", "durable_methods", "durable_restarts"),
 )
+QUICK_UNITS = ("core", "storage", "client", "kv", "testing", "cli", "faults", "analysis", "serve", "optuna")
 QUICK = (
-    *(TESTS / folder for folder in ("unit", "simulation/rig", "simulation/scenarios")),
+    *(TESTS / "unit" / name for name in QUICK_UNITS),
+    *(TESTS / "simulation" / name for name in ("rig", "scenarios")),
     *(TESTS / f"integration/cluster/test_{name}.py" for name in QUICK_ON_RAY),
 )
-"""The folders and files of `make test`, which leaves out their tests with the marker `long`."""
+"""What `make test` runs, except for the tests with the marker `long`: Raft's rules, the log, and all public calls."""
 CLUSTER_TIMEOUT_S = 600
 """The time limit of a test on Ray. A busy machine takes minutes to start a few groups."""
 
@@ -76,7 +78,7 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture(autouse=True, scope="module")
 def small_heap() -> None:
-    """Freezes the heap again, because simulations unfreeze it. A durable actor's start may search all other objects."""
+    """Freezes what the earlier files have imported, too. A durable actor's start may search all other objects."""
     gc.collect()
     gc.freeze()
 

@@ -17,6 +17,7 @@ import ray
 from raft_actors.core.types import MemberId
 from raft_actors.storage.directory import open_data_directory
 from raft_actors.storage.files import Files
+from tests.support import process_threads
 from tests.support.cluster.world import FOR_WORKERS, REPOSITORY, forkservers, shutting_down
 
 OBJECT_STORE_BYTES = 100 * 1024 * 1024
@@ -47,6 +48,15 @@ def ray_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
             )
         yield
         ray.shutdown()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def end_the_drivers_threads() -> Iterator[None]:
+    """Each file is like a program of its own, whose background threads end with the program."""
+    yield
+    process_threads.end_durable_objects()
+    process_threads.end_the_loop_of_blocking_calls()
+    process_threads.end_recorders()
 
 
 @pytest.fixture(scope="session")

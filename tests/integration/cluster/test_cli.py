@@ -201,6 +201,7 @@ class TestUnhealthyStore:
                 os.kill(pid, signal.SIGCONT)
         assert int(shell.out("put", "k", "v", "--timeout", "30")) > 0
 
+    @pytest.mark.long
     def test_shutdown_keeps_the_data_and_only_delete_data_removes_it(self, group_name: str, data_dir: str) -> None:
         shell = Shell(group_name)
         shell.out("start", "--data-dir", data_dir, "--members", "1")
@@ -236,6 +237,7 @@ UNSENT, REJECTED = "`export RAY_AUTH_MODE=token`", "rejected the token"
 RAY_SENDS_UNASKED = [int(part) for part in ray.__version__.split(".")[:2]] >= [2, 61]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("mode", "said"),
     [

@@ -24,7 +24,6 @@ from ray.exceptions import ActorDiedError, RayActorError
 from ray.util import ActorPool, metrics
 
 from raft_actors import kv
-from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors import advice
 from raft_actors.kv.durable_actors.hosts import ray_objects
 from raft_actors.network import ray_internals
@@ -234,10 +233,9 @@ def test_no_call_waits_for_a_reference_and_an_idle_actor_saves_its_outcome(store
 
 
 @pytest.fixture
-def local(store: kv.Client, request: pytest.FixtureRequest) -> Iterator[Any]:
-    """A durable class whose objects live in the test's process, and end with the test."""
-    with stand_ins.scoped_on_ray(STORE):
-        yield kv.durable(STORE, key=request.node.name)(type("Local", (Doing,), {}))
+def local(store: kv.Client, request: pytest.FixtureRequest) -> Any:
+    """A durable class whose objects live in the test's process."""
+    return kv.durable(STORE, key=request.node.name)(type("Local", (Doing,), {}))
 
 
 def test_saving_pins_nothing(local: Any) -> None:

@@ -64,6 +64,7 @@ def printed_by(program: Path, environment: dict[str, str]) -> str:
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda path: path.name)
+@pytest.mark.slow_cluster
 def test_example_prints_what_its_text_says(example: Path, environment: dict[str, str]) -> None:
     assert printed_by(example, environment) == PRINTS[example.name]
 

@@ -473,8 +473,8 @@ def test_a_member_with_a_damaged_log_or_a_wiped_disk_does_not_rejoin(store: kv.C
         store.put(f"k{number}", "x" * 100, timeout_s=PATIENT_S)
     injector = faults.connect(NAME)
     where = injector.damage(0)
-    found = eventually(lambda: [row for row in kv.status(NAME).members if row.state == "failed"])
-    assert where.split()[0] in (found[0].error or "")
+    # Earlier tests have killed this peer too, so for a moment it may be shown as failed because it keeps exiting.
+    eventually(lambda: (row := kv.status(NAME).members[0]).state == "failed" and where.split()[0] in (row.error or ""))
     kv.membership(NAME).replace(0)
     injector.wipe(1)
     eventually(lambda: row_of(NAME, 1).state != "running")

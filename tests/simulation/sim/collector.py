@@ -21,6 +21,7 @@ def each_seed(seeds: Iterable[int]) -> Iterator[int]:
     if sys.implementation.name != "cpython":  # PyPy frees everything by its collector
         yield from seeds
         return
+    was_frozen = gc.get_freeze_count() > 0  # under pytest: to unfreeze its heap would slow every later collection
     gc.collect()
     gc.freeze()
     gc.disable()
@@ -31,7 +32,8 @@ def each_seed(seeds: Iterable[int]) -> Iterator[int]:
                 gc.collect()
     finally:
         gc.enable()
-        gc.unfreeze()
+        if not was_frozen:
+            gc.unfreeze()
 
 
 def each_world(seeds: Iterable[int]) -> Iterator[Simulation]:

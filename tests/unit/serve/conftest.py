@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from typing import Any
@@ -10,22 +9,16 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.serve import blocking, consumer, processing
+from raft_actors.serve import consumer, processing
 from tests.support.kv.tasks import App
-from tests.support.kv.waiters import LONG_S, until
+from tests.support.kv.waiters import LONG_S
+from tests.support.process_threads import end_the_loop_of_blocking_calls
 
 
 @pytest.fixture(autouse=True)
-def end_the_loop_of_blocking_calls() -> Iterator[None]:
-    """A replica keeps that event loop and its threads for as long as the process lives."""
+def no_loop_is_left() -> Iterator[None]:
     yield
-    if blocking._loop.cache_info().currsize:
-        loop = blocking._loop(os.getpid())
-        blocking.run_blocking(loop.shutdown_default_executor())
-        blocking._loop.cache_clear()
-        loop.call_soon_threadsafe(loop.stop)
-        until(lambda: not loop.is_running())
-        loop.close()
+    end_the_loop_of_blocking_calls()
 
 
 @pytest.fixture
