@@ -31,12 +31,14 @@ settings.load_profile("repeatable")
 
 TESTS = Path(__file__).parent
 QUICK_ON_RAY = (
-    *("every_call", "store", "cli", "faults", "fixtures", "ray_internals", "workers"),
+    *("every_call", "store", "cli", "faults", "fixtures"),
     *("durable_actors", "durable_methods", "durable_restarts"),
 )
-QUICK_UNITS = ("core", "storage", "client", "kv", "testing", "cli", "faults", "analysis", "serve", "optuna")
+QUICK_UNITS = ("core", "storage", "kv", "testing", "cli", "faults", "analysis", "serve", "optuna")
 QUICK = (
     *(TESTS / "unit" / name for name in QUICK_UNITS),
+    TESTS / "unit/cluster/test_recovery_plan.py",
+    TESTS / "repository/test_analysis_document.py",
     *(TESTS / "simulation" / name for name in ("rig", "scenarios")),
     *(TESTS / f"integration/cluster/test_{name}.py" for name in QUICK_ON_RAY),
 )

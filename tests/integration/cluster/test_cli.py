@@ -172,6 +172,7 @@ class TestManagementCommands:
         assert "is not running" in result.stderr
 
 
+@pytest.mark.long
 class TestUnhealthyStore:
     def test_a_stopped_member_is_seen_by_doctor_and_runs_again_when_restarted(
         self, shell: Shell, module_data_dir: str

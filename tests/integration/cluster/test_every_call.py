@@ -18,7 +18,7 @@ import ray
 import raft_actors
 from raft_actors import kv
 from tests.support import error_cases
-from tests.support.cluster.world import FAST, PATIENCE_S, shutting_down
+from tests.support.cluster.world import FAST, PATIENCE_S, Tally, shutting_down
 
 pytestmark = pytest.mark.cluster
 
@@ -287,3 +287,22 @@ def test_every_management_call_works(group_name: str, data_dir: str, tmp_path: P
         if inspect.isfunction(getattr(module, name))
     }
     assert (functions | calls_of(raft_actors.Members)) - called == set()
+
+
+def test_every_call_of_a_group_works(group_name: str, data_dir: str, tmp_path: Path) -> None:
+    called: set[str] = set()
+    options = {"members": 1, "data_dir": data_dir, "storage_path": tmp_path / "archive", "config": FAST}
+    raft_actors.start(group_name, Tally, **options).close()
+    with raft_actors.connect(group_name, timeout_s=PATIENCE_S) as real:
+
+        async def tour(group: Spy) -> None:
+            count = await group.submit(b"a")
+            assert await group.query(b"") == b'{"a": %s}' % count
+            await group.flush()
+
+        asyncio.run(tour(Spy(real.aio, called)))
+        run_blocking(tour(blocking := Spy(real, called)))
+        assert [member.role for member in real.status()] == ["leader"]
+        run_blocking(blocking.shutdown())
+    called |= {"Group.status", "Group.close"}
+    assert (calls_of(raft_actors.Group) | calls_of(raft_actors.AsyncGroup)) - called == set()

@@ -31,6 +31,7 @@ def store(ray_cluster: None) -> Iterator[kv.Client]:
         yield given
 
 
+@pytest.mark.long
 class TestOnRay(StoreContract):
     @pytest.fixture
     def elapse(self, store: kv.Client) -> Elapse:
@@ -41,6 +42,7 @@ class TestOnRay(StoreContract):
         return wait
 
 
+@pytest.mark.long
 def test_a_store_that_runs_is_neither_used_nor_removed(store: kv.Client) -> None:
     store.put("precious", 1)
     with error_cases.OPTIONS_DIFFER.raises(), ray_store(store.group, config=kv.Config(raft=FAST)):
@@ -81,6 +83,7 @@ def test_a_failed_start_removes_only_its_own_store(store: kv.Client, monkeypatch
     store.put("still there", 1)
 
 
+@pytest.mark.long
 def test_a_store_that_has_taken_the_name_is_not_removed(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """The code under test may have connected to another cluster, which has a store of this name."""
     monkeypatch.setattr(on_ray, "start", lambda name, **_: kv.connect(name))

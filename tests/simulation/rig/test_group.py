@@ -57,6 +57,7 @@ class TestEverySize:
         group = Group(size, seed=size)
         group.run_until(lambda: group.leader() is not None, limit_ms=6000)
 
+    @pytest.mark.long
     def test_two_halves_of_four_are_no_majority(self) -> None:
         group = Group(4)
         group.elect(1)

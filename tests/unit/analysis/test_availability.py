@@ -154,6 +154,7 @@ class TestTheEdgesOfARun:
         row = only(gaps([write(100, 900, "unknown")], [leader(800, 1, 2)], t_end=1000))
         assert (row["gap_ms"], row["recovered"]) == (900, False)
 
+    @pytest.mark.long
     def test_no_writes_or_no_leaders_give_no_gap_and_all_columns(self) -> None:
         assert pd.isna(only(gaps([], [leader(800, 1, 2)]))["gap_ms"])
         none = gaps(STEADY, [])

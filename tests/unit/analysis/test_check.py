@@ -497,6 +497,7 @@ class TestTheCommand:
         assert analysis.check_run(run, time_budget_s=60).judgement is Judgement.UNKNOWN
         assert (len(spent_s), sum(spent_s)) == (searches, 60)
 
+    @pytest.mark.long
     def test_an_illegal_verdict_survives_a_later_memory_error(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:

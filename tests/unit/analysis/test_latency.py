@@ -39,6 +39,7 @@ class TestSummary:
         row = only_row(summary(frame_from_rows("ops", [op(n, latency_ms=n) for n in latencies])))
         assert (row["p50_ms"], row["p90_ms"], row["p99_ms"], row["max_ms"]) == (50.0, 90.0, 99.0, 100.0)
 
+    @pytest.mark.long
     def test_a_quantile_needs_enough_operations_behind_it(self) -> None:
         rows = [op(number, "get") for number in range(99)] + [op(number, "put") for number in range(100)]
         get, put = summary(frame_from_rows("ops", [*rows, op(1, "scan")])).to_dict("records")[:2]
@@ -54,6 +55,7 @@ class TestSummary:
         assert (row["count"], row["ok"], row["not_done"], row["unknown"]) == (4, 1, 1, 2)
         assert row["max_ms"] == 10.0
 
+    @pytest.mark.long
     def test_failed_operations_are_timed_on_request(self) -> None:
         rows = [op(n, latency_ms=1) for n in range(950)] + [op(n, status="unknown", latency_ms=900) for n in range(50)]
         ops = frame_from_rows("ops", [*rows, op(1, status="unknown", latency_ms=None)])
@@ -157,6 +159,7 @@ class TestTheRateCountsOnlyActiveTime:
         assert rate(frame_from_rows("ops", stretch(700, 2200)))["ok"].tolist() == pytest.approx([100, 100, 100])
 
 
+@pytest.mark.long
 @settings(max_examples=25)
 @given(st.lists(st.integers(0, 50), min_size=1, max_size=40), st.sampled_from([0.01, 0.5, 0.9, 0.99, 1.0]))
 def test_nearest_rank_is_the_smallest_value_that_the_share_does_not_exceed(values: list[int], share: float) -> None:

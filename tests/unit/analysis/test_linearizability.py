@@ -123,6 +123,7 @@ class TestSearchEffort:
         assert verdict.judgement is Judgement.ILLEGAL
         assert verdict.steps <= count * count + 2, "two to the power of forty otherwise"
 
+    @pytest.mark.long
     def test_unknown_appends_are_pruned_by_what_a_read_saw(self) -> None:
         """A group stood still, and a dozen calls were given up; then somebody read that two of them had happened."""
         unknown = [append(number, None, f"{number:02}") for number in range(12)]
@@ -139,6 +140,7 @@ class TestSearchEffort:
         assert verdict.judgement is Judgement.ILLEGAL
         assert verdict.steps <= 20 * count, "two to the power of eighty otherwise"
 
+    @pytest.mark.long
     def test_a_search_does_not_recurse(self) -> None:
         puts = [put(2 * number, 2 * number + 1, "a", number + 1) for number in range(3_000)]
         assert judgement(history(*puts)) is Judgement.OK

@@ -115,6 +115,7 @@ class TestARunRoundTrips:
         assert list(detail(run.events, "term")) == [1, None]
         assert list(detail(run.faults, "signal", column="params")) == [9]
 
+    @pytest.mark.long
     def test_parquet_and_json_lines_load_the_same(self, tmp_path: Path) -> None:
         before = load_run(write(tmp_path / "run"))
         assert close_run(tmp_path / "run") is True

@@ -212,6 +212,7 @@ class TestFiles:
         save_timeline(verdict_of(*STALE, put(4, None, "c")), tmp_path / name)
         assert (tmp_path / name).read_bytes().startswith(begins)
 
+    @pytest.mark.long
     def test_names_and_values_are_not_taken_for_formulas_nor_missed_by_the_font(self, tmp_path: Path) -> None:
         odd = [replace(call, client="$\\frac 語", key="$k$") for call in (put(0, 1, "$x$ 語\n", 1), get(2, 3))]
         save_timeline(verdict_of(*odd), tmp_path / "odd.png")

@@ -94,6 +94,7 @@ def test_a_store_that_answers_nothing_ends_the_load() -> None:
     assert begun == ["0"]
 
 
+@pytest.mark.long
 def test_open_loop_latency_counts_from_the_scheduled_time() -> None:
     """About 30 operations are due during a stall of 0.3 s, and all of them must show the delay."""
     store: Any = Store()
@@ -196,6 +197,7 @@ def test_bench_measures_puts_and_gets_and_leaves_no_key(monkeypatch: pytest.Monk
     assert store == {"kept": 1}
 
 
+@pytest.mark.long
 def test_an_open_loop_mixes_reads_and_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Common, "store", lambda _: nullcontext(Store()))
     words = ["bench", "--seconds", "0.3", "--rate", "300", "--workload", "ycsb-a", "--format", "json"]

@@ -188,6 +188,7 @@ class TestAKeyThatExpires:
             read(text.replace("60.5", ttl_s))
 
 
+@pytest.mark.long
 def test_backup_and_dump_may_be_in_a_bucket(backup: str, s3: S3) -> None:
     bucket, endpoint = open_bucket(s3.uri, s3.options), f"--storage-option=endpoint={s3.options['endpoint']}"
     complete(bucket.put("backup", Path(backup).read_bytes()))

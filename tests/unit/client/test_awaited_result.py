@@ -301,6 +301,7 @@ class TestCancellation:
         assert len(applied(servers)) == len(sent) + 2
         assert 0 < len(sent) < len(said)
 
+    @pytest.mark.long
     @pytest.mark.parametrize("is_sent", [True, False])
     def test_an_asyncio_timeout_has_the_note_in_its_cause(
         self, client: GroupClient, servers: FakeServers, is_sent: bool

@@ -137,6 +137,7 @@ class TestALoneCaller:
             caller.put()
         assert not wake.called
 
+    @pytest.mark.long
     def test_locks_and_queues_also_bypass_the_engine(self) -> None:
         client = GroupClient("test", WatchedServers(), limits=LIMITS)
         with kv.Client("test", timeout_s=LONG_S, make_client=lambda: client) as store:

@@ -183,6 +183,7 @@ class TestDeadlinesInABatch:
             [b"100"],
         ]
 
+    @pytest.mark.long
     def test_a_nearly_expired_long_timeout_does_not_extend_a_short_one(self) -> None:
         rig = Rig().connected()
         rig.group.elect(None)

@@ -81,6 +81,7 @@ def test_while_a_thread_waits_a_signal_handler_may_call_and_wait() -> None:
         assert at_each_line(handler, give_up) > 10
 
 
+@pytest.mark.long
 def test_a_result_delivered_at_any_line_of_a_wait_is_not_missed() -> None:
     lines: list[None] = []
     with pytest.raises(TimeoutError):

@@ -96,6 +96,7 @@ class TestFutures:
             servers.changed()
             assert future.result(LONG_S / 2) == b"1"  # well before its deadline would wake the sender
 
+    @pytest.mark.long
     def test_an_unanswered_read_raises_timeout(self) -> None:
         servers = FakeServers()
         with client(servers) as group_client:

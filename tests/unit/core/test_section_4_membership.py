@@ -333,6 +333,7 @@ class TestPromotion:
             peer.accepted(1)
         return peer
 
+    @pytest.mark.long
     def test_a_learner_within_the_lag_limit_is_promoted(self) -> None:
         peer = self.lagging(lag=SETTINGS.promotion_lag_max)
         started(change(peer, promote(3)))

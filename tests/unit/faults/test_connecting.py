@@ -64,6 +64,7 @@ def test_members_that_do_not_subscribe_are_named_at_the_timeout(connect: Any) ->
     assert world.now_s < 12.0
 
 
+@pytest.mark.long
 def test_the_error_for_an_injector_that_just_ended_says_to_connect_again(
     connect: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

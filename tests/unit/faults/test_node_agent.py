@@ -89,6 +89,7 @@ class TestPauses:
         assert agent.stop(LONG_S, process.pid)
         assert {process.status() for _ in range(200)} == {psutil.STATUS_STOPPED}
 
+    @pytest.mark.long
     def test_a_pause_that_ended_leaves_no_process_behind(self, agent: NodeAgent, start: Start) -> None:
         process = start()
         agent.stop(LONG_S, process.pid)

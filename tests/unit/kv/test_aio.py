@@ -228,6 +228,7 @@ def test_a_cancellation_while_many_values_are_decoded_says_that_the_call_was_sen
     asyncio.run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "call",
     [
@@ -264,6 +265,7 @@ def test_a_cancelled_acquire_or_claim_notes_that_it_holds_nothing(
         asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_cancelled_call_does_not_inherit_the_note_of_one_of_its_requests(
     store: Client, servers: FakeServers, monkeypatch: pytest.MonkeyPatch
 ) -> None:

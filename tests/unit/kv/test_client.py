@@ -331,6 +331,7 @@ class TestTheClientItself:
 
 
 class TestRecords:
+    @pytest.mark.long
     def test_one_row_per_operation_with_its_outcome(self, servers: FakeServers) -> None:
         recorder = Rows()
         with client(servers, record=recorder, label="c1") as given:
@@ -389,6 +390,7 @@ class TestRecords:
         assert [row.get("if_version") for row in (put, delete, again)] == [None, 2, None]
         assert [row["consistency"] for row in (get, stale, missing)] == ["linearizable", "stale", "linearizable"]
 
+    @pytest.mark.long
     def test_an_operation_on_several_keys_names_them_unless_they_are_too_many(self, servers: FakeServers) -> None:
         recorder = Rows()
         with client(servers, record=recorder) as given:

@@ -158,6 +158,7 @@ def test_close_sends_nothing_for_leases_that_have_ended(store: kv.Client, server
     assert not any(each.alive for each in (held, lease, job))
 
 
+@pytest.mark.long
 def test_an_unanswered_request_does_not_block_close(
     store: kv.Client, servers: SlowServers, monkeypatch: pytest.MonkeyPatch
 ) -> None:

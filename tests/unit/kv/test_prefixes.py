@@ -115,6 +115,7 @@ class TestDeletePrefix:
             )
 
 
+@pytest.mark.long
 def test_count_is_the_length_of_a_scan(store: kv.Client) -> None:
     store.put_many(dict.fromkeys([*map(str, range(5000)), "1\U0010ffff", "\U0010ffff"]))
     store.queue("jobs").put(1)

@@ -97,6 +97,7 @@ def test_none_waits_for_another_caller_beyond_the_clients_timeout(
     assert waiting.result(LONG_S)
 
 
+@pytest.mark.long
 def test_none_overrides_the_timeout_of_a_barrier(store: kv.Client, api: Api, thread: ThreadPoolExecutor) -> None:
     barrier = api.store.barrier("b", parties=2, timeout_s=SHORT_S)
     with pytest.raises(kv.Timeout):

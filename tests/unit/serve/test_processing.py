@@ -229,6 +229,7 @@ class TestRetries:
         task = app.enqueue("work")
         until(lambda: got == [task])
 
+    @pytest.mark.long
     @pytest.mark.parametrize("failure", [SystemExit(1), asyncio.CancelledError(), StopIteration()], ids=repr)
     def test_no_exception_of_a_handler_ends_its_consumer(
         self, apps: Apps, any_handler: Any, failure: BaseException
@@ -286,6 +287,7 @@ class TestCancellation:
         until(lambda: [report.get("REVOKED") for report in app.metrics()["consumers"].values()] == [1])
         assert (app.status(task), caplog.text) == (("REVOKED", None), "")
 
+    @pytest.mark.long
     def test_an_old_run_does_not_complete_a_new_task_with_the_same_id(self, app: App, kv_clock: ManualClock) -> None:
         gate = Gate()
         app.start(wait=gate)

@@ -32,6 +32,7 @@ def app(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ap
             yield opened
 
 
+@pytest.mark.long
 def test_a_task_that_the_restored_store_has_runs_again(app: App, servers: WatchedServers) -> None:
     gate, task = Gate(), app.enqueue("wait", 1)
     app.start(wait=gate)
@@ -41,6 +42,7 @@ def test_a_task_that_the_restored_store_has_runs_again(app: App, servers: Watche
     assert (app.ended(task), gate.entered) == (("SUCCESS", 1), [1, 1])
 
 
+@pytest.mark.long
 def test_a_lost_task_gives_its_result_to_no_other_of_its_id(app: App, servers: WatchedServers) -> None:
     gate = Gate()
     app.enqueue("wait", "lost", task_id="same")

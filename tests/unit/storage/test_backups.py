@@ -100,6 +100,7 @@ class TestWhatIsSaved:
 
 
 class TestWhatIsRejected:
+    @pytest.mark.long
     def test_every_truncation_is_rejected(self, file: Path) -> None:
         whole = file.read_bytes()
         for size in range(len(whole)):

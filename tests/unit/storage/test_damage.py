@@ -192,6 +192,7 @@ class TestInterruptedStart:
         assert [each.index for each in outcome.entries] == [1, 2]
         assert outcome.incarnation.start_count == 3
 
+    @pytest.mark.long
     def test_truncation_of_the_previous_file_is_reported(self):
         files, name = self.interrupted()
         sizes = len(files.cached_names[name].cache)

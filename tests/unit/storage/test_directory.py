@@ -302,6 +302,7 @@ class TestLock:
         storage.close()
         open_at(tmp_path / "0").close()
 
+    @pytest.mark.long
     def test_the_lock_of_a_killed_process_is_released(self, tmp_path):
         program = (
             "import sys; from raft_actors.storage.wal import FileStorage;"

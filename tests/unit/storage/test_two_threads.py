@@ -7,6 +7,8 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
+
 from raft_actors.core.types import LogIndex
 from raft_actors.storage.files import Files
 from raft_actors.storage.wal import FileStorage
@@ -34,6 +36,7 @@ class TestTwoThreads:
         storage.write([append(*(command(1, index) for index in range(1, 9)))])
         return storage, files
 
+    @pytest.mark.long
     def test_one_thread_does_not_sync_the_others_directory_changes(self, tmp_path):
         """A failed sync is reported only once.
 
@@ -54,6 +57,7 @@ class TestTwoThreads:
         assert sink.committed
         storage.close()
 
+    @pytest.mark.long
     def test_concurrent_directory_listings_do_not_disturb_each_other(self, tmp_path):
         storage, _ = self.open(tmp_path)
         take_snapshot(storage, 1, 3)

@@ -126,6 +126,7 @@ class TestLost:
         call.begun.get_nowait().set_exception(failure)
         assert call.told.get_nowait().exception() is failure
 
+    @pytest.mark.long
     def test_calls_lost_on_a_cut_link_do_not_delay_calls_after_the_heal(self, wire: FaultyWire) -> None:
         """As labrpc's `TestRegression1`: after twenty calls on a cut link and a heal, the callee sees only the next
         call.

@@ -107,6 +107,7 @@ def test_a_reader_without_pickles_and_a_migration_get_packed_buffers(store: kv.C
     assert box(version=2, migrate=lambda saved, _: saved | {"attribute": saved["attribute"][1:]}).kept() == blobs[1:]
 
 
+@pytest.mark.long
 def test_a_full_store_accepts_removals_although_the_outline_may_compress_worse(store: kv.Client) -> None:
     states = [noise(seed, 48) for seed in range(2500)]
     box().keep(deque((state, states[number // 2], number / 7) for number, state in enumerate(states)))

@@ -583,6 +583,7 @@ def quick_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lifecycle, "REBUILD_S", 0.01)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("quick_timers")
 @on_a_loop
 async def test_a_background_task_is_saved_by_a_timer_and_begins_again_with_a_new_object(

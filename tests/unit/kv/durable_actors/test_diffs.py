@@ -137,6 +137,7 @@ def test_a_small_change_of_a_nested_and_shared_container_writes_little(make: Any
     assert state.live.other[0] == items if type(items) is set else repr(state.live.other[0]) == repr(items)
 
 
+@pytest.mark.long
 def test_compactions_bound_the_stored_size_and_the_mean_write(saved: Counter[str]) -> None:
     state = SavedAttributes(items={f"key {n:05}": n + 0.5 for n in range(1000)})
     first_bytes, written_bytes = size_of(state.stored), 0
@@ -395,6 +396,7 @@ def actor_with(make: Callable[[], Any], **settings: Any) -> Any:
     return Holding()
 
 
+@pytest.mark.long
 def test_a_full_store_rejects_growth_and_lets_the_container_drain(store: kv.Client, saved: Counter[str]) -> None:
     actor = actor_with(lambda: [f"job {n}" for n in range(150)])
     store.set_quota(1)

@@ -61,6 +61,7 @@ def repeated() -> list[str]:
 
 
 class TestTheListing:
+    @pytest.mark.long
     def test_each_attribute_has_its_bytes_however_they_are_stored(
         self, store: kv.Client, rig: DurableRig, monkeypatch: pytest.MonkeyPatch
     ) -> None:

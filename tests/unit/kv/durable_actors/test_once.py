@@ -206,6 +206,7 @@ def test_a_call_sends_one_request_whatever_the_size_of_the_state(rig: DurableRig
 # -- unknown outcomes and outages -------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("queue", ["", "q"])
 @pytest.mark.parametrize("fence", [(), (answer_lost,), (down, request_lost), (answer_lost, down, answer_lost)])
 @pytest.mark.parametrize("commit", [answer_lost, request_lost])
@@ -553,6 +554,7 @@ def test_a_remembered_call_compares_the_head_too_unless_the_store_is_down(rig: D
     assert raised.value.outcome == "unknown"
 
 
+@pytest.mark.long
 def test_a_second_run_gets_the_arguments_as_they_were_or_does_not_happen(store: kv.Client) -> None:
     class Amounts(list[int]):
         pass

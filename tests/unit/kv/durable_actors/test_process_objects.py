@@ -184,6 +184,7 @@ def test_saved_aliases_get_the_objects_of_init_too(store: kv.Client) -> None:
     assert kv.read_durable(store, "it")["jobs"].qsize() == 1
 
 
+@pytest.mark.long
 def test_what_a_new_thread_does_before_the_load_is_kept_and_a_dead_threads_item_is_not_awaited(
     rig: DurableRig, block: Any
 ) -> None:
@@ -378,6 +379,7 @@ def test_a_state_that_is_no_dict_leaves_the_object_out_in_getstate() -> None:
     assert Paired(5, length=1).count == Paired(0, length=1).count == 5
 
 
+@pytest.mark.long
 def test_a_state_that_is_too_deep_is_saved_once_it_is_linked_by_ids() -> None:
     chain: Any = None
     for _ in range(100_000):

@@ -76,6 +76,7 @@ def finish(writer: RunWriter) -> Finish:
     return load
 
 
+@pytest.mark.long
 def test_each_delay_is_charged_to_its_phase_and_only_once(rig: DurableRig, finish: Finish) -> None:
     shop, began_s = Shop(), time.perf_counter()
     shop.change(lambda _: pause())

@@ -103,6 +103,7 @@ class TestCrashes:
         ):
             call("other", list, Worker().list_and_die())
 
+    @pytest.mark.long
     def test_only_committed_progress_lets_a_resumable_call_die_more_often(self) -> None:
         for _ in range(5 + 2):
             with pytest.raises(Exited):
@@ -126,6 +127,7 @@ class TestCrashes:
         Worker()
         assert pauses_ms(caplog) == []
 
+    @pytest.mark.long
     def test_a_full_store_slows_restarts_down_and_makes_no_call_deadly(
         self, store: kv.Client, caplog: pytest.LogCaptureFixture
     ) -> None:
@@ -184,6 +186,7 @@ class TestCrashes:
         ):
             assert call("loop", (Worker() if has_crashed else worker).fill, 2) == 2
 
+    @pytest.mark.long
     def test_a_loop_that_cannot_resume_is_logged(self, caplog: pytest.LogCaptureFixture) -> None:
         Worker()
         with (

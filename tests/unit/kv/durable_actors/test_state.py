@@ -118,6 +118,7 @@ def test_an_object_that_a_method_creates_of_its_own_class_is_an_ordinary_one() -
     assert (tracker.finish("b"), list(Tracker().tasks)) == (1, ["b"])
 
 
+@pytest.mark.long
 def test_a_state_of_scalars_and_tables_is_saved_although_most_snapshots_skip_its_pickles() -> None:
     values = [0, False, 0.0, -0.0, None, 2**70, "text", 1, b"bytes", 2]
     for count in range(1, len(values) + 1):

@@ -292,6 +292,7 @@ def test_an_actor_draws_a_random_default_once(place: str, release: Release) -> N
     assert box().kept(place).id == box().kept(place).id
 
 
+@pytest.mark.long
 def test_no_answer_shows_a_default_that_a_full_store_has_rejected(rig: DurableRig, release: Release) -> None:
     def full(_: object) -> None:
         raise kv.StoreFull("the store is full")

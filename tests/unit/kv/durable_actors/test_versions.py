@@ -59,6 +59,7 @@ def second(migrate: Callable[..., Any] | None = to_a_dict, version: int = 2, ini
     return Second()
 
 
+@pytest.mark.long
 def test_a_migration_keeps_the_records(store: kv.Client) -> None:
     call("a", First().add, "x", "y")
     migrated = second()

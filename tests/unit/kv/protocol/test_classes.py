@@ -209,6 +209,7 @@ class TestTheNextJob:
     def test_the_next_job_gets_its_own_classes_unmodified(self, outputs: dict[str, Any], reader: str) -> None:
         assert outputs[reader] == ITS_OWN | {"9ea29ded": NAMELESS_IN_OLD_PICKLES}
 
+    @pytest.mark.long
     def test_values_from_a_worker_or_a_reader_without_the_classes_are_readable(self, outputs: dict[str, Any]) -> None:
         assert outputs["third"] == {"from the worker": [], "returned": [], "put again": []}
 

@@ -82,6 +82,7 @@ NATIVE = st.recursive(
 
 
 class TestNativeValuesComeBackExactly:
+    @pytest.mark.long
     @settings(max_examples=25)
     @given(NATIVE)
     def test_any_native_value(self, value: Any) -> None:

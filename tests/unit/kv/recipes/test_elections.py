@@ -63,6 +63,7 @@ class TestAnElection:
             until(lambda: contender_count(store) == 1)
         assert election.run(lambda _: "led") == "led"
 
+    @pytest.mark.long
     def test_cancel_reaches_a_candidate_that_is_just_rejoining(
         self, store: kv.Client, clocks: Clocks, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -118,6 +119,7 @@ class TestAnElection:
                 assert waiting.result(LONG_S) is None
         seen.close()  # type: ignore[attr-defined]
 
+    @pytest.mark.long
     def test_elections_work_in_coroutines(self, store: kv.Client) -> None:
         async def main() -> None:
             election = store.aio.election("x")
@@ -167,6 +169,7 @@ class TestABarrier:
             assert not waiting.done()
             assert asyncio.run(store.aio.barrier("x", parties=2).wait()).number == waiting.result(LONG_S).number
 
+    @pytest.mark.long
     def test_a_party_that_times_out_and_retries_counts_once(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -206,6 +209,7 @@ class TestABarrier:
         is_told = any(lease.renew_every_s < 1 for lease in renewal._renewer.held())
         return is_told and len(machine._waits.barriers._queues[b"x"].confirmed) == 1
 
+    @pytest.mark.long
     def test_a_party_killed_three_seconds_ago_does_not_open_the_barrier(
         self, store: kv.Client, servers: WatchedServers, clocks: Clocks
     ) -> None:

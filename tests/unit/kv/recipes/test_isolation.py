@@ -253,6 +253,7 @@ class TestContention:
         assert store.get("sum") == 500
         assert not transact._wait_queues._queues
 
+    @pytest.mark.long
     def test_50_threads_succeed_in_three_runs_each(self, store: kv.Client) -> None:
         runs, have_read = itertools.count(), threading.Barrier(50)
 

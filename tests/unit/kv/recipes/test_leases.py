@@ -148,6 +148,7 @@ class TestALease:
         assert "ran no Python" not in str(caught.value)
         servers.answering = True
 
+    @pytest.mark.long
     def test_a_lease_survives_an_outage_longer_than_its_ttl(
         self, store: kv.Client, servers: FakeServers, clocks: Clocks
     ) -> None:
@@ -479,6 +480,7 @@ class TestInACoroutine:
 
         assert asyncio.run(main()) == 7
 
+    @pytest.mark.long
     def test_many_leases_can_be_released_at_once(self, store: kv.Client, servers: FakeServers) -> None:
         """A release that was rejected as overload would leave the lease and its keys until the TTL."""
 

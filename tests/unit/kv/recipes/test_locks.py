@@ -77,6 +77,7 @@ class TestALock:
             assert late.value.outcome == "not_done"
             until(lambda: contender_count(store) == 1)
 
+    @pytest.mark.long
     def test_a_timeout_error_from_the_callers_signal_handler_propagates(
         self, store: kv.Client, servers: WatchedServers
     ) -> None:
@@ -147,6 +148,7 @@ class TestALock:
                 store.put("a", 3, fence=pickle.loads(pickle.dumps(hung)))
         assert store.get("a") == 2
 
+    @pytest.mark.long
     def test_holder_and_waiters_keep_their_positions_in_an_outage(self, store: kv.Client, clocks: Clocks) -> None:
         """Log time stands still during the outage, so no lease expires."""
         lock = store.lock("x")
@@ -160,6 +162,7 @@ class TestALock:
             held.release()
             store.put("a", 2, fence=waiting.result(LONG_S))
 
+    @pytest.mark.long
     def test_an_acquire_right_after_an_outage_ends_no_other_permit(self, store: kv.Client, clocks: Clocks) -> None:
         """Only its holder's own look at the clock ends a permit that the store still has."""
         semaphore = store.semaphore("x", permits=2)
@@ -227,6 +230,7 @@ class TestALock:
         with pytest.raises(ZeroDivisionError):
             hold()
 
+    @pytest.mark.long
     def test_a_waiter_whose_lease_ended_queues_again(self, store: kv.Client, clocks: Clocks) -> None:
         """A waiter whose lease expired only by its own clock keeps its position.
 
@@ -281,6 +285,7 @@ class TestALock:
         until(lambda: servers.group.machines[0].write_count > 1 and not servers.group.machines[0].gauges()["leases"])
         assert contender_count(store) == 0
 
+    @pytest.mark.long
     def test_a_waiter_does_not_queue_again_when_its_process_exits(self, store: kv.Client) -> None:
         enter(store, "x")
         with ThreadPoolExecutor(2) as threads:
@@ -410,6 +415,7 @@ class TestALock:
 
 
 class TestASemaphore:
+    @pytest.mark.long
     def test_a_release_wakes_only_the_admitted_waiter(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
         """Otherwise every waiter would query the store at every release."""
         asked, ask, count = [], store._requests.position, 30
@@ -430,6 +436,7 @@ class TestASemaphore:
                 each.result(LONG_S)
         assert len(asked) <= 4 * count
 
+    @pytest.mark.long
     def test_holders_never_exceed_the_permits(self, store: kv.Client) -> None:
         inside, most, lock = 0, 0, threading.Lock()
         semaphore = store.semaphore("gpu", permits=3)

@@ -360,6 +360,7 @@ class TestMethodsOfRaysQueue:
         assert items.state()[:3] == (0, 0, 0)
         assert contender_count(store) == 0
 
+    @pytest.mark.long
     def test_put_waits_for_capacity_and_get_for_an_item(self, store: kv.Client) -> None:
         items = store.queue("x", maxsize=1)
         with ThreadPoolExecutor(2) as threads:

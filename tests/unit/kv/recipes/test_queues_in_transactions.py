@@ -132,6 +132,7 @@ def test_a_bad_version_is_rejected_at_once(store: kv.Client, version: Any) -> No
     assert store.scan() == {"a": 1}
 
 
+@pytest.mark.long
 def test_a_key_that_is_read_and_has_a_version_counts_once(store: kv.Client) -> None:
     keys = [str(number) for number in range(5_001)]
     with store.transaction() as t:
@@ -220,6 +221,7 @@ def test_a_batch_is_acknowledged_whole(store: kv.Client) -> None:
     assert (store.get("count"), counts(jobs)) == (5, (0, 0))
 
 
+@pytest.mark.long
 def test_an_unknown_outcome_ends_the_claim(store: kv.Client, servers: WatchedServers, api: Api, job: Any) -> None:
     servers.answering = False
     with pytest.raises(kv.OperationError) as caught:

@@ -59,6 +59,7 @@ class TestAcquire:
                 api.run(getattr(api.store, kind)("x").acquire, **options)
 
 
+@pytest.mark.long
 def test_a_store_that_does_not_answer_is_not_taken_for_a_held_lock(store: kv.Client, servers: WatchedServers) -> None:
     store.put("k", 1)
     servers.holding, store._calls.timeout_s = True, 0.05

@@ -93,6 +93,7 @@ class TestTransact:
         assert pickle.loads(pickle.dumps(caught.value)).outcome == "not_done"
         assert store.get("b") is None
 
+    @pytest.mark.long
     def test_an_unknown_commit_outcome_is_not_retried(self, store: kv.Client, servers: FakeServers) -> None:
         runs = []
         store.put("b", 1)  # the session is open, so the next command is sent at once

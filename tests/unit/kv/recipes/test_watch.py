@@ -75,6 +75,7 @@ class TestChanges:
             assert (first.version, first.previous_version, first.after_gap) == (version, 2, False)
             assert next_changes(changes, 3) == [("e/2", "deleted", None), ("e/3", "put", "x"), ("e/3", "put", "xy")]
 
+    @pytest.mark.long
     def test_a_key_of_a_released_lease_is_reported_as_deleted(self, store: kv.Client) -> None:
         with store.watch() as changes, store.lease() as lease:
             store.put("a", 1, lease=lease)
@@ -100,6 +101,7 @@ class TestChanges:
             with store.watch(since=versions[2]) as later:
                 assert next_changes(later, 2) == [("a", "put", 3), ("a", "put", 4)]
 
+    @pytest.mark.long
     def test_all_watches_of_a_process_share_one_call(self, store: kv.Client, servers: WatchedServers) -> None:
         watches = [store.watch(f"{number}/") for number in range(20)]
         threads = [threading.Thread(target=next, args=(each,)) for each in watches]
@@ -130,6 +132,7 @@ class TestChanges:
         with pytest.raises(kv.errors.ClientClosed):
             next(open_)
 
+    @pytest.mark.long
     def test_a_watch_continues_when_its_group_client_is_replaced(self, store: kv.Client) -> None:
         """As where this process has shut the store down, and started it again."""
         store.put("a", 1)
@@ -161,6 +164,7 @@ class TestChanges:
                 assert [type(value) for _, _, value in next_changes(changes, 3)] == [int, kv.types.Encoded, int]
                 store.put_many({"a": 2, "b": OnlyItsWriterReads(), "c": 2})
 
+    @pytest.mark.long
     def test_a_slow_reader_of_a_long_history_misses_nothing(
         self, store: kv.Client, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -203,6 +207,7 @@ class TestGaps:
             after = next(changes)
             assert (after.key, after.after_gap) == ("stays", False)
 
+    @pytest.mark.long
     def test_a_gap_without_a_net_effect_marks_the_next_change(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -247,6 +252,7 @@ class TestGaps:
             assert next(changes).value == 2
         assert len(set(servers.asked)) > 1
 
+    @pytest.mark.long
     def test_the_end_of_one_server_costs_no_change(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -262,6 +268,7 @@ class TestGaps:
                 missed = list(islice(changes, 2))
                 assert [(change.kind, change.after_gap) for change in missed] == [("put", False), ("deleted", False)]
 
+    @pytest.mark.long
     def test_a_watch_leaves_a_silent_server_while_other_waits_keep_starting(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -304,6 +311,7 @@ class TestGaps:
                 assert next(changes).value == number
             assert servers.asked.count(0) - asked_count <= 1
 
+    @pytest.mark.long
     def test_a_silent_store_raises_no_quorum(self, store: kv.Client, servers: WatchedServers) -> None:
         store.put("a", 1)
         with store.watch(silence_s=0.2) as changes:
@@ -346,6 +354,7 @@ class TestGaps:
             ("put", 6),
         ]
 
+    @pytest.mark.long
     def test_a_slow_reader_is_not_told_that_the_store_was_silent(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -420,6 +429,7 @@ class TestGaps:
         with store.watch() as changes:
             assert next_changes(changes, 4) == [("c", "put", 1), ("d", "put", 1), ("a", "put", 2), ("aa", "put", 2)]
 
+    @pytest.mark.long
     def test_changes_older_than_the_initial_state_are_not_reported_after_it(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -665,6 +675,7 @@ class TestWaitFor:
             store.wait_for("a", timeout_s=0.1)
         assert caught.value.outcome == "not_done"
 
+    @pytest.mark.long
     def test_the_first_answer_is_awaited_for_the_clients_timeout(self, servers: WatchedServers) -> None:
         servers.answering = False
         with kv.Client("test", timeout_s=0.3, make_client=lambda: GroupClient("test", servers)) as store:
@@ -674,6 +685,7 @@ class TestWaitFor:
         assert 0.25 < time.monotonic() - began_s < LONG_S / 2
         assert caught.value.outcome == "not_done"
 
+    @pytest.mark.long
     def test_wait_for_outlasts_an_outage(self, servers: WatchedServers) -> None:
         with kv.Client("test", timeout_s=0.1, make_client=lambda: GroupClient("test", servers)) as store:
             store.put("a", 1, timeout_s=LONG_S)
