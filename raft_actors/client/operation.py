@@ -10,7 +10,8 @@ the group that the client has finished with all lower sequence numbers, so that 
 
 application/sessions.py has the server's rules. These are the client's rules, with what would go wrong without each:
 
-1. The client learns `opens` before it first sends a batch, and learns a new value only while no batch is unfinished.
+1. The client learns `opens` before it first sends a batch, and all duplicates of the batch carry the same value. The
+   client learns a new value only while no batch is unfinished.
    For example, a batch with `opens` = 40 is applied at index 41. The group later drops the session, so `dropped_to` is
    at least 41. A session opens only if `opens` is above `dropped_to`, so the group rejects a late duplicate of the
    batch. If a retry carried a newer index, such as 90, it could reopen the session, and be applied a second time.

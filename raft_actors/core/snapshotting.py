@@ -22,8 +22,8 @@ leaves (`SendReply.after`).
 
 Compaction stays one snapshot behind. For example, when the snapshot up to entry 2,000 follows one up to entry 1,000,
 the log drops only the entries up to 1,000, so a slow member can still catch up from the log. The log is compacted up to
-the newest snapshot only if it is idle and too large, or if its disk is low on free space. Memory drops the entries up
-to the newest snapshot as soon as no member is known to need them.
+the newest snapshot only if it is idle and too large, if its disk is low on free space, or if that snapshot has replaced
+the log. Memory may drop the entries up to the newest snapshot once no member is known to need them.
 """
 
 from __future__ import annotations

@@ -180,7 +180,7 @@ class Job:
 
     def must_yield_to(self, leader: MemberId, now_ms: int) -> bool:
         """Whether to abandon this job for the snapshot that `leader` offers. A snapshot of our own lagging application
-        always yields. A fetch from another member yields once that member is silent."""
+        yields at once, and a fetch from another member once that member is silent. A job with all slices never does."""
         if self.is_abandoned or self.is_complete or self.source == leader:
             return False
         silent_ms = now_ms - self._progress_ms

@@ -8,6 +8,7 @@ wal.py calls `open_data_directory` when a member starts. Beside the log and the 
     COPY        the path of the group's *archive* (its bucket at `storage_path`) at the last start
     COUNTS      says that the group is restorable from the archive
     DEPOSED     says that the group is *superseded*: another cluster has taken the archive over
+    STARTS      which launches of the group have run on this directory (starts.py)
 
 When a directory is opened, checks that need no write come first (the location, symbolic links, the Unix owner, the file
 system, an IDENTITY of another member or version). Then the lock is acquired, widened permissions are restricted again,

@@ -54,7 +54,7 @@ RESTORING_SUFFIX: Final = ".restoring"
 _SIBLING_SUFFIXES: Final = "|".join(
     (*map(re.escape, (STAGING_SUFFIX, RESTORING_SUFFIX)), rf"{re.escape(QUARANTINE_SUFFIX)}(?:-\w+)?")
 )
-"""A regular expression for the suffixes above. A permanent quarantine adds a random part, as in `0.aside-3fa9`."""
+"""A regular expression for the suffixes above. A permanent quarantine adds a dash and 16 random hex digits."""
 
 MOUNTS: Final = Path("/proc/self/mountinfo")
 """Linux lists a line for each mount: `id parent device root point options [tags] - type source options` (proc(5))."""

@@ -11,8 +11,8 @@ A call is remembered in up to three places of the key prefix that is called the 
 - If the store is too full for a record, only the hash of the call's id is kept, in the *reserve*, a key of fixed size.
 - A call whose result Ray may have to rebuild days later also leaves its hash in `LargeCalls` (large_calls.py).
 
-Each commit removes old records, as long as `keep_calls` calls remain. But a record that a start has loaded stays for at
-least `keep_after_start_s`, because Ray's repeats may still be on their way.
+Each commit removes old records, as long as `keep_calls` calls remain. But a record stays for at least
+`keep_after_start_s` after the first start that has loaded it, because Ray's repeats may still be on their way.
 
 Calls are remembered by id and never by a highest number, because Ray repeats them in any order. Time here is the
 actor's *age*: for how long its processes (*instances*) have run, each up to its last record. So no wall clock is
