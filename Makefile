@@ -84,7 +84,7 @@ verify: lint ## Run lint and the short tests that need no Ray.
 test: $(STAMP) ## Run the quick tests, which cover every public call, also on a real Ray cluster. ## ARGS=--shuffle=7
 	@$(call run-parts,quick quick-on-ray)
 
-test-rest: $(STAMP) ## Run the long tests, which `make test` leaves out.
+test-rest: $(STAMP) ## Run the tests that `make test` leaves out: long ones, and those of internal parts.
 	@$(call run-parts,$(REST:part-%=%))
 
 # Runs the parts side by side, and ends with one line for all. A part leaves its report, and a file `.ok` if it passes.
@@ -93,7 +93,7 @@ run-parts = start=$$(date +%s); rm -f $(1:%=build/tests/%.*); \
 	$(RUN) tests.summary $$(($$(date +%s) - start)) $(1:%=build/tests/%.xml)
 
 # The parts run in parallel, because the tests on Ray spend much of their time waiting. `make part-long` runs one part.
-# At most two Ray clusters run at a time: on two cores, more of them slow each other down until starts time out.
+# The tests on Ray use at most two workers: on two cores, more Ray clusters slow each other down until starts time out.
 # The tests in CPU_ONLY do not depend on real time, so they run at the lowest priority on the CPU that the others leave.
 CPU_ONLY := tests/simulation tests/unit/analysis/test_figures.py
 REST := part-long part-long-on-ray part-cpu-only

@@ -2,7 +2,7 @@
 
     python -m tests.summary SECONDS build/tests/quick.xml build/tests/quick-on-ray.xml
 
-The files are pytest's JUnit reports.
+The files are pytest's JUnit reports. The Makefile puts a file `.ok` beside the report of a part that exits with 0.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ def summarise(reports: list[Path]) -> tuple[str, bool]:
     counts = Counter[str]()
     for case in (case for path in reports if path.exists() for case in ElementTree.parse(path).iter("testcase")):
         counts[min((OUTCOMES[child.tag] for child in case if child.tag in OUTCOMES), default="passed")] += 1
-    broken = [f"the part {path.stem} did not end well" for path in reports if not path.with_suffix(".ok").exists()]
+    ended_well = [path for path in reports if path.exists() and path.with_suffix(".ok").exists()]
+    broken = [f"the part {path.stem} has failed" for path in reports if path not in ended_well]
     words = [f"{counts[outcome]:,} {outcome}" for outcome in ("passed", "failed", "skipped")]
-    return ", ".join(words + broken), not broken
+    return ", ".join(words + broken), not (broken or counts["failed"])
 
 
 if __name__ == "__main__":

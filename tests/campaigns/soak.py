@@ -172,6 +172,8 @@ def main() -> int:
     parser.add_argument("--soak", type=float, default=5.0, metavar="M", help="minutes of the soak (default 5)")
     Options.add_to(parser)
     parsed = parser.parse_args()
+    if parsed.minutes is not None:
+        parser.error("--minutes has no effect on a single soak: give its length with --soak")
     campaign = Campaign(
         "soak",
         units=1,

@@ -26,6 +26,8 @@ GRACE_S = 20.0
 """Seconds for which the check waits for threads that were told to end."""
 PATCHED_LIBRARIES: Final = ("asyncio", "os", "socket", "threading", "time")
 """The modules that tests patch, besides the product's."""
+CHANGED_BY_IMPORTS: Final = ("environment variable", "sys.path")
+"""A library may change these when it is first imported, as Ray does. The test that imports it is not to blame."""
 
 _loops: Final[list[asyncio.AbstractEventLoop]] = []
 """The event loops that were created since the last check."""
@@ -70,9 +72,9 @@ def a_test_leaves_nothing_behind(request: pytest.FixtureRequest) -> Iterator[Non
     threads, first_loop, settings = set(threading.enumerate()), len(_loops), _process_settings()
     module_count = len(sys.modules)
     yield
-    left = []
-    if len(sys.modules) == module_count:  # a library may change settings when it is first imported, as Ray does
-        left += [f"a changed {name}" for name, value in _process_settings().items() if value != settings[name]]
+    changed = [name for name, value in _process_settings().items() if value != settings[name]]
+    has_imported = len(sys.modules) != module_count
+    left = [f"a changed {name}" for name in changed if not (has_imported and name in CHANGED_BY_IMPORTS)]
     if not request.node.get_closest_marker("cluster"):
         left += [*_threads_left(threads), *_tasks_left(first_loop)]
     _require_none(left)

@@ -52,6 +52,8 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=1)
     Options.add_to(parser)
     options = parser.parse_args()
+    if options.minutes is not None:
+        parser.error("--minutes has no effect on a single run: give its length with --churn")
     for name, default in (NO_SPARE if options.no_spare else WITH_SPARE).items():
         if getattr(options, name) is None:
             setattr(options, name, default)

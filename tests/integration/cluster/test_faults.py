@@ -425,6 +425,18 @@ def test_the_injector_does_not_wait_long_for_a_process_that_it_did_not_suspend(i
         psutil.Process(pid).resume()
 
 
+def test_a_follower_runs_again_after_a_pause_and_after_a_kill(injector: Faults) -> None:
+    follower = others_of_three(leader_of(NAME))[0]
+    pid = row_of(NAME, follower).pid
+    injector.pause(follower)
+    eventually(lambda: psutil.Process(pid).status() == psutil.STATUS_STOPPED)
+    injector.resume(follower)
+    eventually(lambda: psutil.Process(pid).status() != psutil.STATUS_STOPPED)
+    injector.kill(follower, stay_down=True)
+    injector.restart(follower)
+    eventually(lambda: (row := row_of(NAME, follower)).state == "running" and row.pid != pid and row.server_pid)
+
+
 def left_behind(injector: Faults, client: kv.Client) -> tuple[int, int]:
     """Keeps a follower down until it needs a snapshot. Returns the follower and an index that it has not passed."""
     behind = others_of_three(leader_of(NAME))[0]

@@ -94,9 +94,9 @@ def test_a_store_that_has_taken_the_name_is_not_removed(store: kv.Client, monkey
 
 class TestTheFixture:
     @pytest.fixture
-    def kv_store_options(self, ray_cluster: None) -> Iterator[dict[str, Any]]:
+    def kv_store_options(self, ray_cluster: None, tmp_path: Path) -> Iterator[dict[str, Any]]:
         self.folders: list[Path] = []
-        yield {"name": "fixture", "members": 1}
+        yield {"name": "fixture", "members": 1, "storage_path": tmp_path}
         eventually(lambda: not actors_of("fixture"))
         assert (ray.is_initialized(), [folder.exists() for folder in self.folders]) == (True, [False])
 
@@ -104,6 +104,7 @@ class TestTheFixture:
         self.folders.append(Path(group_options("fixture", PATIENCE_S)["data_dir"]))
         ray.get(ray.remote(lambda: kv.connect("fixture").put("a", 1)).remote())
         assert (kv_ray_store.get("a"), len(kv.status("fixture").members)) == (1, 1)
+        kv_ray_store.flush(timeout_s=PATIENCE_S)
 
 
 @pytest.mark.long
