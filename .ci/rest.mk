@@ -1,12 +1,11 @@
 # What CI runs after `make test`: the parts of `make test-rest`, lint, the manual and one platform.
 #
-# The tests on Ray take longest, and often wait. So the other work runs beside those tests, in an order that keeps two
-# cores busy without overloading them. The platform test starts a Ray of its own, and therefore comes last.
+# Two cores are the limit, so the work runs side by side. The platform test starts a Ray of its own, and therefore
+# waits for lint and the manual: by then, most of the tests on Ray are done.
 include Makefile
 
 .PHONY: rest
 rest: $(REST) test-platforms
-lint: part-long
 docs: lint
-test-platforms: docs part-cpu-only
+test-platforms: docs
 test-platforms: ONLY = conda-3.14-zip

@@ -15,7 +15,7 @@ from tests.campaigns.catalogue.all_rows import ALL_ROWS
 from tests.campaigns.catalogue.ray_lab import RayLabs
 from tests.campaigns.catalogue.row import Row
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
 
 
 def kind(row: Row) -> tuple[bool, int, int, bool]:

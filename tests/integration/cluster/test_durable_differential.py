@@ -21,7 +21,7 @@ from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_d
 from tests.support.kv.differential.oracle import Call, Epoch, check, raised, returned
 from tests.support.kv.differential.subjects import SUBJECTS
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
 
 STORE = "differential"
 CALLS = 24

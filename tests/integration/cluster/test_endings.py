@@ -22,7 +22,7 @@ from raft_actors.faults.model.rules import Part
 from raft_actors.network.names import NAMESPACE, peer_name
 from tests.support.cluster.world import Load, actors_of, eventually, killed_in_time, others_of_three
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
 
 CYCLES = 20
 DEADLINE_S = 30.0

@@ -164,6 +164,7 @@ class TestLinks:
         kept = [1 - legs[part, "dropped"] / legs[part, "offered"] for part in Part]
         assert 0.75 < kept[0] * kept[1] < 0.85
 
+    @pytest.mark.slow_cluster
     @pytest.mark.long
     def test_a_member_that_comes_up_in_a_partition_does_not_talk_across_it(self, injector: Faults) -> None:
         """The rules apply even to the member's first message, its hello."""
@@ -264,6 +265,7 @@ class TestProcesses:
         c1.put("killed", 1, timeout_s=PATIENT_S)
         eventually(lambda: all_running(NAME) and row_of(NAME, victim).pid != pid)
 
+    @pytest.mark.slow_cluster
     def test_a_member_killed_with_stay_down_runs_only_after_restart(self, injector: Faults, c1: kv.Client) -> None:
         down = others_of_three(leader_of(NAME))[0]
         for _ in range(2):  # the second kill hits the process that waits for the directory
@@ -280,6 +282,7 @@ class TestProcesses:
         injector.kill(f"s{down}")
         assert down in injector.followers(), "what was killed before is not this one"
 
+    @pytest.mark.slow_cluster
     def test_the_keeper_recreates_removed_actors(self, injector: Faults, c1: kv.Client) -> None:
         gone = others_of_three(leader_of(NAME))[0]
         pids = row_of(NAME, gone).pid, row_of(NAME, gone).server_pid
@@ -333,6 +336,7 @@ class TestProcesses:
         assert injector.resume(stopped)
         assert stopped in injector.followers(), "and it obeys, though it was isolated while it stood still"
 
+    @pytest.mark.slow_cluster
     def test_a_stopped_process_continues_though_the_injector_is_dead(self, group_name: str, data_dir: str) -> None:
         with kv.start(group_name, members=1, data_dir=data_dir, faults=True) as store:
             injector = faults.connect(group_name)
@@ -383,6 +387,7 @@ class TestProcesses:
 
 
 class TestFaultRecords:
+    @pytest.mark.slow_cluster
     @pytest.mark.long
     def test_a_run_records_every_fault_and_whether_it_took_effect(
         self, group_name: str, data_dir: str, tmp_path: Path
@@ -463,6 +468,7 @@ def test_a_follower_catches_up_although_the_snapshots_sender_dies(injector: Faul
     eventually(lambda: (row_of(NAME, behind).last_applied or 0) >= newest)
 
 
+@pytest.mark.slow_cluster
 @pytest.mark.long
 def test_a_full_object_store_only_delays_a_snapshot_transfer(injector: Faults, c1: kv.Client) -> None:
     """Ray spills to disk, and the lagging member still catches up."""

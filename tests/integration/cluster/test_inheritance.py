@@ -26,7 +26,7 @@ from tests.support.cluster.world import (
     shutting_down,
 )
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
 
 CONFIG = kv.Config(raft=FAST)
 

@@ -29,7 +29,7 @@ from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone,
 from tests.integration.cluster.judging import checking_linearizability
 from tests.support.cluster.world import all_running, eventually, leader_of, others_of_three, row_of, shutting_down
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
 
 NAME = "intercepted"
 PATIENT = RaftConfig(

@@ -151,6 +151,7 @@ def test_a_name_in_a_removed_module_is_missing(place: str) -> None:
     assert internals._look_up(f"{place}:name") is internals.MISSING
 
 
+@pytest.mark.slow_cluster
 @pytest.mark.parametrize(
     ("ability", "name"), [pytest.param(each, name, id=name) for each in internals.ABILITIES for name in each.names]
 )

@@ -116,6 +116,7 @@ class TestARun:
         assert len(run.samples) > 0
         assert actors_of(group_name) == []
 
+    @pytest.mark.slow_cluster
     def test_a_driver_flushes_its_rows_when_it_exits(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
         runs, config = tmp_path / "runs", kv.Config(raft=FAST)
         with kv.start(group_name, members=1, data_dir=data_dir, config=config, record_dir=str(runs)) as store:
@@ -196,6 +197,7 @@ class TestARun:
         verdict = analysis.check_run(analysis.load_run(*recorded(tmp_path)))
         assert verdict.judgement is Judgement.OK, verdict.reasons
 
+    @pytest.mark.slow_cluster
     def test_the_faults_of_two_injectors_have_ids_of_their_own(
         self, group_name: str, data_dir: str, tmp_path: Path
     ) -> None:
