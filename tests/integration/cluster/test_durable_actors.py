@@ -39,6 +39,14 @@ def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
         yield kv.start(STORE, members=1, data_dir=module_data_dir, config=CONFIG)
 
 
+@pytest.fixture(autouse=True)
+def empty_store(store: kv.Client) -> None:
+    """Tests list the states and read the queue, so none may see what an earlier test has left."""
+    for state in kv.list_durable(store):
+        kv.delete_durable(store, state.key)
+    store.queue("counts").purge()
+
+
 def get(reference: Any) -> Any:
     return ray.get(reference, timeout=PATIENCE_S)
 

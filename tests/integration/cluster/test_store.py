@@ -166,7 +166,7 @@ class TestBasicCalls:
         with kv.connect(NAME, allow_pickle=False) as careful, error_cases.VALUE_NOT_NATIVE.raises():
             careful.put("big", Opaque(1))
         assert store.scan("big") == {}
-        assert store.scan("k") == {}
+        assert store.scan("kk") == {}
 
     def test_a_numpy_scalar_is_readable_without_pickle(self, store: kv.Client) -> None:
         store.put("loss", np.mean([0.25, 0.75]))
