@@ -80,7 +80,8 @@ class TestKeysAndValues:
 
     def test_a_rejected_command_prints_the_reason(self, shell: Shell) -> None:
         assert "a key must be" in shell.fails("put", "", "x")
-        assert "use put" in shell.fails("append", "document", "x")
+        shell.out("put", "no-string", '{"a": 1}', "--json")
+        assert "use put" in shell.fails("append", "no-string", "x")
 
 
 class TestLoad:

@@ -322,7 +322,7 @@ def _use_from_another_node(store: kv.Client, large: bytes) -> dict[str, Any]:
 def _linked_count(store: kv.Client) -> int:
     servers = store._calls.shared.get().servers
     assert isinstance(servers, RayServers)
-    return sum(server.link is not None for server in servers._servers.values())
+    return sum(server.link is not None and not server.link.ended.done() for server in servers._servers.values())
 
 
 class TestFailures:
@@ -446,6 +446,7 @@ class TestThreads:
 
     def test_a_thousand_waiting_futures_need_no_thread(self, store: kv.Client) -> None:
         store.get("x")
+        eventually(lambda: _linked_count(store) == 3)  # connecting after a start or a kill may add a thread
         before = threading.active_count()
         futures = [store.submit_put(f"many {number}", number) for number in range(1000)]
         assert threading.active_count() <= before
