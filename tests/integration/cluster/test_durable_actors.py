@@ -44,7 +44,7 @@ def empty_store(store: kv.Client) -> None:
     """Tests list the states and read the queue, so none may see what an earlier test has left."""
     for state in kv.list_durable(store):
         kv.delete_durable(store, state.key)
-    store.queue("counts").purge()
+    store.queue("counts").clear()
 
 
 def get(reference: Any) -> Any:
