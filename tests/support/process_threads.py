@@ -7,6 +7,7 @@ import os
 from raft_actors.client import remote_recorder
 from raft_actors.kv.durable_actors.calls import watchdog
 from raft_actors.kv.durable_actors.commit import live
+from raft_actors.kv.durable_actors.hosts import kept_arguments
 from raft_actors.serve import blocking
 from tests.support.kv.waiters import until
 
@@ -33,3 +34,10 @@ def end_durable_objects() -> None:
         each.timers.close()
         each.discard()
     watchdog.check_now()
+
+
+def release_kept_arguments() -> None:
+    """The thread otherwise runs until the garbage collector has freed the actors' handles, which may take long."""
+    with kept_arguments._LOCK:
+        for actor_id, kept in kept_arguments._KEPT.items():
+            kept_arguments._KEPT[actor_id] = kept._replace(connection="a connection that has ended")

@@ -57,6 +57,7 @@ def end_the_drivers_threads() -> Iterator[None]:
     process_threads.end_durable_objects()
     process_threads.end_the_loop_of_blocking_calls()
     process_threads.end_recorders()
+    process_threads.release_kept_arguments()
 
 
 @pytest.fixture(scope="session")
