@@ -142,7 +142,8 @@ class _Order:
                         self._index.call_of(number),
                     )
                     raise NoOrder(
-                        f"number {actual} stands between {own_numbers[0]} and {number} of one put_many", *shown
+                        f"version {actual} lies between the versions {own_numbers[0]} and {number} of one put_many",
+                        *shown,
                     )
             self._ranges.append((own_numbers[0], own_numbers[-1]))
         self._ranges.sort()

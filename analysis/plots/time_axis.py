@@ -80,7 +80,7 @@ def name_faults(axes: Axes, run: Run) -> int:
         shorten(fault_name(*row), LABEL_CHARACTERS, placeholder=" ...")
         for row in zip(faults["kind"], faults["target"], faults["params"], strict=True)
     ]
-    # The width of one character, as a time on the axis.
+    # How many nanoseconds of the time axis one character of a label covers.
     character_ns = end * CHARACTER_WIDTH_EM * LABEL_PT / (AXES_SHARE * axes.bbox.width * PT_PER_INCH / axes.figure.dpi)
     # `leftmost_ns` holds where the leftmost label of each row begins; -inf while the row is empty.
     leftmost_ns, rows = [-math.inf] * ROWS_MAX, []

@@ -82,7 +82,7 @@ def _acknowledged(run: Run | pd.DataFrame, by: str) -> pd.DataFrame:
 
 
 class _Sample:
-    """The latencies of one group of operations in one run, in ascending order, prepared for the block bootstrap."""
+    """The sorted latencies of some operations of one run. The block bootstrap resamples these latencies."""
 
     def __init__(self, ops: pd.DataFrame) -> None:
         ordered = ops.sort_values("latency_ms")

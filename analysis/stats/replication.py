@@ -44,8 +44,8 @@ def elections(events: Run | pd.DataFrame, *, clock_bound_ns: int = 0) -> pd.Data
     per_term, per_member = [*_run_column(events), "term"], [*_run_column(events), "member"]
     roles = roles.sort_values("t_event", kind="stable")
     is_candidate = roles["role"].isin(CANDIDATES)
-    # Find when each winner began to campaign. A *streak* is one role event of a member that is no candidacy, and the
-    # candidacies that follow it. The events of one member, for example:
+    # Find when each winner began to campaign. A *streak* begins when a member takes a role other than candidate or
+    # pre-candidate, and includes the member's candidacies until the next streak. For example, for one member:
     #
     #   t_event  role           term  streak  campaign_starts  began
     #   10       follower       1     1       10               -

@@ -64,15 +64,15 @@ class TimedLogWriter(LogWriter):
         if is_write:
             self._marked = False
             self._world.watch.wrote(records)
-        process.hears(self._tell, tell, is_write)
+        process.hears(self._report_completion, tell, is_write)
         self.measure()
         self._next()
         if is_write and self.doing is None and process.member.disk.is_files:
             self._world.timeline.after(self._world.options.idle_mark_ms * 1000, process, self._mark)
 
-    def _tell(self, tell: Callable[[], None], is_write: bool) -> None:
+    def _report_completion(self, report: Callable[[], None], is_write: bool) -> None:
         self.tells_durable = is_write
-        tell()
+        report()
         self.tells_durable = False
 
     def _mark(self) -> None:
