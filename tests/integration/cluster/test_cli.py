@@ -16,9 +16,12 @@ import ray
 from raft_actors import kv
 from raft_actors.storage.directory import write_stopped
 from tests.support.cluster.shell import Shell
-from tests.support.cluster.world import all_running, eventually, kill_process, shutting_down
+from tests.support.cluster.world import PATIENCE_S, all_running, eventually, kill_process, shutting_down
 
 pytestmark = pytest.mark.cluster
+
+PATIENT_DOCTOR = ("doctor", "--timeout", str(PATIENCE_S))
+"""On a busy machine, the doctor reports checks that exceed its default timeout as problems."""
 
 
 @pytest.fixture(scope="module")
@@ -152,7 +155,7 @@ class TestManagementCommands:
 
     def test_doctor_finds_nothing_wrong_with_a_healthy_store(self, shell: Shell, module_data_dir: str) -> None:
         eventually(lambda: all_running(shell.name))
-        found = shell.rows("doctor")
+        found = shell.rows(*PATIENT_DOCTOR)
         assert found["problems"] == []
         (node,) = found["nodes"]
         assert (node["data_root"], node["fsync_ms"] > 0) == (module_data_dir, True)
@@ -167,7 +170,7 @@ class TestManagementCommands:
         assert "has no member 7" in shell.fails("restart-member", "7")
 
     def test_doctor_works_before_anything_runs(self, ray_cluster: None) -> None:
-        result = Shell("nobody").run("doctor", "--format", "json")
+        result = Shell("nobody").run(*PATIENT_DOCTOR, "--format", "json")
         assert result.exit_code == 0, result.output
         assert json.loads(result.stdout)["members"] == []
         assert "is not running" in result.stderr

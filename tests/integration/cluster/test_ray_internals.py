@@ -181,7 +181,7 @@ def test_a_removed_name_is_reported_and_the_store_still_serves(
 
 def test_the_doctor_runs_without_any_name_and_lists_every_loss(store: kv.Client) -> None:
     with removed(*(ability.names[0] for ability in internals.ABILITIES)):
-        result = Shell(STORE).run("doctor")
+        result = Shell(STORE).run("doctor", "--timeout", str(PATIENCE_S))
     findings = " ".join(line for line in result.stderr.splitlines() if line.startswith(("PROBLEM", "RISK")))
     assert result.exit_code == 1
     assert [ability.loss for ability in internals.ABILITIES if ability.loss not in findings] == []

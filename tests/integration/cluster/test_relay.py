@@ -127,7 +127,7 @@ def test_a_paused_or_killed_relay_loses_and_repeats_no_call(group_name: str, dat
 
     first = relay_in_use(group_name, callers)
     assert "OF_THE_CALLER" not in first.environ()
-    assert examine(group_name).nodes[0]["relay"] == "runs"
+    assert examine(group_name, PATIENCE_S).nodes[0]["relay"] == "runs"
 
     first.suspend()
     try:

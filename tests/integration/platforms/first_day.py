@@ -23,6 +23,8 @@ import raft_actors
 from raft_actors import analysis, kv
 
 TIMEOUT_S = 60.0
+DOCTOR_TIMEOUT_S = 300.0
+"""The doctor starts Ray workers, at Ray's low priority. On a busy machine, that alone takes over its default 20 s."""
 RAYS_NICENESS = {"env_vars": {"RAY_worker_niceness": "15"}}
 
 
@@ -86,7 +88,9 @@ def start_at_low_priority(name: str, members: int) -> kv.Client:
     store = kv.start(name, members=members, runtime_env=RAYS_NICENESS)
     assert any("RAY_worker_niceness=0" in record.getMessage() for record in warnings.buffer), warnings.buffer
     command = [Path(sys.executable).with_name("raft-kv"), "--name", name, "doctor", "--format", "json"]
-    found = json.loads(subprocess.run(command, capture_output=True, text=True, check=True).stdout)
+    doctor = subprocess.run([*command, "--timeout", str(DOCTOR_TIMEOUT_S)], capture_output=True, text=True, check=False)
+    assert doctor.returncode == 0, doctor.stderr
+    found = json.loads(doctor.stdout)
     assert any("RAY_worker_niceness=0" in risk for risk in found["risks"]), found
     say("members that are kept at niceness 15: start and doctor name the cure")
     return store
