@@ -10,6 +10,7 @@ CONSTRAINTS ?= constraints.txt
 NAME   :=
 ARGS   :=
 FILE   :=
+WITHOUT :=
 
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
@@ -96,11 +97,11 @@ run-parts = start=$$(date +%s); rm -f $(1:%=build/tests/%.*); \
 # The tests on Ray use at most two workers: on two cores, more Ray clusters slow each other down until starts time out.
 # The tests in CPU_ONLY do not depend on real time, so they run at the lowest priority on the CPU that the others leave.
 CPU_ONLY := tests/simulation tests/unit/analysis/test_figures.py
-REST := part-long part-long-on-ray part-cpu-only
+REST := $(filter-out $(WITHOUT),part-long part-long-on-ray part-cpu-only)
 ON_RAY := tests/integration/cluster tests/repository
 part.quick        = $(PYTEST) -n 2 --dist loadfile -m 'quick and not cluster' --ignore=tests/integration
 part.quick-on-ray = $(PYTEST) -m 'quick and cluster and not catalogue and not slow_cluster' tests/integration/cluster
-part.long         = $(PYTEST) -m 'not quick and not cluster' $(addprefix --ignore=,tests/integration/cluster $(CPU_ONLY))
+part.long         = $(PYTEST) -n 2 --dist loadfile -m 'not quick and not cluster' $(addprefix --ignore=,tests/integration/cluster $(CPU_ONLY))
 part.long-on-ray  = $(PYTEST) -n 2 --dist loadfile -m 'not quick and cluster and not catalogue and not slow_cluster' $(ON_RAY)
 part.cpu-only     = nice -n 19 $(SIMULATE) -m 'not quick and not catalogue' $(CPU_ONLY)
 

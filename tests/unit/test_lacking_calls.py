@@ -144,4 +144,4 @@ def test_the_tested_python_versions_are_those_in_pyproject() -> None:
     promised = (REPOSITORY / "pyproject.toml").read_text()
     assert f'requires-python = ">={OLDEST}"' in promised
     assert f'"Programming Language :: Python :: {NEWEST}",\n    "Topic' in promised
-    assert f"test-platforms: ONLY = conda-{NEWEST}-zip" in (REPOSITORY / ".ci" / "rest.mk").read_text()
+    assert f"make test-platforms ONLY=conda-{NEWEST}-zip" in (REPOSITORY / ".ci" / "run").read_text()
