@@ -8,25 +8,19 @@ from __future__ import annotations
 import time
 from typing import Final, Protocol
 
+from raft_actors.system import clock_that_counts_sleep
+
 
 def monotonic_ms() -> int:
     """Returns the machine's monotonic time in milliseconds; only differences mean anything."""
     return time.monotonic_ns() // 1_000_000
 
 
-def _best_clock() -> int:
-    """Returns the clock that keeps running while the machine sleeps, unless this Python or its kernel lacks it."""
-    try:
-        time.clock_gettime(time.CLOCK_BOOTTIME)
-    except (AttributeError, OSError):
-        return time.CLOCK_MONOTONIC
-    return time.CLOCK_BOOTTIME
-
-
-LEASE_CLOCK: Final = _best_clock()
+_SLEEP_CLOCK: Final = clock_that_counts_sleep()
+LEASE_CLOCK: Final = time.CLOCK_MONOTONIC if _SLEEP_CLOCK is None else _SLEEP_CLOCK
 """The clock by which a holder judges its lease or read lease. By a clock that stops while the machine sleeps, a holder
 would trust a lease that has ended."""
-COUNTS_SLEEP: Final = LEASE_CLOCK != time.CLOCK_MONOTONIC
+COUNTS_SLEEP: Final = _SLEEP_CLOCK is not None
 """Whether `LEASE_CLOCK` keeps running while the machine sleeps."""
 
 

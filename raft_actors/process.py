@@ -1,8 +1,8 @@
 """Process-level utilities for the actors of a member, mostly to keep their pauses short and their memory small.
 
 The parts are independent. In order: thread switching and CPU priority; retries in the background (`call_until`);
-garbage collector tuning; returning freed memory to the system; who is at the other end of a Unix socket; closing
-sockets in forked children; and two metrics (`StallGauge`, `RequestTimes`).
+garbage collector tuning; returning freed memory to the system; closing sockets in forked children; and two metrics
+(`StallGauge`, `RequestTimes`).
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import gc
 import logging
 import os
 import socket
-import struct
 import sys
 import threading
 import time
@@ -22,6 +21,8 @@ from collections.abc import Callable
 from typing import Final
 
 import psutil
+
+from raft_actors.system import set_niceness
 
 SWITCH_INTERVAL_S: Final = 0.0001
 """How long a thread keeps the GIL while another waits. With Python's 5 ms, an answer would wait for a busy thread."""
@@ -39,9 +40,6 @@ GIVE_BACK_BYTES: Final = 64 * 1024 * 1024
 GIVE_BACK_SHARE: Final = 4
 """The freed memory must also be a quarter of the memory still in use, because the pause grows with the memory used."""
 
-
-_CREDENTIALS: Final = struct.Struct("3i")
-"""struct ucred of Linux: pid, uid, gid."""
 KEPT_S: Final = 60.0
 """`StallGauge` reports the longest stall for this many seconds, and then restarts its measurement."""
 
@@ -50,13 +48,12 @@ def prefer_this_process() -> None:
     """Switch threads often, and raise this process's scheduling priority to normal.
 
     At Ray's niceness of 15 any busy driver starves a member, and a starved leader is deposed. Members are normally
-    started at 0. Where they are not, this requests 0, which needs root or CAP_SYS_NICE. On Linux niceness is per
-    thread, and the threads that Ray has already started matter most: they carry every message.
+    started at 0. Where they are not, this requests 0, which needs root or CAP_SYS_NICE. The threads that Ray has
+    already started matter most: they carry every message.
     """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     with contextlib.suppress(OSError):
-        for thread_id in os.listdir("/proc/self/task"):
-            os.setpriority(os.PRIO_PROCESS, int(thread_id), 0)
+        set_niceness(0)
 
 
 def niceness() -> int:
@@ -65,14 +62,6 @@ def niceness() -> int:
         return os.getpriority(os.PRIO_PROCESS, 0)
     except OSError:
         return 0
-
-
-def cpu_count() -> int:
-    """Returns the number of cores that this process may use, or that the machine has if the system does not say."""
-    try:
-        return len(os.sched_getaffinity(0))
-    except (AttributeError, OSError):
-        return os.cpu_count() or 1
 
 
 def call_until(is_done: Callable[[], bool], call: Callable[[], object], *, every_s: float, times: int) -> None:
@@ -180,24 +169,6 @@ class FreedMemory:
             return False
         self._largest_bytes = held_bytes
         return True
-
-
-def same_user(connection: socket.socket) -> bool:
-    """Whether the process at the other end of a Unix socket runs as our Unix user."""
-    _, uid = _credentials(connection)
-    return uid == os.getuid()
-
-
-def remote_pid(connection: socket.socket) -> int:
-    """The process at the other end of a Unix socket; 0: it is not in our pid namespace."""
-    pid, _ = _credentials(connection)
-    return pid
-
-
-def _credentials(connection: socket.socket) -> tuple[int, int]:
-    raw = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    pid, uid, _ = _CREDENTIALS.unpack(raw)
-    return pid, uid
 
 
 _not_for_forks: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from tests.support import azurite
+from tests.support import as_macos, azurite
 from tests.support.bucket_servers import BUCKET, SERVER, Remote
 from tests.support.s3 import CREDENTIALS, S3, options_for, s3_server
 
@@ -21,6 +21,9 @@ from tests.support.s3 import CREDENTIALS, S3, options_for, s3_server
 for variable in [name for name in os.environ if name.startswith(("AWS_", "AZURE_", "GOOGLE_"))]:
     del os.environ[variable]
 os.environ.update(azurite.CREDENTIALS if SERVER == "azurite" else CREDENTIALS)
+
+if as_macos.VARIABLE in os.environ:
+    as_macos.imitate()
 
 # pyproject.toml turns the loading of installed plugins off.
 pytest_plugins = ["raft_actors.kv.pytest_plugin", "tests.support.leaks", "tests.support.reporting"]
@@ -38,6 +41,7 @@ QUICK_UNITS = ("core", "storage", "kv", "testing", "cli", "faults", "analysis", 
 QUICK = (
     *(TESTS / "unit" / name for name in QUICK_UNITS),
     TESTS / "unit/cluster/test_recovery_plan.py",
+    TESTS / "unit/test_macos.py",
     TESTS / "repository/test_analysis_document.py",
     *(TESTS / "simulation" / name for name in ("rig", "scenarios")),
     *(TESTS / f"integration/cluster/test_{name}.py" for name in QUICK_ON_RAY),
@@ -61,10 +65,12 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Adds the markers by which the Makefile selects tests, and a longer time limit for the tests on Ray."""
+    """Adds the markers by which the Makefile selects tests and macOS skips some, and a longer time limit on Ray."""
     for item in items:
         if is_in_quick(item.path) and not item.get_closest_marker("long"):
             item.add_marker("quick")
+        if as_macos.IS_MACOS and (mark := item.get_closest_marker("linux")):
+            item.add_marker(pytest.mark.skip(reason=f"only Linux has {mark.args[0]}"))
         if "s3_endpoint" in getattr(item, "fixturenames", ()):
             item.add_marker("s3")
         if "remote" in getattr(item, "fixturenames", ()):

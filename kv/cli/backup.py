@@ -40,6 +40,7 @@ from raft_actors.kv.cli.options import (
 )
 from raft_actors.kv.cli.progress import showing_progress
 from raft_actors.kv.cli.render import rows_text
+from raft_actors.system import sync
 
 HOLDING_COLUMNS: Final = ("member", "node", "last_index", "last_term", "snapshot_index", "commit_index")
 BACKUP_COLUMNS: Final = ("file", "member", "index", "term", "state_bytes")
@@ -173,7 +174,7 @@ def _dump(common: Common, file: str, force: bool, backup: str | None, storage_op
             with open(descriptor, "wb") as temporary:
                 temporary.writelines(lines)
                 temporary.flush()
-                os.fsync(descriptor)
+                sync(descriptor)
             os.replace(temporary_path, file)
 
 

@@ -60,7 +60,7 @@ from raft_actors.kv.cli.options import say
 from raft_actors.kv.cli.top import live_screen, screen
 from raft_actors.network.actors import find_actor
 from raft_actors.network.names import recorder_name
-from raft_actors.system import require_linux
+from raft_actors.system import require_supported_system
 
 # -- the live display -------------------------------------------------------------------------------------------------
 
@@ -395,7 +395,7 @@ def demo(context: click.Context, /, address: str | None, **sizes: Any) -> None:
     """
     address = address or context.find_root().params.get("address")
     try:
-        require_linux()  # fail before starting a Ray cluster
+        require_supported_system()  # fail before starting a Ray cluster
         code = run_demo(address, **sizes)
     except (RaftActorsError, RayError) as error:
         raise click.ClickException(str(error)) from error

@@ -48,8 +48,9 @@ from raft_actors.kv.cli.ray_connection import sends_token, token_source
 from raft_actors.network.actors import ask, find_actor, get, wait_for_all
 from raft_actors.network.names import keeper_name, peer_name, server_name, shell_command
 from raft_actors.network.ray_internals import ABILITIES
+from raft_actors.preflight import require_calls
 from raft_actors.storage.inspection import member_path
-from raft_actors.system import require_calls
+from raft_actors.system import sync_data, system_risk
 
 LIBRARIES: Final = ("ray", "msgpack", "xxhash")
 
@@ -202,6 +203,8 @@ def _examine_nodes(found: Findings, reports: Sequence[NodeReport], timeout_s: fl
                 problem = f"the checks could not run on this node ({type(failure).__name__}); see `ray status`"
         found.nodes.append(row)
         found.problems.extend(node_problems(report.node, row, problem))
+        if (risk := row.pop("system_risk", None)) is not None:
+            found.risks.append(f"node {report.node.address}: {risk}")
 
 
 def node_problems(node: RayNode, row: dict[str, Any], problem: str | None) -> list[str]:
@@ -218,6 +221,7 @@ def inspect_node(data_dir: str | None) -> dict[str, Any]:
         with suppress(importlib.metadata.PackageNotFoundError):  # a package in `py_modules` has no version
             row[name] = importlib.metadata.version(name)
     row["metrics"] = "served" if MetricsExport.is_read() else "needs ray[default]"
+    row["system_risk"] = system_risk()
     try:
         require_calls()
     except UnsupportedEnvironment as rejection:
@@ -241,7 +245,7 @@ def fsync_ms(directory: Path) -> float:
     with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
         for _ in range(FSYNC_COUNT):
             file.write(bytes(FSYNC_BYTES))
-            times.append(_ms(lambda: os.fdatasync(file.fileno())))
+            times.append(_ms(lambda: sync_data(file.fileno())))
     return round(statistics.median(times), 3)
 
 

@@ -28,7 +28,7 @@ from raft_actors.network import ray_internals
 from raft_actors.network.actors import actor_names, head_timeout
 from raft_actors.network.head import SILENCE_S_MIN
 from raft_actors.network.names import NAMESPACE
-from raft_actors.system import require_linux
+from raft_actors.system import require_supported_system
 
 PROBE_S: Final = 5.0
 """Seconds that a Ray head may take to accept a connection, and again to send its first frame."""
@@ -51,7 +51,7 @@ def connect_to_ray(address: str, timeout_s: float | None = None) -> None:
 
     `timeout_s` is how long the head may take to respond, `PROBE_S` by default. Raises `NoRay`; never starts a cluster.
     """
-    require_linux()
+    require_supported_system()
     probe_s = PROBE_S if timeout_s is None else max(timeout_s, SILENCE_S_MIN)
     from_environment = os.environ.get("RAY_ADDRESS", "") if address == "auto" else ""
     requested = from_environment or address

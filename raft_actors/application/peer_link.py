@@ -29,7 +29,7 @@ from raft_actors.core.types import Incarnation, LogIndex, MemberId
 from raft_actors.network.actors import find_actor, members_with
 from raft_actors.network.names import peer_name
 from raft_actors.network.pending import Waits
-from raft_actors.process import keep_from_forks, remote_pid, same_user
+from raft_actors.process import keep_from_forks
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import Attached, encode_slice
 from raft_actors.protocol.codec import Malformed
@@ -37,6 +37,7 @@ from raft_actors.protocol.frames import PROPOSE_KINDS, FrameReader, IpcFrame, Ip
 from raft_actors.protocol.peer_messages import PeerEnded, encode_ended
 from raft_actors.protocol.slices import Slice
 from raft_actors.retry import Backoff
+from raft_actors.system import connect, remote_pid, same_user
 
 ITERATION_S: Final = 0.02
 """Seconds of applying after which the event loop's other work may run. An entry is never interrupted."""
@@ -95,7 +96,7 @@ class PeerLink(asyncio.Protocol):
         keep_from_forks(connection)
         connection.setblocking(False)
         try:
-            connection.connect(address)  # at once, or not at all: a full backlog is an OSError too
+            connect(connection, address)  # at once, or not at all: a full backlog is an OSError too
             if not same_user(connection):
                 raise PermissionError(
                     f"a process of another user listens at the peer's socket {address!r}: "

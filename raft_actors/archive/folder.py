@@ -23,6 +23,7 @@ from typing import Final
 
 from raft_actors.archive.bucket import Listed
 from raft_actors.errors import BucketError, BucketForbidden, BucketFull, BucketUnreachable, BucketUnsupported
+from raft_actors.system import sync
 
 TEMPORARY: Final = ".raft-actors-writing-"
 LEFTOVER_AGE_S: Final = 3600.0
@@ -107,7 +108,7 @@ class Folder:
             with open(self._open_new(temporary), "wb") as file:
                 file.write(data)
                 file.flush()
-                os.fsync(file.fileno())
+                sync(file.fileno())
             yield temporary
         finally:
             with suppress(OSError):  # a later listing removes it
@@ -204,7 +205,7 @@ def _open_exclusively(path: Path) -> int:
 def _sync(folder: Path) -> None:
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(descriptor)
+        sync(descriptor)
     except OSError as failure:
         if failure.errno != errno.EINVAL:  # some network file systems have no such call: their server syncs names
             raise

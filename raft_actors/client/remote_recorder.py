@@ -29,8 +29,9 @@ from raft_actors.client.shared_client import close_at_exit
 from raft_actors.errors import RecorderUnreachable
 from raft_actors.network.actors import connection, find_actor, result_of
 from raft_actors.network.names import recorder_name
-from raft_actors.recording.recorder import RowBuffer, RunClock, boot_id, compare
+from raft_actors.recording.recorder import RowBuffer, RunClock, compare
 from raft_actors.recording.schema import Row
+from raft_actors.system import boot_id
 
 LOG: Final = logging.getLogger(__name__)
 

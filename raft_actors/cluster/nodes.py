@@ -31,7 +31,7 @@ from raft_actors.failures import last_line
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import answers_of, inherited_environment, this_node_id, wait_for_all, with_variables
 from raft_actors.network.head import ask_head
-from raft_actors.recording.recorder import boot_id
+from raft_actors.preflight import require_calls
 from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import (
     HOME_VARIABLE,
@@ -48,7 +48,7 @@ from raft_actors.storage.inspection import (
     read_settings,
     try_location,
 )
-from raft_actors.system import require_calls
+from raft_actors.system import boot_id
 
 T = TypeVar("T")
 

@@ -56,6 +56,7 @@ from raft_actors.recording.columns import Lines
 from raft_actors.recording.recorder import RunClock, compare
 from raft_actors.recording.schema import Row
 from raft_actors.recording.writer import RunFacts, RunWriter, new_run_directory
+from raft_actors.system import SYNC_DATA_CALL
 
 COLLECT_INTERVAL_S: Final = 0.5
 """Seconds between two fetches of the members' events and gauges. If a member is killed, unfetched rows are lost."""
@@ -86,7 +87,7 @@ class RunRecorder:
             cluster_size=members,
             began=began,
             nodes=tuple(sorted({row["NodeManagerAddress"] for row in ask_head(ray.nodes) if row["Alive"]})),
-            fsync="fdatasync per write group",
+            fsync=f"{SYNC_DATA_CALL} per write group",
             config=config,
             versions={"ray": ray.__version__, "python": platform.python_version()},
         )

@@ -19,10 +19,8 @@ import contextlib
 import os
 import pickle
 import re
-import shlex
 import signal
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -40,6 +38,7 @@ from raft_actors.errors import DirectoryLocked, FaultFailed, TargetGone
 from raft_actors.storage.directory import LOCK, SEGMENT_SUFFIX, SNAPSHOT_SUFFIX, open_data_directory
 from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import member_path
+from raft_actors.system import file_size_limits, file_size_limits_command, set_file_size_limits, sync
 
 Undo = Callable[[], None]
 
@@ -185,7 +184,7 @@ class NodeAgent:
         process = _worker(pid)
         self._active.begin(f"disk {pid}", partial(_reject_writes, process, for_s), for_s)
         try:
-            return bool(process.rlimit(psutil.RLIMIT_FSIZE)[0] == 0)
+            return file_size_limits(process)[0] == 0
         except psutil.NoSuchProcess:
             return True  # the process has already tried to write, and crashed
 
@@ -334,18 +333,23 @@ def _slow(process: psutil.Process, for_s: float, stop_s: float, run_s: float) ->
 def _reject_writes(process: psutil.Process, for_s: float) -> Undo:
     guard = None
     try:
-        soft, hard = process.rlimit(psutil.RLIMIT_FSIZE)
+        soft, hard = file_size_limits(process)
         before = soft or hard, hard  # a soft limit of 0 was left by an agent that died
-        restore_limit = f"import resource; resource.prlimit({process.pid}, resource.RLIMIT_FSIZE, {before})"
-        guard = _guard(for_s, shlex.join([sys.executable, "-c", restore_limit]))
-        process.rlimit(psutil.RLIMIT_FSIZE, (0, hard))
+        guard = _guard(for_s, file_size_limits_command(process.pid, before))
+        set_file_size_limits(process, (0, hard))
     except psutil.NoSuchProcess:
         _dismiss(guard)
         raise _gone(process.pid) from None
+    except OSError as rejection:
+        _dismiss(guard)
+        raise FaultFailed(
+            f"this system cannot make the writes of process {process.pid} fail ({rejection.strerror}), so the fault "
+            "was not injected: run this test on Linux"
+        ) from rejection
 
     def undo() -> None:
         with contextlib.suppress(psutil.NoSuchProcess):
-            process.rlimit(psutil.RLIMIT_FSIZE, before)
+            set_file_size_limits(process, before)
         _dismiss(guard)
 
     return undo
@@ -450,7 +454,7 @@ def _flip(path: str, what: str, rng: Random) -> str:
         file.seek(offset)
         file.write(bytes([byte ^ (1 << rng.randrange(8))]))
         file.flush()
-        os.fsync(file.fileno())
+        sync(file.fileno())
     return f"{name} at byte {offset}"
 
 

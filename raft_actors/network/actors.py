@@ -30,7 +30,7 @@ from raft_actors.errors import HeadUnreachable, Outcome, UnsupportedEnvironment
 from raft_actors.network import ray_internals
 from raft_actors.network.head import SILENCE_S_MIN, Head, ask_head, scope, slices
 from raft_actors.network.names import NAMESPACE, member_of
-from raft_actors.system import require_linux
+from raft_actors.system import require_supported_system
 
 K = TypeVar("K")
 
@@ -120,7 +120,7 @@ def this_node_id() -> str:
 
 def require_ray() -> None:
     """Raises `UnsupportedEnvironment` unless this process is itself a connected driver or worker on Linux."""
-    require_linux()
+    require_supported_system()
     reject_in_a_fork()
     if ray_internals.is_ray_client():
         raise UnsupportedEnvironment(

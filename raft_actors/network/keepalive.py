@@ -12,6 +12,8 @@ from typing import Final
 
 import psutil
 
+from raft_actors.system import set_keepalive_idle
+
 IDLE_S: Final = 360
 """Seconds without traffic after which the kernel probes a connection. Ray's callers ping every five minutes while they
 wait for a call. So only a connection without a call is probed, and nothing is lost if a short partition closes that
@@ -37,7 +39,7 @@ def probe_idle_connections() -> None:
 def _turn_keepalive_on(descriptor: int) -> None:
     borrowed = socket.socket(fileno=descriptor)
     try:
-        borrowed.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, IDLE_S)
+        set_keepalive_idle(borrowed, IDLE_S)
         borrowed.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_EVERY_S)
         borrowed.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, PROBES)
         borrowed.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

@@ -38,6 +38,7 @@ from raft_actors.peer.environment import PeerOptions, Transport
 from raft_actors.peer.peer import Peer
 from raft_actors.peer.status import PeerDescription, PeerEvent, ProcessRow
 from raft_actors.peer.transport import RayTransport
+from raft_actors.preflight import require_calls
 from raft_actors.process import end_process, give_memory_back, niceness, prefer_this_process
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import listener_address
@@ -45,7 +46,7 @@ from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.protocol.slices import INLINE_BYTES_MAX, SLICE, SLICE_REQUEST
 from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.columns import Lines
-from raft_actors.recording.recorder import FetchedRecorder, RunClock, boot_id
+from raft_actors.recording.recorder import FetchedRecorder, RunClock
 from raft_actors.storage.directory import (
     clear_stopped,
     exchange_archive_path,
@@ -59,7 +60,7 @@ from raft_actors.storage.directory import (
 from raft_actors.storage.inspection import ephemeral_scope, member_path, peek_identity
 from raft_actors.storage.interface import Storage
 from raft_actors.storage.starts import record_start
-from raft_actors.system import require_calls
+from raft_actors.system import boot_id
 
 if TYPE_CHECKING:
     from raft_actors.archive.bucket import Bucket

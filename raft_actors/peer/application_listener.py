@@ -14,7 +14,6 @@ stalled application must not block it.
 from __future__ import annotations
 
 import contextlib
-import select
 import socket
 import threading
 import time
@@ -27,11 +26,11 @@ from raft_actors.network.pending import Waits
 from raft_actors.peer.environment import ApplyDone
 from raft_actors.peer.feed import ApplyCall
 from raft_actors.peer.runtime import Runtime
-from raft_actors.process import same_user
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import decode_slice
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.frames import PROPOSED_CLASSES, FrameReader, IpcFrame, IpcKind, encode_frame
+from raft_actors.system import bind, configure_connection, is_writable, same_user
 
 RETRY_S: Final = 0.1
 """Seconds between retries of accept, and of bind while an exiting predecessor still holds the address."""
@@ -75,7 +74,7 @@ class ApplicationListener:
         while not self._closed.is_set():
             try:
                 with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
-                    listener.bind(self._address)
+                    bind(listener, self._address)
                     listener.listen(CONNECTIONS_MAX)
                     listener.settimeout(ACCEPT_WAIT_S)
                     self._accept_until_closed(listener)
@@ -114,6 +113,7 @@ class ApplicationConnection:
         self._apply_calls: Waits[application_messages.ApplyAnswer] = Waits()
         """The callbacks of the apply calls that await an answer, by frame number."""
         self.closed = False
+        configure_connection(connection)
         connection.settimeout(WRITE_TIMEOUT_S)
         self._thread = threading.Thread(target=self._run_reader, name="application link", daemon=True)
         self._thread.start()
@@ -122,12 +122,7 @@ class ApplicationConnection:
 
     @property
     def has_space(self) -> bool:
-        poll = select.poll()  # Linux: writable while at most a quarter of the buffer is used, so small messages fit
-        try:
-            poll.register(self._socket, select.POLLOUT)
-        except ValueError:  # the socket is closed, so a write fails without blocking
-            return True
-        return bool(poll.poll(0))
+        return is_writable(self._socket)
 
     def attached(self, answer: application_messages.AttachAnswer) -> None:
         self._write(IpcKind.ATTACH_ANSWER, 0, application_messages.ATTACH_ANSWER.encode(answer))

@@ -34,9 +34,9 @@ from raft_actors.peer.runtime import Gauges, Runtime
 from raft_actors.protocol.codec import TEXT_CHARS_MAX
 from raft_actors.protocol.entries import encode_configuration, encode_genesis
 from raft_actors.protocol.peer_messages import Join
-from raft_actors.recording.recorder import boot_id
 from raft_actors.storage.records import Identity
 from raft_actors.storage.snapshots import SnapshotHeader, encode_header
+from raft_actors.system import boot_id
 
 KEPT_MAX: Final = 10_000
 """Most events kept for a recorder. Older events are dropped; the gap in the numbers shows how many."""

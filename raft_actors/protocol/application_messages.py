@@ -38,6 +38,7 @@ from raft_actors.protocol.rejections import Overloaded as Overloaded
 from raft_actors.protocol.rejections import ShuttingDown as ShuttingDown
 from raft_actors.protocol.rejections import Superseded as Superseded
 from raft_actors.protocol.slices import SLICE, Slice
+from raft_actors.system import socket_address
 
 Epoch = NewType("Epoch", bytes)
 """16 random bytes, drawn by the application for one attachment to a peer."""
@@ -350,10 +351,10 @@ def decode_slice(payload: bytes) -> tuple[Slice, memoryview]:
 
 
 def listener_address(session: str, group: str, member_id: MemberId) -> str:
-    """Name of the peer's socket, in Linux' abstract namespace: it is gone with its process, and leaves no file.
+    """The address of the peer's socket, which is free again when the peer's process ends.
 
     `session` distinguishes the Ray clusters on one machine. Any local process can connect, so each side asks the kernel
-    for the other's identity (`SO_PEERCRED`).
+    for the other's identity (`same_user`).
     """
     name = blake2b(f"{session}/{group}/{member_id}".encode(), digest_size=16).hexdigest()
-    return f"\0raft-actors-{name}"
+    return socket_address(name)

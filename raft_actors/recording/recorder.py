@@ -13,25 +13,13 @@ from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cache
-from pathlib import Path
 from typing import Final, Protocol
 
 from raft_actors.recording.columns import Lines, lines_of
 from raft_actors.recording.schema import Row
+from raft_actors.system import boot_id
 
 # -- clock and recorder -----------------------------------------------------------------------------------------------
-
-
-BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
-
-
-@cache  # rows are stamped with it; a fork is on the same machine
-def boot_id() -> str:
-    """Names this boot of this machine, and so its monotonic clock; empty where the kernel does not tell."""
-    try:
-        return BOOT_ID_FILE.read_text(encoding="ascii").strip()
-    except OSError:
-        return ""
 
 
 @cache
@@ -58,7 +46,7 @@ class RunClock:
     def now_ns(self) -> int:
         """Nanoseconds since the start of the run.
 
-        Linux has one monotonic clock for all processes of a machine, so all rows of the recording host are in order.
+        All processes of a machine share one monotonic clock, so all rows of the recording host are in order.
         Another host uses UTC, after its offset is corrected (`compare`). The order of two rows means nothing if they
         are closer than the remaining error, which `clock_bounds_ns` in `meta.json` records.
         """

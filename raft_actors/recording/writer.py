@@ -24,10 +24,10 @@ from typing import Any, BinaryIO, Final, Self
 
 from raft_actors._version import __version__
 from raft_actors.errors import ConfigError, DaemonFailed, RunError
-from raft_actors.process import cpu_count
 from raft_actors.recording.columns import Lines
 from raft_actors.recording.recorder import RowBuffer, RunClock
 from raft_actors.recording.schema import RUN_FORMAT, Row
+from raft_actors.system import cpu_count, sync
 
 META_FILE: Final = "meta.json"
 SPOOL_SUFFIX: Final = ".jsonl"
@@ -250,5 +250,5 @@ def _write_meta(directory: Path, meta: Mapping[str, Any]) -> None:
         json.dump(meta, file, indent=2, allow_nan=False)
         file.write("\n")
         file.flush()
-        os.fsync(file.fileno())
+        sync(file.fileno())
     temporary.rename(directory / META_FILE)

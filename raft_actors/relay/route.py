@@ -29,6 +29,7 @@ from raft_actors.protocol.frames import IpcKind
 from raft_actors.relay.bundles import CALL_BYTES_MAX, RELAYED_KINDS, relay_address
 from raft_actors.retry import Backoff
 from raft_actors.sockets.server_link import LinkEnded, NotSent, ServerLink
+from raft_actors.system import bind, native_address
 
 RELAY_VARIABLE: Final = "RAFT_ACTORS_RELAY"
 """A process that has "0" in this environment variable neither starts nor uses a relay."""
@@ -57,8 +58,8 @@ REQUEST_PAUSES_S: Final = (1.0, 60.0)
 class BusyProcesses:
     """Finds out whether at least `BUSY_PROCESSES_MIN` processes of this node are busy with one server.
 
-    There are that many socket names for each server, and each busy process tries to bind one. The kernel gives a name
-    to only one process, and frees it when the process exits. So enough processes are busy if all names are bound.
+    There are that many socket names for each server, and each busy process tries to bind one. A name belongs to only
+    one process, and is free again when the process exits. So enough processes are busy if all names are bound.
     """
 
     def __init__(self) -> None:
@@ -79,7 +80,7 @@ class BusyProcesses:
         for name in names:  # binds the first free name, if any
             self._bound = self._bound or _bind(name)
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:  # connecting gives 0 only for a bound name
-            return all(probe.connect_ex(name) == 0 for name in reversed(names))
+            return all(probe.connect_ex(native_address(name)) == 0 for name in reversed(names))
 
     def leave(self) -> None:
         held, self._bound = self._bound, None
@@ -91,7 +92,7 @@ def _bind(name: str) -> tuple[str, socket.socket] | None:
     bound = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     keep_from_forks(bound)
     try:
-        bound.bind(name)
+        bind(bound, name)
     except OSError:
         bound.close()
         return None

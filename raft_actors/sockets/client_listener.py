@@ -20,9 +20,10 @@ from functools import partial
 from typing import Final, TypeAlias, cast
 
 from raft_actors.network.pending import Waits
-from raft_actors.process import keep_from_forks, same_user
+from raft_actors.process import keep_from_forks
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
+from raft_actors.system import bind, configure_connection, same_user, socket_address
 
 LOG: Final = logging.getLogger("raft_actors.application")
 
@@ -60,8 +61,8 @@ class ClientListener:
         """Accept connections, and listen again after any `OSError`."""
         while True:
             try:
-                await self.listen(f"\0raft-actors-{secrets.token_hex(16)}")
-            except OSError as failure:  # no descriptor left, or a kernel without abstract names
+                await self.listen(socket_address(secrets.token_hex(16)))
+            except OSError as failure:  # for example, no descriptor is left
                 # Warn at the first try, or if listening has worked until now, but not at every retry.
                 if self._address or not self._has_tried_to_listen.is_set():
                     LOG.warning(
@@ -78,7 +79,7 @@ class ClientListener:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
             keep_from_forks(listener)
             listener.setblocking(False)
-            listener.bind(address)
+            bind(listener, address)
             listener.listen(BACKLOG)
             self._address = address
             self._has_tried_to_listen.set()
@@ -96,6 +97,7 @@ class ClientListener:
         if not same_user(connection) or len(self._connections) >= CONNECTIONS_MAX:
             connection.close()
             return
+        configure_connection(connection)
         try:
             await loop.connect_accepted_socket(lambda: ClientConnection(self._methods, self._connections), connection)
         except OSError:  # its client is gone already

@@ -24,9 +24,10 @@ from functools import partial
 from typing import Final, NoReturn
 
 from raft_actors.network.pending import Waits
-from raft_actors.process import keep_from_forks, same_user
+from raft_actors.process import keep_from_forks
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
+from raft_actors.system import SEND_FLAGS, connect, same_user, send_without_waiting
 
 READ_BYTES: Final = 256 * 1024
 """The most bytes that the reader thread takes in one read."""
@@ -67,7 +68,7 @@ def _connect(address: str) -> _Socket:
     connected = _Socket(socket.AF_UNIX, socket.SOCK_STREAM)
     keep_from_forks(connected)
     connected.setblocking(False)
-    connected.connect(address)
+    connect(connected, address)
     if not same_user(connected):
         raise PermissionError(
             errno.EACCES,
@@ -102,7 +103,7 @@ class _DirectConnection:
         `Malformed`."""
         until_s = time.monotonic() + timeout_s
         try:
-            if self._socket.send(frame, socket.MSG_NOSIGNAL) < len(frame):
+            if self._socket.send(frame, SEND_FLAGS) < len(frame):
                 raise NotSent  # a server ignores half a frame
         except OSError as failure:
             _raise_as(NotSent, failure)
@@ -218,9 +219,7 @@ class ServerLink:
         sent_bytes = 0
         if self._unsent_queued == self._unsent_written:
             try:
-                sent_bytes = self._socket.send(frame, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
-            except BlockingIOError:
-                pass  # the socket's buffer is full
+                sent_bytes = send_without_waiting(self._socket, frame)
             except OSError:
                 return False
         if sent_bytes < len(frame):
@@ -233,7 +232,7 @@ class ServerLink:
     def _run_writer(self) -> None:
         try:
             while (rest := self._unsent.get()) is not None:
-                self._socket.sendall(rest, socket.MSG_NOSIGNAL)  # SIGPIPE could kill the user's program
+                self._socket.sendall(rest, SEND_FLAGS)
                 self._unsent_written += 1
         except OSError:  # the reader thread fails the calls in flight
             self.close()

@@ -68,7 +68,7 @@ class BackupWriter(RecordsWriter):
         self._move_into_place()
         folder = os.open(os.path.dirname(self._path), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(folder)
+            self._files.sync(folder)
         finally:
             os.close(folder)
 

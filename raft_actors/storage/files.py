@@ -7,15 +7,15 @@ same methods, and so runs the product's own code.
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import fcntl
 import os
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final, NamedTuple
+
+from raft_actors.system import allocate, filesystem_type, open_unnamed, sync, sync_data
 
 CREATE_NEW: Final = os.O_RDWR | os.O_CREAT | os.O_EXCL
 OPEN_OR_CREATE: Final = os.O_RDWR | os.O_CREAT
@@ -95,11 +95,11 @@ class Files:
 
     def open_unnamed(self, directory: int) -> int:
         """Descriptor of a new file that has no name, and goes when the descriptor is closed."""
-        return os.open(".", os.O_RDWR | os.O_TMPFILE | os.O_EXCL | os.O_CLOEXEC, FILE_MODE, dir_fd=directory)
+        return open_unnamed(directory, FILE_MODE)
 
     def allocate(self, descriptor: int, size: int) -> None:
         """Makes the file occupy `size` bytes of the disk. A failure may leave a part allocated."""
-        os.posix_fallocate(descriptor, 0, size)
+        allocate(descriptor, size)
 
     def truncate(self, descriptor: int, size: int) -> None:
         os.ftruncate(descriptor, size)
@@ -113,15 +113,9 @@ class Files:
     def change_mode(self, descriptor: int, mode: int) -> None:
         os.fchmod(descriptor, mode)
 
-    def filesystem_type(self, descriptor: int) -> int:
-        """`f_type` of statfs(2); 0 where the system does not say."""
-        if sys.platform != "linux":
-            return 0
-        answer = (ctypes.c_long * 32)()  # struct statfs is 120 bytes here; its first field is f_type
-        if _LIBC.fstatfs(descriptor, answer) != 0:
-            code = ctypes.get_errno()
-            raise OSError(code, os.strerror(code))
-        return int(answer[0]) & 0xFFFFFFFF
+    def filesystem_type(self, descriptor: int) -> str:
+        """The type of the file system of an open file or directory, such as "nfs"."""
+        return filesystem_type(descriptor)
 
     def space(self, descriptor: int) -> Space:
         """Free and total bytes of the file system of an open file or directory."""
@@ -146,12 +140,12 @@ class Files:
         return os.pwrite(descriptor, data, offset)
 
     def sync_data(self, descriptor: int) -> None:
-        """fdatasync: the file's bytes and its size are durable."""
-        os.fdatasync(descriptor)
+        """Makes the file's bytes and its size durable."""
+        sync_data(descriptor)
 
     def sync(self, descriptor: int) -> None:
-        """fsync of a file, or of a directory: names created, renamed and removed in it are durable."""
-        os.fsync(descriptor)
+        """Makes a file durable, or the names that were created, renamed and removed in a directory."""
+        sync(descriptor)
 
     def rename(self, directory: int, old: str, new: str) -> None:
         """Atomic; replaces `new`."""
@@ -173,9 +167,6 @@ class Files:
                 return False
             raise
         return True
-
-
-_LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
 
 def _status(answer: os.stat_result) -> FileStatus:

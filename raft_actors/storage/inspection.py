@@ -39,6 +39,7 @@ from raft_actors.storage.records import SEGMENT_HEADER, SYNCED_MARK, record_kind
 from raft_actors.storage.recovery import RecoveredLog, recover
 from raft_actors.storage.snapshots import snapshot_names
 from raft_actors.storage.starts import read_starts
+from raft_actors.system import SYNC_DATA_CALL, mount_table
 
 HOME_VARIABLE: Final = "RAFT_ACTORS_HOME"
 DATA_DIR_DEFAULT: Final = "~/.raft_actors"
@@ -56,8 +57,6 @@ _SIBLING_SUFFIXES: Final = "|".join(
 )
 """A regular expression for the suffixes above. A permanent quarantine adds a dash and 16 random hex digits."""
 
-MOUNTS: Final = Path("/proc/self/mountinfo")
-"""Linux lists a line for each mount: `id parent device root point options [tags] - type source options` (proc(5))."""
 _EMPTY_DIR: Final = "/kubernetes.io~empty-dir/"
 """Part of a Kubernetes emptyDir volume's path on its node; that path is the mount's root."""
 SCANNED_BYTES: Final = 64 * 1024
@@ -95,7 +94,7 @@ def try_location(path: str, *, allow_unsafe_data_dir: bool, files: Files) -> Non
             write_all(files, file, b"\n", 0)
             needs: dict[str, Callable[[], object]] = {
                 "flock": lambda: files.lock(file),
-                "fdatasync": lambda: files.sync_data(file),
+                SYNC_DATA_CALL: lambda: files.sync_data(file),
                 "fsync of a directory": lambda: files.sync(directory),
                 "hard links": lambda: files.link(directory, LOCK, IDENTITY),
                 "fstatvfs": lambda: files.space(directory),
@@ -123,13 +122,11 @@ def member_directories(data_dir: str | None, group: str) -> list[MemberId]:
 def ephemeral_scope(path: str, mounts: str | None = None) -> str | None:
     """Returns "container" or "pod" if the data at `path` is lost when that ends; None if nothing indicates so.
 
-    `mounts`: text in the format of `MOUNTS`, which is read by default.
+    `mounts`: a line for each mount, `id parent device root point options [tags] - type source options`. By default,
+    this machine's `mount_table`.
     """
     if mounts is None:
-        try:
-            mounts = MOUNTS.read_text(errors="surrogateescape")
-        except OSError:
-            return None
+        mounts = mount_table()
     path = os.path.realpath(path)
     # Find the mount that holds `path`: the one with the longest mount point above it.
     root, kind, longest = "", "", -1

@@ -29,21 +29,12 @@ LOG: Final = logging.getLogger("raft_actors.storage")
 _OTHERS: Final = 0o077
 """The permission bits of the file's group and of all other users."""
 _REJECTED_FILESYSTEMS: Final = {
-    0x01021994: "tmpfs, which forgets everything at a power cut",
-    0x858458F6: "ramfs, which forgets everything at a power cut",
-    0x00006969: "NFS, a network file system",
-    0x0000517B: "SMB, a network file system",
-    0xFF534D42: "CIFS, a network file system",
-    0xFE534D42: "SMB2, a network file system",
-    0x00C36400: "Ceph, a network file system",
-    0x5346414F: "AFS, a network file system",
-    0x73757245: "Coda, a network file system",
-    0x01021997: "9p, a network file system",
-    0x0BD00BD0: "Lustre, a network file system",
-    0x47504653: "GPFS, a network file system",
-    0x65735546: "FUSE, whose syncs may not be durable",
+    **dict.fromkeys(("tmpfs", "ramfs"), "which forgets everything at a power cut"),
+    **dict.fromkeys(("nfs", "smbfs", "cifs", "smb2", "afpfs", "webdav", "ftp", "9p"), "a network file system"),
+    **dict.fromkeys(("ceph", "afs", "coda", "lustre", "gpfs", "acfs"), "a distributed file system"),
+    **dict.fromkeys(("fuse", "fusefs", "macfuse", "osxfuse"), "whose syncs may not be durable"),
 }
-"""f_type of statfs(2) (linux/magic.h), and what is wrong with it."""
+"""Types of file systems on Linux and macOS (`Files.filesystem_type`), and what is wrong with each."""
 _ROOT: Final = 0
 """The user that may do everything anyway."""
 
@@ -92,11 +83,11 @@ def _check_ancestors(files: Files, path: str) -> None:
 
 def _check_filesystem(files: Files, path: str, existing: str) -> None:
     with closed_after(files, files.open_directory(existing)) as descriptor:
-        fault = _REJECTED_FILESYSTEMS.get(files.filesystem_type(descriptor))
-    if fault is not None:
+        kind = files.filesystem_type(descriptor)
+    if (fault := _REJECTED_FILESYSTEMS.get(kind)) is not None:
         raise StorageError(
-            f"data directory {path} is on {fault}: give a data_dir on a local disk, or allow_unsafe_data_dir=True if "
-            "losing acknowledged writes is acceptable",
+            f"data directory {path} is on {kind}, {fault}: give a data_dir on a local disk, or "
+            "allow_unsafe_data_dir=True if losing acknowledged writes is acceptable",
             path=path,
         )
 

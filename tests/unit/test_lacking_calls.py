@@ -11,19 +11,18 @@ import os
 import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
 
-from raft_actors import clock, process
+from raft_actors import process, system
 from raft_actors.core.types import MemberId
 from raft_actors.errors import DirectoryNotWritable, StorageError, UnsupportedEnvironment
+from raft_actors.preflight import require_calls
 from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import try_location
 from raft_actors.storage.wal import FileStorage
-from raft_actors.system import require_calls
 from tests.integration.platforms.rows import NEWEST, OLDEST, REPOSITORY
 
 
@@ -99,12 +98,12 @@ def test_a_data_dir_that_is_a_file_or_not_writable_is_rejected(tmp_path: Path, m
 
 def test_cpu_count_works_without_sched_getaffinity(disable_call: Any) -> None:
     disable_call("os.sched_getaffinity")
-    assert process.cpu_count() == os.cpu_count()
+    assert system.cpu_count() == os.cpu_count()
 
 
-def test_the_lease_clock_falls_back_to_the_monotonic_clock(disable_call: Any) -> None:
+def test_no_clock_counts_sleep_if_the_kernel_rejects_it(disable_call: Any) -> None:
     disable_call("time.clock_gettime")
-    assert clock._best_clock() == time.CLOCK_MONOTONIC
+    assert system.clock_that_counts_sleep() is None
 
 
 def test_a_priority_that_cannot_be_read_counts_as_normal(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -112,12 +111,12 @@ def test_a_priority_that_cannot_be_read_counts_as_normal(monkeypatch: pytest.Mon
     assert process.niceness() == 0
 
 
-AS_ON_MACOS = """
+ON_FREEBSD = """
 import os, socket, sys, time
 import psutil, ray, ray.util.client, ray.util.metrics, rich.live, yaml
 from click.testing import CliRunner
-sys.platform = "darwin"
-del os.fdatasync, os.sched_getaffinity, socket.SO_PEERCRED, socket.MSG_NOSIGNAL, time.CLOCK_BOOTTIME
+sys.platform = "freebsd14"
+del os.fdatasync, os.sched_getaffinity, socket.SO_PEERCRED, time.CLOCK_BOOTTIME
 del psutil.RLIMIT_FSIZE
 import raft_actors
 from raft_actors import kv
@@ -134,9 +133,9 @@ assert not ray.is_initialized()
 
 
 @pytest.mark.long
-def test_on_macos_a_start_rejects_at_once_and_names_a_container() -> None:
-    done = subprocess.run([sys.executable, "-c", AS_ON_MACOS], capture_output=True, text=True, timeout=100, check=False)
-    sentence = "raft-actors needs Linux, and this is macOS: run Ray and your program in a Linux container"
+def test_on_another_system_a_start_rejects_at_once_and_names_a_container() -> None:
+    done = subprocess.run([sys.executable, "-c", ON_FREEBSD], capture_output=True, text=True, timeout=100, check=False)
+    sentence = "raft-actors needs Linux or macOS, and this is freebsd14: run Ray and your program in a Linux container"
     assert [line.partition(", for example")[0] for line in done.stdout.splitlines()] == [f"Error: {sentence}"] * 5, done
 
 

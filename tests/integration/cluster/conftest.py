@@ -98,6 +98,8 @@ def group_name(ray_cluster: None) -> Iterator[str]:
 def forked_drivers(ray_cluster: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Takes the driver of each run of `assert_survives_crashes` from a fork server, which saves a second of imports."""
     address = os.environ["RAFT_ACTORS_TEST_FORKSERVERS"].split(os.pathsep)[0]
+    if not address:  # on a Mac
+        return
     monkeypatch.setattr(
         "raft_actors.kv.testing.survival.runs.PROGRAM",
         f"import sys; sys.path[0], sys.argv[0] = {str(FOR_WORKERS)!r}, {str(FOR_WORKERS / 'crash_driver.py')!r}; "

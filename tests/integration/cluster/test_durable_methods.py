@@ -14,7 +14,7 @@ import ray
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors.calls import watchdog
-from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
+from tests.support.cluster.world import FAST, PATIENCE_S, eventually, has_ended, shutting_down
 from tests.support.kv import advised
 from tests.support.kv.advised import block_until, is_reached
 
@@ -112,7 +112,7 @@ def test_an_actor_without_options_resumes_its_loop_and_interrupts_its_stream(tmp
     def crash_at(gate: Path) -> None:
         eventually(lambda: is_reached(gate))
         os.kill(pid, number)
-        eventually(lambda: not Path(f"/proc/{pid}/cwd").exists())
+        eventually(lambda: has_ended(pid))
         gate.touch()
 
     (actor, pid), gates = create(Streaming), (tmp_path / "loop", tmp_path / "stream")

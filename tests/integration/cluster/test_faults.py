@@ -376,6 +376,7 @@ class TestProcesses:
         assert injector.end_slow(slow)
         eventually(lambda: all_running(NAME))
 
+    @pytest.mark.linux("prlimit")
     def test_a_disk_failure_restarts_the_peer_and_loses_no_write(self, injector: Faults, c1: kv.Client) -> None:
         failing = others_of_three(leader_of(NAME))[0]
         pid = row_of(NAME, failing).pid

@@ -33,6 +33,7 @@ from raft_actors.protocol.codec import Malformed, split_fragments
 from raft_actors.protocol.entries import decode_genesis, encode_genesis
 from raft_actors.protocol.frames import IpcKind, encode_frame
 from raft_actors.protocol.peer_messages import Hello, encode_envelope, encode_hello
+from raft_actors.system import connect
 from tests.support import error_cases
 from tests.support.cluster.world import FAST, all_running, eventually, shutting_down
 
@@ -197,7 +198,7 @@ class TestPeers:
     def test_the_peer_closes_a_socket_that_sends_invalid_frames(self, said: bytes) -> None:
         with socket.socket(socket.AF_UNIX) as stranger:
             stranger.settimeout(10.0)
-            stranger.connect(listener_address(ray.get_runtime_context().get_session_name(), NAME, MemberId(0)))
+            connect(stranger, listener_address(ray.get_runtime_context().get_session_name(), NAME, MemberId(0)))
             stranger.sendall(said)
             assert stranger.recv(1) == b"", "the peer must hang up"
 

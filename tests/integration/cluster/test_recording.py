@@ -17,6 +17,7 @@ import raft_actors
 import raft_actors.kv.discovery
 from raft_actors import analysis, faults, kv
 from raft_actors.analysis.checker.search import Judgement
+from raft_actors.client import remote_recorder
 from raft_actors.cluster import recorder
 from raft_actors.cluster.caller import first_write
 from raft_actors.errors import RecorderUnreachable
@@ -49,10 +50,9 @@ def write_from_a_task(store: kv.Client) -> None:
 
 
 @ray.remote(num_cpus=0, max_calls=1)  # a process of its own for each
-def write_from_another_machine(name: str, another: str, wall_ahead_s: float) -> None:
+def write_from_another_machine(name: str, wall_ahead_s: float) -> None:
     """Writes like a client on another machine: with another boot id, and a wall clock that is off."""
-    recording.BOOT_ID_FILE = Path(another)
-    recording.boot_id.cache_clear()
+    recording.boot_id = remote_recorder.boot_id = lambda: "another machine"
     right_ns = recording._wall_ahead_ns()
     recording._wall_ahead_ns = lambda: right_ns + round(wall_ahead_s * 1e9)  # type: ignore[assignment]
     with kv.connect(name, timeout_s=30.0) as store:
@@ -78,12 +78,11 @@ class TestARun:
     def test_timestamps_from_machines_with_skewed_clocks_are_corrected(
         self, group_name: str, data_dir: str, tmp_path: Path
     ) -> None:
-        (tmp_path / "boot_id").write_text("another machine")
         config = kv.Config(raft=FAST)
         with kv.start(group_name, members=1, data_dir=data_dir, config=config, record_dir=str(tmp_path)) as store:
             store.put("before", 1)
             for ahead_s in (-300.0, 45.0):
-                ray.get(write_from_another_machine.remote(group_name, str(tmp_path / "boot_id"), ahead_s))
+                ray.get(write_from_another_machine.remote(group_name, ahead_s))
             store.put("after", 1)
             kv.shutdown(group_name)
         (directory,) = recorded(tmp_path)

@@ -23,9 +23,9 @@ from raft_actors.core.types import MemberId
 from raft_actors.kv.cli.doctor import examine
 from raft_actors.network.actors import call_with_bytes, find_actor, this_node_id
 from raft_actors.network.names import server_name
-from raft_actors.process import remote_pid
 from raft_actors.relay.bundles import relay_address
 from raft_actors.relay.route import BUSY_PROCESSES_MIN
+from raft_actors.system import native_address, remote_pid
 from tests.support.cluster.world import (
     FAST,
     PATIENCE_S,
@@ -95,7 +95,7 @@ def relay_of(group: str) -> psutil.Process | None:
     """Returns the relay's process on this node, if one runs."""
     address = relay_address(ray.get(server_of(group).client_address.remote(), timeout=PATIENCE_S))
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
-        return psutil.Process(remote_pid(probe)) if probe.connect_ex(address) == 0 else None
+        return psutil.Process(remote_pid(probe)) if probe.connect_ex(native_address(address)) == 0 else None
 
 
 def least(callers: list[Any], measure: str) -> int:

@@ -18,6 +18,7 @@ from raft_actors.core.types import DirectoryId, LogIndex
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import Attach, Attached, ClusterId
 from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
+from raft_actors.system import bind, socket_address
 from tests.support.application.builders import encoded
 
 LONG_S = 20.0
@@ -28,8 +29,8 @@ _NUMBERS = itertools.count(1)
 
 
 def fresh_address() -> str:
-    """Returns an abstract socket address that no other test uses."""
-    return f"\0raft-actors-test-{os.getpid()}-{next(_NUMBERS)}"
+    """Returns a socket address that no other test uses."""
+    return socket_address(f"test-{os.getpid()}-{next(_NUMBERS)}")
 
 
 def attached(applied_index: int = 0, *, cluster_id: ClusterId = CLUSTER, settings: bytes = SETTINGS) -> Attached:
@@ -107,7 +108,7 @@ class FakePeer:
         self._connections: list[Connection] = []
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._listener.setblocking(False)
-        self._listener.bind(self.address)
+        bind(self._listener, self.address)
         self._listener.listen()
 
     def __enter__(self) -> FakePeer:

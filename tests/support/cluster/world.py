@@ -77,8 +77,10 @@ def eventually(poll: Callable[[], T], within_s: float = PATIENCE_S) -> T:
 def forkservers(count: int) -> Iterator[str]:
     """Starts fork servers (workers/forkserver.py), and yields their addresses.
 
-    With several servers, the members have different hash seeds, as they do in production.
+    With several servers, the members have different hash seeds, as they do in production. A Mac gets no
+    server, because its system libraries do not survive a fork.
     """
+    count = 0 if sys.platform == "darwin" else count
     with contextlib.ExitStack() as all_of_them:
         directory = Path(all_of_them.enter_context(tempfile.TemporaryDirectory()))  # socket paths must be short
         addresses = [str(directory / str(number)) for number in range(count)]
@@ -100,6 +102,14 @@ def kill_process(*pids: int | None) -> None:
         process.kill()
     _, alive = psutil.wait_procs(processes, timeout=10)
     assert not alive, f"{alive} survive SIGKILL"
+
+
+def has_ended(pid: int) -> bool:
+    """Whether the process is gone, or a zombie."""
+    try:
+        return bool(psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)
+    except psutil.NoSuchProcess:
+        return True
 
 
 def actors_of(group: str) -> list[str]:

@@ -246,8 +246,8 @@ class FaultyFiles:
     def change_mode(self, descriptor: int, mode: int) -> None:
         self._file(descriptor).mode = stat.S_IFREG | mode
 
-    def filesystem_type(self, descriptor: int) -> int:
-        return 0xEF53  # ext4
+    def filesystem_type(self, descriptor: int) -> str:
+        return "ext4"
 
     def space(self, descriptor: int) -> Space:
         self._read_call()

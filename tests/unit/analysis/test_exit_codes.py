@@ -84,7 +84,7 @@ class TestAQuestion:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("code", "seen"), [(1, 1), (0, 2)])
-@pytest.mark.parametrize("to", ["| head -c 1", "> /dev/full"])
+@pytest.mark.parametrize("to", ["| head -c 1", pytest.param("> /dev/full", marks=pytest.mark.linux("/dev/full"))])
 def test_a_closed_pipe_or_full_disk_never_gives_a_wrong_answer(to: str, code: int, seen: int) -> None:
     """Python itself exits with 120 if it cannot flush stdout."""
     shell = f"set -o pipefail; {sys.executable} -c '{PROGRAM}' ask {code} {to}"

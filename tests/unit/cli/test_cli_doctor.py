@@ -80,6 +80,7 @@ class TestLookingAtANode:
         assert list(tmp_path.iterdir()) == []
         assert FSYNC_COUNT % 2 == 1, "an odd count makes the median a measured time"
 
+    @pytest.mark.linux("/proc, where not even root can write")
     def test_a_root_that_cannot_be_written_is_a_problem_and_no_traceback(self) -> None:
         row = inspect_node("/proc/raft-actors")
         assert "cannot write to" in row["data_problem"]

@@ -16,11 +16,13 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import psutil
 import pytest
 
 import raft_actors.faults.node_agent
+from raft_actors import system
 from raft_actors.core.types import MemberId
 from raft_actors.errors import DirectoryLocked, FaultFailed, TargetGone
 from raft_actors.faults.node_agent import CHUNK_BYTES, NodeAgent
@@ -112,6 +114,7 @@ class TestRaceWithProcessExit:
                 hit(process.pid)
         assert not guards()
 
+    @pytest.mark.linux("prlimit")
     def test_a_disk_fault_succeeds_even_if_the_process_dies_of_it_at_once(
         self, agent: NodeAgent, start: Start, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -134,6 +137,13 @@ def guards() -> list[psutil.Process]:
 
 
 class TestDisks:
+    def test_a_disk_fault_is_rejected_on_macos(self, agent: NodeAgent, start: Start) -> None:
+        process = start()
+        with mock.patch.object(system, "sys", platform="darwin"), pytest.raises(FaultFailed, match="on Linux"):
+            agent.fail_disk(LONG_S, process.pid)
+        assert agent.end("disk", process.pid) is None
+
+    @pytest.mark.linux("prlimit")
     def test_a_disk_that_failed_twice_is_repaired(self, agent: NodeAgent, start: Start) -> None:
         process = start()
         before = process.rlimit(psutil.RLIMIT_FSIZE)
@@ -143,6 +153,7 @@ class TestDisks:
         assert agent.end("disk", process.pid) == 0
         assert process.rlimit(psutil.RLIMIT_FSIZE) == before
 
+    @pytest.mark.linux("prlimit")
     def test_a_disk_is_repaired_in_time_though_the_agent_died(
         self, agent: NodeAgent, start: Start, monkeypatch: pytest.MonkeyPatch
     ) -> None:

@@ -37,6 +37,7 @@ from raft_actors.protocol.application_messages import (
 )
 from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
 from raft_actors.protocol.slices import Slice
+from raft_actors.system import bind, native_address
 from tests.support.application.builders import EPOCH, Committed, apply_request
 from tests.support.application.fake_peer import attached, fresh_address
 from tests.support.peer.running import LONG_S, wait_for
@@ -129,7 +130,7 @@ class Harness:
     def connect(self) -> Client:
         """Connects as soon as the listener is up."""
         client_socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        wait_for(lambda: client_socket.connect_ex(self.address) == 0)
+        wait_for(lambda: client_socket.connect_ex(native_address(self.address)) == 0)
         self._clients.append(Client(client_socket))
         return self._clients[-1]
 
@@ -368,7 +369,7 @@ class TestStartAndClose:
         monkeypatch.setattr(application_listener, "ACCEPT_WAIT_S", 0.01)
         tried = threading.Event()
         predecessor, address = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM), fresh_address()
-        predecessor.bind(address)
+        bind(predecessor, address)
 
         class Impatient(threading.Event):
             def wait(self, timeout: float | None = None) -> bool:
@@ -384,7 +385,7 @@ class TestStartAndClose:
             assert tried.wait(LONG_S)
             predecessor.close()
             with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client_socket:
-                wait_for(lambda: client_socket.connect_ex(address) == 0)
+                wait_for(lambda: client_socket.connect_ex(native_address(address)) == 0)
                 client_socket.sendall(
                     encode_frame(IpcKind.READ, 1, application_messages.READ.encode(application_messages.Read()))
                 )
@@ -394,14 +395,14 @@ class TestStartAndClose:
         monkeypatch.setattr(application_listener, "RETRY_S", 0.001)
         monkeypatch.setattr(application_listener, "SUCCESSOR_S", 0.01)
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as predecessor:
-            predecessor.bind(address := fresh_address())
+            bind(predecessor, address := fresh_address())
             with closing(ApplicationListener(address, Host().running, failures := Failures())):
                 wait_for(lambda: "it cannot listen for its server: OSError" in str(failures.repeated()))
 
     def test_close_ends_the_wait_for_the_address(self) -> None:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as predecessor:
             address = fresh_address()
-            predecessor.bind(address)
+            bind(predecessor, address)
             ApplicationListener(address, Host().running, Failures()).close(LONG_S)
         assert threads() == []
 
@@ -414,7 +415,7 @@ class TestStartAndClose:
         for client, _ in clients_and_links:
             assert client.ended()
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client_socket:
-            assert client_socket.connect_ex(harness.address) != 0
+            assert client_socket.connect_ex(native_address(harness.address)) != 0
 
     def test_the_host_may_end_a_connection(self, harness: Harness) -> None:
         client, link = harness.attach()

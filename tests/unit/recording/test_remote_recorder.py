@@ -30,8 +30,9 @@ from raft_actors.kv.durable_actors.hosts.host import LocalHost
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter, CallMeasurement
 from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording
 from raft_actors.recording.columns import Lines, lines_of
-from raft_actors.recording.recorder import RunClock, boot_id
+from raft_actors.recording.recorder import RunClock
 from raft_actors.recording.schema import Row
+from raft_actors.system import boot_id
 from tests.support.kv.durable import PlayedHost
 from tests.support.kv.waiters import until
 

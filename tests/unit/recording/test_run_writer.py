@@ -18,9 +18,10 @@ import pytest
 
 from raft_actors.errors import DaemonFailed, RunError
 from raft_actors.recording import writer as run_writer_module
-from raft_actors.recording.recorder import NullRecorder, Recorder, RunClock, boot_id, compare
+from raft_actors.recording.recorder import NullRecorder, Recorder, RunClock, compare
 from raft_actors.recording.schema import Row
 from raft_actors.recording.writer import RunFacts, RunWriter, new_run_directory
+from raft_actors.system import boot_id
 from tests.support import error_cases
 from tests.support.kv.waiters import until
 

@@ -25,6 +25,7 @@ from raft_actors.protocol.frames import FrameReader, IpcKind, encode_frame
 from raft_actors.sockets import client_listener, server_link
 from raft_actors.sockets.client_listener import CALLS_MAX, ClientListener
 from raft_actors.sockets.server_link import LinkEnded, NoAnswer, NotSent, ServerLink, is_link_thread
+from raft_actors.system import bind, connect, socket_address
 from tests.support.client.sockets import Server
 from tests.support.peer.running import wait_for
 
@@ -147,7 +148,7 @@ class TestDisconnection:
 class TestConnecting:
     def test_connecting_to_another_node_fails_at_once(self) -> None:
         with pytest.raises(OSError, match="refused"):
-            ServerLink("\0raft-actors-of-another-node")
+            ServerLink(socket_address("of-another-node"))
 
     def test_connecting_to_another_users_server_fails(self, server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
         address = server.address
@@ -169,7 +170,7 @@ class TestListener:
     def test_an_invalid_frame_ends_the_connection(self, server: Server, frame: bytes) -> None:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as other:
             other.settimeout(LONG_S)
-            other.connect(server.address)
+            connect(other, server.address)
             other.sendall(frame)
             assert other.recv(1) == b""
 
@@ -202,7 +203,7 @@ class TestListener:
         """Otherwise its answers would fill the server's memory."""
         calls = b"".join(encode_frame(IpcKind.SUBMIT, number, bytes(1_000_000)) for number in range(20))
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as other:
-            other.connect(server.address)
+            connect(other, server.address)
             other.settimeout(0.3)
             with pytest.raises(TimeoutError):
                 other.sendall(calls)
@@ -259,9 +260,9 @@ class raw_server_end:
     """Yields a link, and the server's end of its socket."""
 
     def __enter__(self) -> tuple[ServerLink, socket.socket]:
-        address = f"\0raft-actors-test-{os.urandom(8).hex()}"
+        address = socket_address(f"test-{os.urandom(8).hex()}")
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
-            listener.bind(address)
+            bind(listener, address)
             listener.listen(1)
             self._link = ServerLink(address)
             self._other = listener.accept()[0]

@@ -191,11 +191,11 @@ class TestAtomicCommit:
         assert [path.name for path in tmp_path.iterdir()] == ["saved"]
         assert BackupReader(str(tmp_path / "saved")).verify() == 24
 
-    @pytest.mark.parametrize("call", ["pwrite", "fsync", "rename"])
+    @pytest.mark.parametrize("call", ["os.pwrite", "raft_actors.storage.files.sync", "os.rename"])
     def test_a_full_disk_leaves_the_old_file(self, file: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
         before = file.read_bytes()
         with monkeypatch.context() as full:
-            full.setattr(os, call, failing(errno.ENOSPC))
+            full.setattr(call, failing(errno.ENOSPC))
             with pytest.raises(BackupError, match="No space left"):
                 write(file, replace=True)
         assert [path.name for path in file.parent.iterdir()] == [file.name]
@@ -227,7 +227,7 @@ class TestAtomicCommit:
             calls.append("name")
             link(*names)
 
-        monkeypatch.setattr(os, "fsync", watched_sync)
+        monkeypatch.setattr("raft_actors.storage.files.sync", watched_sync)
         monkeypatch.setattr(os, "link", watched_link)
         write(tmp_path / "saved")
         assert calls == ["sync file", "name", "sync folder"]

@@ -14,8 +14,6 @@ from tests.support.storage.faulty_files import PATH, FaultyFiles
 from tests.support.storage.logs import GROUP, MEMBER
 from tests.unit.storage.contract import StorageContract
 
-TMPFS, RAMFS = 0x01021994, 0x858458F6
-
 
 class BreakableOsFiles(Files):
     """Real files whose syncs can be made to fail."""
@@ -44,7 +42,7 @@ class TestFileStorage(StorageContract):
         descriptor = os.open(tmp_path, os.O_RDONLY)
         kind = self.files.filesystem_type(descriptor)
         os.close(descriptor)
-        assert kind not in (TMPFS, RAMFS), f"{tmp_path} is on tmpfs: run pytest with --basetemp on a disk"
+        assert kind not in ("tmpfs", "ramfs"), f"{tmp_path} is on tmpfs: run pytest with --basetemp on a disk"
         self.path = str(tmp_path / "group" / "0")
         self.opened = []
         yield

@@ -38,7 +38,7 @@ from raft_actors.storage.wal import FileStorage
 from tests.support import error_cases
 from tests.support.storage.logs import GENESIS, GROUP, MEMBER, append, command, vote
 
-FILE_SYSTEM_TYPES = {"tmpfs": 0x01021994, "ramfs": 0x858458F6, "nfs": 0x6969, "cifs": 0xFF534D42, "fuse": 0x65735546}
+FILE_SYSTEM_TYPES = ("tmpfs", "ramfs", "nfs", "cifs", "fuse", "smbfs", "afpfs", "webdav", "macfuse")
 
 
 def open_at(path: Path | str, *, group: str = GROUP, member_id: int = MEMBER, files=None, allow=False) -> FileStorage:
@@ -74,7 +74,7 @@ class PretendingFiles(Files):
     """Real files with a faked user, file owner or file system type."""
 
     def __init__(
-        self, *, filesystem: int | None = None, user: int | None = None, of_others: Path | None = None
+        self, *, filesystem: str | None = None, user: int | None = None, of_others: Path | None = None
     ) -> None:
         self._filesystem, self._user = filesystem, user
         self._of_others = None if of_others is None else super().lstat(str(of_others)).identity
@@ -139,7 +139,7 @@ class TestLocation:
         (tmp_path / "volume").chmod(0o1777)
         open_at(tmp_path / "volume" / "group" / "1", files=theirs).close()
 
-    @pytest.mark.parametrize("kind", FILE_SYSTEM_TYPES.values(), ids=FILE_SYSTEM_TYPES)
+    @pytest.mark.parametrize("kind", FILE_SYSTEM_TYPES)
     def test_volatile_or_shared_file_systems_are_rejected_unless_allowed(self, tmp_path, kind):
         files = PretendingFiles(filesystem=kind)
         assert "allow_unsafe_data_dir" in str(
@@ -151,7 +151,7 @@ class TestLocation:
     def test_a_real_tmpfs_is_recognised(self):
         descriptor = os.open("/dev/shm", os.O_RDONLY)
         try:
-            assert Files().filesystem_type(descriptor) == FILE_SYSTEM_TYPES["tmpfs"]
+            assert Files().filesystem_type(descriptor) == "tmpfs"
         finally:
             os.close(descriptor)
 
@@ -436,7 +436,7 @@ class TestMarkerFiles:
 class TestNothingStaysOpen:
     def test_no_descriptor_leaks_after_close_or_rejection(self, tmp_path):
         def descriptors() -> int:
-            return len(os.listdir("/proc/self/fd"))
+            return len(os.listdir("/dev/fd"))
 
         before = descriptors()
         storage = open_at(tmp_path / "0")

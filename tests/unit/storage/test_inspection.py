@@ -92,7 +92,7 @@ class TestInodeOf:
         self, place: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         open_at(place).close()
-        monkeypatch.setattr(Files, "filesystem_type", lambda *_: 0xEF53)
+        monkeypatch.setattr(Files, "filesystem_type", lambda *_: "apfs")
         shutil.copytree(place, place.with_name("copy"))
         place.parent.with_name("link").symlink_to(place.parent)
         numbers = inode_of(str(place))
@@ -102,7 +102,7 @@ class TestInodeOf:
 
     def test_there_is_no_inode_on_a_shared_file_system(self, place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         open_at(place).close()
-        monkeypatch.setattr(Files, "filesystem_type", lambda *_: 0x6969)  # NFS
+        monkeypatch.setattr(Files, "filesystem_type", lambda *_: "nfs")
         assert inode_of(str(place)) is None
 
 

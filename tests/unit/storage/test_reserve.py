@@ -76,6 +76,7 @@ def test_space_that_a_quota_forbids_does_not_count_as_free(monkeypatch: pytest.M
     assert usage.free_bytes == 0
 
 
+@pytest.mark.linux("O_TMPFILE and posix_fallocate")
 def test_a_real_reserve_occupies_the_disk_and_leaves_no_file(tmp_path: Path) -> None:
     path = tmp_path / "member"
     storage = FileStorage.open(

@@ -270,13 +270,13 @@ class TestRestoredDirectory:
             rename(files, directory, old, new)
 
         def watched_sync(files: Files, descriptor: int) -> None:
-            calls.append(f"sync {os.readlink(f'/proc/self/fd/{descriptor}')}")
+            calls.append(f"sync {os.fstat(descriptor).st_ino}")
             sync(files, descriptor)
 
         monkeypatch.setattr(Files, "rename", watched_rename)
         monkeypatch.setattr(Files, "sync", watched_sync)
         rename_into_place(target)
-        assert calls == ["0.founding to 0", f"sync {os.path.dirname(target.path)}"]
+        assert calls == ["0.founding to 0", f"sync {os.stat(os.path.dirname(target.path)).st_ino}"]
 
     def test_a_failed_restore_leaves_nothing(self, tmp_path: Path) -> None:
         target = target_at(tmp_path)

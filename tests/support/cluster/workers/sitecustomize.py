@@ -14,6 +14,11 @@ if addresses and sys.argv[0].endswith(forked):
     ours = addresses.split(os.pathsep)
     run_in_fork(ours[os.getpid() % len(ours)])
 
+if "RAFT_ACTORS_TEST_AS_MACOS" in os.environ:
+    from tests.support.as_macos import imitate
+
+    imitate()
+
 # Block slow imports that Ray makes in advance. Members do not need them; if one did, a test would fail.
 sys.modules["pyarrow"] = None  # type: ignore[assignment]  # as if it were not installed
 if not sys.argv[0].endswith("/monitor.py"):  # the autoscaler checks its configuration with them

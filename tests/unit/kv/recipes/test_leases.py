@@ -98,7 +98,7 @@ class TestALease:
         store.put("b", 1)
         assert store.get("a") is None
 
-    @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere `time.monotonic` goes on")
+    @pytest.mark.linux("CLOCK_BOOTTIME")
     def test_a_sleeping_machine_loses_its_lease(self) -> None:
         """The clock of `time.monotonic` stands still while Linux sleeps."""
         assert renewal.LEASE_CLOCK == time.CLOCK_BOOTTIME
