@@ -76,7 +76,7 @@ def draw_faults() -> None:
 
 
 @ray.remote
-@kv.durable("gallery")
+@kv.durable("gallery", across_jobs=True)
 class Buffer:
     def __init__(self) -> None:
         self.episodes: deque[bytes] = deque(maxlen=20)
@@ -89,7 +89,7 @@ class Buffer:
 
 
 @ray.remote
-@kv.durable("gallery")
+@kv.durable("gallery", across_jobs=True)
 class Trainer:
     def __init__(self) -> None:
         self.weights, self.steps = b"", 0
@@ -100,7 +100,7 @@ class Trainer:
 
 
 @ray.remote
-@kv.durable("gallery")
+@kv.durable("gallery", across_jobs=True)
 class Scores:
     def __init__(self) -> None:
         self.history: list[float] = []

@@ -23,12 +23,14 @@ from raft_actors.network.actors import head_timeout
 
 EVENT_S: Final = 3600
 """Seconds for which a warning about a one-time event is still shown. A warning about a class does not expire."""
+DEAD_S: Final = 86_400
+"""Seconds for which the failed load of an actor that is now dead is still shown: long enough for a nightly job."""
 KEYS_NAMED: Final = 3
 
 
 def start_findings(group: str, timeout_s: float) -> tuple[list[str], list[str]]:
-    """Returns the problems (crash loops, and actors without their state) and the risks (loops that have ended, and a
-    check that did not finish in time)."""
+    """Returns the problems (crash loops, and actors without their state) and the risks (loops that have ended, dead
+    actors that could not load, and a check that did not finish in time)."""
     until_s, problems, risks = time.monotonic() + timeout_s, list[str](), list[str]()
     with suppress(HeadUnreachable), head_timeout(timeout_s):
         for report in read_reports(group):
@@ -44,6 +46,8 @@ def _add_findings(report: StartReport, problems: list[str], risks: list[str]) ->
     actor = f"durable actor {report.key!r} ({report.class_name})"
     if report.failure is not None and not report.is_dead():
         problems.append(f"{actor} could not load its state, and tries again at each call: {cell(report.failure)}")
+    elif report.failure is not None and report.time_s > time.time() - DEAD_S:
+        risks.append(f"{actor} could not load its state {ago(report.time_s)}, and is dead: {cell(report.failure)}")
     if report.is_looping():
         problems.append(f"{actor} is in a crash loop: {_loop_text(report)}")
     elif report.has_looped:

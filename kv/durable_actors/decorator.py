@@ -47,6 +47,7 @@ def durable(
     store: str = ...,
     *,
     key: str | Callable[..., str] | None = ...,
+    across_jobs: bool | None = ...,
     transient: Collection[str] = ...,
     version: int = ...,
     migrate: Migration | None = ...,
@@ -64,6 +65,7 @@ def durable(
     store: Any = "default",
     *,
     key: str | Callable[..., str] | None = None,
+    across_jobs: bool | None = None,
     transient: Collection[str] = (),
     version: int = 1,
     migrate: Migration | None = None,
@@ -96,10 +98,14 @@ def durable(
         key: The name under which the state is stored, or a function that computes this name from the constructor's
             arguments. The default is "namespace/name" of the Ray actor, or the actor's name alone in an anonymous
             namespace. The state of an actor without a name lasts as long as that actor. For an object that is not a Ray
-            actor, the default is the name of the class.
+            actor, the default is the name of the class, and inside a Ray task or actor there is no default.
+        across_jobs: Whether a new actor continues from a state that another job has left under the actor's name. True
+            needs a name or a `key`. False gives each new actor a state of its own, as if the actor had no name. With
+            None, the constructor raises `DurableActorError` if it finds such a state, unless the class has a `key`, or
+            the actor is detached in an explicit namespace.
         transient: The names of the attributes that are not saved, and keep the value that `__init__` gives them. List
             connections, files, caches, configuration and secrets here.
-        version: The version of the class's state. If the stored state has a higher version, calls raise
+        version: The version of the class's state. If the stored state has a higher version, the actor ends with
             `DurableActorError`.
         migrate: Called as `migrate(attributes, version)` if the stored state has a lower version. It receives the saved
             attributes as a dict and their version, and returns all attributes for the current version. The value
@@ -131,7 +137,7 @@ def durable(
 
     Example:
         @ray.remote
-        @kv.durable
+        @kv.durable(across_jobs=True)
         class Tickets:
             def __init__(self):
                 self.issued = 0
@@ -146,6 +152,7 @@ def durable(
     settings = DurableSettings(
         store="default" if is_bare else store,
         key=key,
+        across_jobs=across_jobs,
         transient=checked_names(transient),
         version=version,
         migrate=migrate,

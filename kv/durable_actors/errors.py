@@ -58,5 +58,9 @@ def block_not_committed(cause: str) -> ChangesLost:
 # -- not public: cases that only our own code tells apart. A caller catches the base class -----------------------------
 
 
+class StateRejected(DurableActorError):
+    """The stored state is newer than the class, or another job's. The actor ends, and the state is unchanged."""
+
+
 class MigrationFailed(DurableActorError):
     """The stored state does not fit the class, and no migration has made it fit. The state is unchanged."""

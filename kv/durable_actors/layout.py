@@ -149,6 +149,8 @@ class ActorManifest:
     `NO_ACTOR`, so that a full store accepts a further id."""
     cluster: str | None = None
     """The Ray cluster whose actor has created the state; None: it is not known."""
+    job: str | None = None
+    """The job whose actor has last started with the state, as `Host.job` names it; None: before release 2.0.0."""
     format: int = FORMAT
 
     def encode(self) -> dict[str, Any]:
@@ -161,6 +163,7 @@ class ActorManifest:
             "format": self.format,
             "initial": self.initial,
             **({} if self.cluster is None else {"cluster": self.cluster}),
+            **({} if self.job is None else {"job": self.job}),
         }
 
     @staticmethod
@@ -193,6 +196,7 @@ class ActorManifest:
                     initial=initial,
                     replaced=value.get("replaced", (NO_ACTOR,) * REPLACED_MAX),
                     cluster=value.get("cluster"),
+                    job=value.get("job"),
                     format=number,
                 )
             case _:

@@ -40,6 +40,7 @@ class DurableSettings:
     types: tuple[TypeRule, ...] = ()
     keep_large_calls: int = 100_000
     write_behind_s: float | None = None
+    across_jobs: bool | None = None
 
     def __post_init__(self) -> None:
         if not isinstance(self.store, str):
@@ -49,6 +50,13 @@ class DurableSettings:
         if self.key == "" or not (isinstance(self.key, str | None) or callable(self.key)):
             raise ConfigError(
                 f"kv.durable: key={self.key!r:.80} must be a str that is not empty, or a function that returns one"
+            )
+        if not isinstance(self.across_jobs, bool | None):
+            raise ConfigError(f"kv.durable: across_jobs={self.across_jobs!r:.80} must be True or False")
+        if self.across_jobs is False and self.key is not None:
+            raise ConfigError(
+                "kv.durable: key= lets the next actor continue from the state, and across_jobs=False forbids that: "
+                "remove one of the two"
             )
         if not (self.migrate is None or callable(self.migrate)):
             raise ConfigError(

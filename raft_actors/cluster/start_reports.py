@@ -37,6 +37,8 @@ class StartReport(NamedTuple):
     """Whether the previous process has exited on purpose, to load the state again."""
     failure: str | None = None
     """Why the process could not load the state."""
+    time_s: int = 0
+    """When the process has made this report, in seconds since 1970."""
 
     @property
     def restart_count(self) -> int:

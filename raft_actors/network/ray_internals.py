@@ -18,7 +18,6 @@ import inspect
 import logging
 import os
 import re
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, partial, reduce
@@ -343,7 +342,7 @@ def out_of_memory_kill(worker_id: bytes) -> tuple[str, float] | None:
 PROCESS_MODE: Final = Ability(
     "ray._private.worker:global_worker",
     "ray._private.worker:global_worker.mode",
-    loss="a task keeps its CPU while it waits for the store, and an exiting worker may not release its locks",
+    loss="a waiting task keeps its CPU, an exiting worker may keep its locks, and durable objects may share a state",
 )
 
 
@@ -554,23 +553,17 @@ def is_own_actor(instance: object) -> bool:
     return any(each is instance for each in found[0].actors.values())
 
 
-# -- Ray Serve and Ray Data --------------------------------------------------------------------------------------------
+# -- Ray Serve ---------------------------------------------------------------------------------------------------------
 
-LIBRARY_ACTORS: Final = Ability(
-    "ray/data/__init__.py:_map_actor_context",
-    "ray/serve/_private/common.py:SERVE_REPLICA",
+DEPLOYMENT_ACTORS: Final = Ability(
     "ray/serve/_private/constants.py:SERVE_DEPLOYMENT_ACTOR",
-    loss="a durable class may not be rejected in Ray Serve or Ray Data, where it would lose its state",
+    loss="a durable class may not be rejected as a deployment actor of Ray Serve, where it would lose its state",
 )
 
 
-def library_role(actor_name: str) -> str | None:
-    """Returns "data worker", "serve replica" or "serve deployment actor" if this process's actor is one, else None."""
-    LIBRARY_ACTORS.find()  # only to warn if Ray has dropped a name that is used below
-    if getattr(sys.modules.get("ray.data"), "_map_actor_context", None) is not None:
-        return "data worker"
-    roles = {"SERVE_REPLICA": "serve replica", "SERVE_DEPLOYMENT_ACTOR": "serve deployment actor"}
-    return roles.get(actor_name.partition("::")[0])
+def is_deployment_actor(actor_name: str) -> bool:
+    DEPLOYMENT_ACTORS.find()  # only to warn if Ray has dropped the name that is used below
+    return actor_name.startswith("SERVE_DEPLOYMENT_ACTOR::")
 
 
 TASK_CONSUMERS: Final = Ability(

@@ -105,5 +105,6 @@ WRITE_IN_TRANSACTION = Case(store.InvalidArgument, "inside a transaction")
 
 ACTOR_UNNAMED = Case(DurableActorError, "key= has returned|no longer knows this actor")
 CLASS_OUTDATED = Case(DurableActorError, "from the newer class")
+STATE_OF_OTHER_JOB = Case(DurableActorError, "another job has left .*across_jobs=True.*=False.*kv.delete_durable")
 TASK_INTERRUPTED = Case(TaskFailed, "its replica was lost")
 TIME_LIMIT_EXCEEDED = Case(TaskFailed, "time_limit")

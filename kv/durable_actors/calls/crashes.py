@@ -12,7 +12,8 @@ against each suspect. A first attempt is not noted, so its death has to be assum
 Any other crash loop is only slowed down, because no call can be blamed for it. A *series* is a run of restarts in which
 no process has lived for a minute. From the fifth restart of a series on, each start pauses, for up to 30 s.
 
-With write-behind, the history also says why answered calls were lost, until a caller has been told.
+With write-behind, the history also says why answered calls were lost, until a caller has been told. And it says
+whether the actor has ever loaded a state, because only its first load asks about another job (start/inheritance.py).
 
 The host keeps the history outside the store, and may lose it. No state depends on it.
 """
@@ -59,6 +60,8 @@ class CrashHistory:
         """Whether the previous process has exited on purpose."""
         self._is_planned = False
         """Whether this process is about to exit on purpose."""
+        self.has_loaded: bool = found.get("has_loaded", False)
+        """Whether `note_load` was called in any process of the actor."""
         self.loss: str | None = found.get("loss")
         """Why answered calls could not be committed. None: there were none, or a caller has been told."""
         self._restarts_in_series: int = found.get("restarts", 0) + self.is_restarted
@@ -105,6 +108,11 @@ class CrashHistory:
 
         if self.is_restarted:
             timers.run_later(None, STABLE_AFTER_S, end_series)
+
+    def note_load(self) -> None:
+        with self._lock:
+            self.has_loaded = True
+            self._save()
 
     def _end_series(self) -> None:
         with self._lock:
@@ -194,6 +202,7 @@ class CrashHistory:
             "suspects": dict(self._suspects.values()),
             "deaths": self._deaths,
             "loss": self.loss,
+            "has_loaded": self.has_loaded,
         }
         self._host.write_history(json.dumps(history))
 

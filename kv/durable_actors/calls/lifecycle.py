@@ -4,7 +4,7 @@ For example, a full store rejects a commit. The object in memory now has changes
 *discarded*. The next call asks `ObjectLifecycle.ready`, which builds a new object: it runs `__init__`, and loads the
 stored state (start/starting.py). The actor's first object is built in the same way.
 
-A build that fails is tried again by the next call. If the store is missing, a timer tries too, so that background work
+Most builds that fail are tried again by the next call. If the store is missing, a timer tries too, so background work
 needs no call. An object that has left threads or child actors behind is replaced in a new process, because a second
 `__init__` would start new ones beside them.
 """
@@ -26,7 +26,7 @@ from raft_actors.kv.durable_actors.calls.crashes import CrashHistory
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES
 from raft_actors.kv.durable_actors.commit.shared import SharingObject
-from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.errors import DurableActorError, StateRejected
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import UNNAMED_OBJECTS
 from raft_actors.kv.durable_actors.monitoring.monitor import ActorMonitor
@@ -67,7 +67,9 @@ class ObjectLifecycle:
         self._on_built = on_built
         self._is_async = construction.is_async
         self._crashes = CrashHistory(host, self._class_name)
-        self._builder = ObjectBuilder(self._object_class, construction, settings, host)
+        self._builder = ObjectBuilder(
+            self._object_class, construction, settings, host, is_new=not self._crashes.has_loaded
+        )
         self._monitor = ActorMonitor(settings, host, self._class_name, construction.key, self._builder.meter)
         self._build_mutex = BodyMutex(is_used_on_a_loop=construction.is_async)
         """Lets one call at a time build an object."""
@@ -78,12 +80,15 @@ class ObjectLifecycle:
         actors behind, so that another try needs a new process."""
         self._first_raised_s: float | None = None
         """When a call first got that failure."""
+        self._rejection: StateRejected | None = None
+        """Why the actor has ended. Its process may answer calls for a few more seconds."""
 
     async def start(self, waiter: CallWaiter) -> None:
         """Builds the first object. Ray never restarts an actor whose constructor has raised, so most failures are not
         raised here, and the next call tries the build again:
 
             the failure                                              what happens
+            the state is another job's, or newer than the class      raised here, which frees the actor's name
             the load fails, as with a broken migration               the next call tries again
             the class's code finds the store down or gone            the next call tries again
             the class's code raises an error of ours at a restart    the next call tries again
@@ -91,14 +96,19 @@ class ObjectLifecycle:
 
         The class's code is `__init__` and `__setstate__`. At a restart without a store, a timer tries again too."""
         if self._crashes.is_restarted:
-            self._monitor.report_start(self._crashes.restarts_s, self._crashes.was_planned)
+            self._report_start()
         await self._crashes.before_start(waiter)
         try:
             await self._build(waiter, waits=True)
+        except StateRejected as rejection:
+            self._report_start(rejection)
+            raise rejection.with_traceback(None) from None  # the message says it all
         except ClassFailed as failed:
             failure = self._start_failure = failed.failure
             is_ours = isinstance(failure, RaftActorsError)
             if not (isinstance(failure, NO_STORE) or (is_ours and self._host.is_restarted())):
+                if failed.has_state or self._crashes.is_restarted:
+                    self._report_start(failure)
                 raise failure from failure.__cause__
         except Exception as error:
             self._start_failure = error
@@ -107,11 +117,14 @@ class ObjectLifecycle:
             )
         self._crashes.after_start(self._builder.timers)
         if self._start_failure is not None and not isinstance(self._start_failure, NO_STORE):
-            self._monitor.report_start(self._crashes.restarts_s, self._crashes.was_planned, self._start_failure)
+            self._report_start(self._start_failure)
         if self._crashes.is_restarted and isinstance(self._start_failure, NO_STORE):
             _build_later(weakref.ref(self), self._builder.timers, cpython.running_loop() if self._is_async else None)
         if not self._builder.has_left_resources:
             self._start_failure = None
+
+    def _report_start(self, failure: Exception | None = None) -> None:
+        self._monitor.report_start(self._crashes.restarts_s, self._crashes.was_planned, failure)
 
     async def ready(self, waiter: CallWaiter, call: ActorCall) -> LiveObject:
         """Returns an object that is not discarded, and builds one for this call if necessary."""
@@ -160,8 +173,16 @@ class ObjectLifecycle:
 
     async def _build_for_a_call(self, waiter: CallWaiter, *, may_have_run: bool) -> LiveObject:
         try:
+            if self._rejection is not None:
+                raise own_copy(self._rejection)
             try:
                 return await self._build(waiter, waits=may_have_run)
+            except StateRejected as rejection:
+                self._rejection = rejection
+                LOG.error("%s", rejection)
+                self._report_start(rejection)
+                self._host.end()
+                raise own_copy(rejection) from None
             except ClassFailed as failed:
                 self._restart_if_stuck(failed.failure)
                 raise failed.failure from failed.failure.__cause__
@@ -226,6 +247,8 @@ class ObjectLifecycle:
         assert self.live is not None
         if old is None and (current := self.live.current).key.startswith(UNNAMED_OBJECTS):
             cleanup.delete_with(self, current.store, current.key)
+        if old is None and self._builder.asks:
+            self._crashes.note_load()
         self._on_built(self.live.actor)
         if (scope := self.live.current.store._scope) is not None:
             scope.at_end(self.live, _end_with_test)

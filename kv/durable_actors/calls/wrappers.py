@@ -38,6 +38,7 @@ from raft_actors.kv.durable_actors.hosts.host import Host, LocalHost
 from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
+from raft_actors.kv.durable_actors.start.inheritance import chosen_key
 from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.network import ray_internals
@@ -64,11 +65,16 @@ def instance_of(facade: object) -> DurableInstance | None:
 
 
 def choose_host(facade: object) -> Host:
-    """Returns a `RayHost` if the facade is this process's Ray actor, and otherwise a `LocalHost`."""
-    libraries.require_own_process(cls := type(facade))
-    if not ray_internals.is_actor_class(cls):
+    """Returns a `RayHost` if the facade is this process's Ray actor, and otherwise a `LocalHost`. Raises
+    `ConfigError`."""
+    if not ray_internals.is_actor_class(cls := type(facade)):
+        if getattr(cls, SETTINGS).key is None:
+            libraries.require_driver(cls)
         return LocalHost(cls.__name__)
-    return ray_host.RayHost() if ray_internals.is_own_actor(facade) else LocalHost(None)
+    if not ray_internals.is_own_actor(facade):
+        return LocalHost(None)
+    libraries.require_no_deployment_actor(cls)
+    return ray_host.RayHost()
 
 
 # -- the class --------------------------------------------------------------------------------------------------------
@@ -296,7 +302,7 @@ async def _start(
     facade: Any, waiter: CallWaiter, init: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> None:
     cls: type = type(facade)
-    settings = getattr(cls, SETTINGS)
+    settings, host = getattr(cls, SETTINGS), choose_host(facade)
     construction = Construction(
         cls=ray_internals.users_class(cls),
         is_async=_is_async(cls),
@@ -304,9 +310,8 @@ async def _start(
         args=args,
         kwargs=kwargs,
         preset=dict(vars(facade)) if cls.__dictoffset__ else {},
-        key=settings.key(*args, **kwargs) if callable(settings.key) else settings.key,
+        key=chosen_key(settings, host, args, kwargs),
     )
-    host = choose_host(facade)
     if construction.is_async and construction.cls is not cls and type(host) is LocalHost:  # Ray makes no call
         object.__setattr__(facade, "__class__", _with_sync_methods(cls))
     try:

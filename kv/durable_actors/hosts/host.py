@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from typing import Protocol
 
+from raft_actors.kv.durable_actors.hosts.ray_host import current_job
 from raft_actors.kv.durable_actors.layout import UNNAMED_OBJECTS
 
 
@@ -18,6 +19,10 @@ class Host(Protocol):
 
     actor_id: str
     """32 hex digits, the same in all processes of one Ray actor."""
+    is_named: bool
+    """False for a Ray actor without a name."""
+    private_key: str
+    """A key that no other actor has, and whose state is deleted after this actor's end."""
     former_key: str | None
     """The default key that format 1 gave this actor, if `default_key` has returned another one."""
     cluster: str | None
@@ -27,6 +32,13 @@ class Host(Protocol):
 
     def default_key(self) -> str:
         """Returns the key of an actor whose class gives none. Raises `DurableActorError` and `HeadUnreachable`."""
+
+    def job(self) -> str:
+        """Returns 16 hex digits that identify the Ray job, also among the jobs of other clusters."""
+
+    def is_detached_in_namespace(self) -> bool:
+        """Whether the actor is detached, in a namespace that its user has chosen. Call `default_key` first. Raises
+        `HeadUnreachable`."""
 
     def is_restarted(self) -> bool:
         """Whether an earlier process of this actor may have run the calls that arrive."""
@@ -77,6 +89,7 @@ class Host(Protocol):
 class LocalHost:
     """The host of an ordinary object, as in a test. Each object is treated as a separate actor."""
 
+    is_named = True
     former_key: str | None = None
     cluster: str | None = None
     has_own_process = False
@@ -84,10 +97,17 @@ class LocalHost:
     def __init__(self, key: str | None) -> None:
         """`key`: the default key. None: one that no other object has."""
         self.actor_id = os.urandom(16).hex()
-        self._key = key or UNNAMED_OBJECTS + self.actor_id
+        self.private_key = UNNAMED_OBJECTS + self.actor_id
+        self._key = key or self.private_key
 
     def default_key(self) -> str:
         return self._key
+
+    def job(self) -> str:
+        return current_job()
+
+    def is_detached_in_namespace(self) -> bool:
+        return False
 
     def is_restarted(self) -> bool:
         return False

@@ -8,6 +8,7 @@ is silent, most methods give the cautious answer: for example, another actor doe
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import operator
 import os
 import re
@@ -22,7 +23,7 @@ from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.layout import UNNAMED
 from raft_actors.network import ray_internals
-from raft_actors.network.actors import head_timeout, runtime_context, was_restarted
+from raft_actors.network.actors import connection, head_timeout, runtime_context, was_restarted
 from raft_actors.network.head import ask_head
 
 ANONYMOUS_NAMESPACE: Final = re.compile("[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}")
@@ -41,6 +42,13 @@ def find_actor(name: str, namespace: str | None) -> object:
     """Raises `ValueError` if there is no such actor, and `HeadUnreachable`."""
     with head_timeout():
         return ask_head(lambda: ray.get_actor(name, namespace))
+
+
+def current_job() -> str:
+    """See `Host.job`. Every cluster counts its job ids from 1. The hash has a constant size, so that a full store
+    accepts another job."""
+    job = "" if connection() is None else f"{runtime_context().get_session_name()} {runtime_context().get_job_id()}"
+    return hashlib.sha256(job.encode()).hexdigest()[:16]
 
 
 def _actor_row(actor_id: str) -> ray_internals.ActorTableRow | None:
@@ -66,6 +74,8 @@ class RayHost:
     def __init__(self) -> None:
         self._context = runtime_context()
         self.actor_id: str = self._context.get_actor_id()
+        self.is_named = bool(self._context.get_actor_name())
+        self.private_key: str = UNNAMED + self.actor_id
         self.former_key: str | None = None
         self.cluster: str | None = self._context.get_session_name()
         self.has_own_process = True
@@ -78,7 +88,7 @@ class RayHost:
     def default_key(self) -> str:
         name: str = self._context.get_actor_name()
         if not name:
-            return UNNAMED + self.actor_id
+            return self.private_key
         with head_timeout():
             namespace = self._find_namespace(name)
         # The next job gets another anonymous namespace, and must find the state. So the key leaves that namespace out,
@@ -98,6 +108,13 @@ class RayHost:
                 if find_actor(name, namespace) == self._context.current_actor:
                     return str(namespace)
         raise DurableActorError(f"Ray no longer knows this actor by the name {name!r}: create the actor again")
+
+    def job(self) -> str:
+        return current_job()
+
+    def is_detached_in_namespace(self) -> bool:
+        row = _actor_row(self.actor_id) if self._omitted_namespace is None else None
+        return row is not None and row.owner_worker_id is None
 
     def is_restarted(self) -> bool:
         try:

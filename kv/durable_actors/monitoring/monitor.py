@@ -64,7 +64,9 @@ class ActorMonitor:
             with _logging_errors("report its start"), head_timeout(HEAD_TIMEOUT_S):
                 key = self._key if isinstance(self._key, str) else self._host.default_key()
                 reason = None if failure is None else advice.without_secrets(failure)[:TEXT_CHARACTERS_MAX]
-                self._report = StartReport(self._host.actor_id, key, self._class_name, restarts_s, was_planned, reason)
+                self._report = StartReport(
+                    self._host.actor_id, key, self._class_name, restarts_s, was_planned, reason, int(time.time())
+                )
                 _in_thread("report", self._repeat_report)
                 write_report(self._settings.store, self._report)
 

@@ -2,6 +2,7 @@
 
 - starting.py: the steps of a start.
 - loading.py: takes ownership of the stored state, and reads that state.
+- inheritance.py: whether a new actor may continue from the state of another job.
 - cleanup.py: deletes the states of unnamed actors and objects that have ended.
 - versions.py: makes a stored state fit the class.
 - installing.py: gives the object that state, or lets it keep what `__init__` has made.

@@ -3,7 +3,7 @@
 Two keys decide this (layout.py). The *manifest* names the state's class, version and key prefixes, or *generations*.
 The *head* names the one process which may write the state. `Loader.load` takes these steps:
 
-1. Check that this actor may have the state: its class fits, and no later actor has replaced it (`admit`).
+1. Check that this actor may have the state: its class and its job fit, and no later actor has replaced it (`admit`).
 2. If the state belongs to another Ray actor or class version, try whether it loads (a *trial*), and drop the result.
    So a broken class replaces no running actor.
 3. Write this process's id to the head. From now on, every commit of the previous process fails (`_take`).
@@ -36,6 +36,7 @@ from raft_actors.kv.durable_actors.layout import (
     new_generation,
 )
 from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.kv.durable_actors.start.inheritance import question
 from raft_actors.kv.durable_actors.start.versions import require_compatible
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Versioned
@@ -80,6 +81,8 @@ class Loader:
     settings: DurableSettings
     host: Host
     class_name: str
+    asks: bool
+    """Whether a state that another job has left ends this actor (inheritance.py)."""
 
     def admit(self) -> _Admission:
         """Checks that this actor may take the state, and changes nothing. Raises `ActorReplaced`, `DurableActorError`,
@@ -92,6 +95,9 @@ class Loader:
         head = self.current.store.get_versioned(self.current.keys.head)
         owner = None if head is None else ActorHead.decode(head)
         committed_s = int(time.time()) if owner is None or manifest is None else owner.committed_s
+        is_own = self.current.has_begun or (owner is not None and owner.actor == self.host.actor_id)
+        if self.asks and not is_own and manifest is not None and manifest.job != self.host.job():
+            raise question(self.class_name, self.current.key)
         if owner is not None and owner.actor == self.host.actor_id:
             owner = None  # a process of this same Ray actor is no predecessor
         if owner is not None and not self.current.has_begun:

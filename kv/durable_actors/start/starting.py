@@ -40,7 +40,7 @@ from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, Timers
 from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.start import cleanup
+from raft_actors.kv.durable_actors.start import cleanup, inheritance
 from raft_actors.kv.durable_actors.start.installing import StateInstaller
 from raft_actors.kv.durable_actors.start.loading import Loader, StoredState
 from raft_actors.kv.durable_actors.start.versions import CreatedState, fit, has_to_migrate
@@ -58,6 +58,10 @@ _ROLL_BACK: Final = (
     "actor again, from the earlier class or a fixed one"
 )
 """The note on an error of step 4, when this actor has taken the state from another one."""
+_MIGRATE: Final = (
+    "if __setstate__ has failed because an earlier class saved other attributes, raise version= in @kv.durable, and "
+    "pass a migrate= function that converts them"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,16 +83,28 @@ class Construction:
 class ClassFailed(Exception):
     """`__init__` or `__setstate__` has raised `failure`, or has created a state that cannot work."""
 
-    def __init__(self, failure: Exception) -> None:
+    def __init__(self, failure: Exception, *, has_state: bool) -> None:
         self.failure = failure
+        self.has_state = has_state
+        """Whether the object was being given a saved state."""
 
 
 class ObjectBuilder:
     """Builds the objects of one instance, one at a time."""
 
     def __init__(
-        self, object_class: type[LiveObject], construction: Construction, settings: DurableSettings, host: Host
+        self,
+        object_class: type[LiveObject],
+        construction: Construction,
+        settings: DurableSettings,
+        host: Host,
+        *,
+        is_new: bool,
     ) -> None:
+        """`is_new`: False if an earlier process of this actor is known to have loaded a state."""
+        self._is_new = is_new
+        self.asks = False
+        """Whether the actor is new, and must not continue from another job's state. Known once it is connected."""
         self._object_class = object_class
         self._construction = construction
         self._class_name = construction.cls.__name__
@@ -162,7 +178,7 @@ class ObjectBuilder:
             stored = await self._in_store(waiter, lambda: self._loader().load(trial), waits=waits)
             if stored.exists:
                 snapshots, attributes = self._load_attributes(live, installer, stored.manifest, stored.attributes)
-            with _blaming_the_class(_ROLL_BACK if stored.is_inherited else None):
+            with _blaming_the_class(has_state=stored.exists, is_inherited=stored.is_inherited):
                 if stored.exists:
                     installer.install_saved(attributes, snapshots)
                 else:
@@ -203,7 +219,7 @@ class ObjectBuilder:
     ) -> None:
         """Step 2: raises what the load of this state would raise, without changing the object."""
         snapshots, attributes = self._load_attributes(live, installer, manifest, stored)
-        with _blaming_the_class():
+        with _blaming_the_class(has_state=True):
             installer.try_saved(attributes, snapshots)
 
     def _load_attributes(
@@ -270,12 +286,14 @@ class ObjectBuilder:
 
     def _loader(self) -> Loader:
         self.current = self.current or self._connect()
-        return Loader(self.current, self._settings, self._host, self._class_name)
+        return Loader(self.current, self._settings, self._host, self._class_name, self.asks)
 
     def _connect(self) -> CurrentInstance:
         """Connects to the store, and adds the meter's observers. Succeeds once in each instance."""
         with stand_ins.connecting_in(self._scope):
-            current = CurrentInstance(self._settings, self._host, self._checked_key(), self.meter)
+            key = self._checked_key()
+            self.asks = self._is_new and inheritance.has_to_ask(self._settings, self._host, key)
+            current = CurrentInstance(self._settings, self._host, key, self.meter)
         if (scope := current.store._scope) is not None:
             scope.at_end(self.timers, Timers.close)
             scope.at_end(self._thread, BackgroundThread.stop_lingering)
@@ -286,7 +304,7 @@ class ObjectBuilder:
     def _checked_key(self) -> str:
         key = self._construction.key
         if self._settings.key is None:
-            return self._host.default_key()
+            return key or self._host.default_key()
         if not isinstance(key, str) or not key or key.startswith(UNNAMED):
             raise DurableActorError(
                 f"key= has returned {key!r:.80} in kv.durable of {self._class_name}: let it return a str that is not "
@@ -301,6 +319,7 @@ class ObjectBuilder:
             class_name=self._class_name,
             version=self._settings.version,
             initial=created.initial(old, self._settings),
+            job=self._host.job(),
             format=FORMAT,
         )
 
@@ -320,8 +339,8 @@ class ObjectBuilder:
         records = calls.repairs
         writes = {keys.prefix(manifest.fields_generation) + path: value for path, value in changes.items()}
         writes |= {keys.prefix(manifest.records_generation) + path: value for path, value in records.items()}
-        must_write_manifest = manifest != replace(old, format=FORMAT) or not stored.exists
-        if must_write_manifest or old.format != FORMAT:
+        must_write_manifest = manifest != replace(old, job=manifest.job, format=FORMAT) or not stored.exists
+        if must_write_manifest or manifest != old:
             writes[keys.manifest] = manifest.encode()
         if manifest.version != old.version:
             self.current.committed_s = int(time.time())
@@ -344,10 +363,10 @@ class ObjectBuilder:
             # default, and the next start might compute another one.
             if must_write_manifest or has_new_fields:
                 raise
-            # Raise the format number now, before a call writes what an earlier release would misread. The manifest
-            # keeps its size, so the full store accepts this.
-            if old.format != FORMAT:
-                self.current.write({keys.manifest: manifest.encode()})
+            # Raise the format number now, before a call writes what an earlier release would misread, and name
+            # the job if the manifest has room for one. The manifest keeps its size, so the full store accepts this.
+            if (same_size := replace(manifest, job=old.job and manifest.job)) != old:
+                self.current.write({keys.manifest: same_size.encode()})
             return changes
         if update is not None:
             calls.apply(update)
@@ -367,6 +386,8 @@ class ObjectBuilder:
                 key,
                 ignored and f", and ignores the new values that __init__ gave to {ignored} (see transient=)",
             )
+        if self.asks:
+            inheritance.announce_question(self._settings, self._class_name, key)
         if not self._host.will_restart():
             warn_once(
                 "Ray will not restart the durable actor %s after a crash: remove max_restarts from its options",
@@ -377,16 +398,20 @@ class ObjectBuilder:
 
 
 @contextlib.contextmanager
-def _blaming_the_class(note: str | None = None) -> Iterator[None]:
-    """Wraps any exception of the block in `ClassFailed`, after adding the `note` to that exception."""
+def _blaming_the_class(*, has_state: bool = False, is_inherited: bool = False) -> Iterator[None]:
+    """Wraps any exception of the block in `ClassFailed`, after adding advice to that exception.
+
+    `has_state`: the block loads a saved state. `is_inherited`: this actor has taken that state from another one."""
     try:
         yield
     except Exception as failure:
         if isinstance(failure, TypeMismatch | DurableActorError) and _is_raised_by_a_check(failure):
             failure.__traceback__ = None  # the message says it all, and our frames would only bury it
-        if note is not None:
-            failure.add_note(note)
-        raise ClassFailed(failure) from failure
+        elif has_state and not isinstance(failure, OUTAGES):
+            failure.add_note(_MIGRATE)
+        if is_inherited:
+            failure.add_note(_ROLL_BACK)
+        raise ClassFailed(failure, has_state=has_state) from failure
 
 
 def _is_raised_by_a_check(failure: Exception) -> bool:

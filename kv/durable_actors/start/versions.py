@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
+from raft_actors.kv.durable_actors.errors import MigrationFailed, StateRejected
 from raft_actors.kv.durable_actors.layout import ActorManifest
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.state.fingerprints import differ, fingerprint
@@ -32,11 +32,12 @@ def has_to_migrate(manifest: ActorManifest, settings: DurableSettings) -> bool:
 
 
 def require_compatible(manifest: ActorManifest, settings: DurableSettings, class_name: str, key: str) -> None:
-    """Raises `DurableActorError` if the manifest alone shows that the class cannot use the state."""
+    """Raises `StateRejected` or `MigrationFailed` if the manifest alone shows that the class cannot use the state."""
     if manifest.version > settings.version:
-        raise DurableActorError(
-            f"the state of {key!r} has version {manifest.version}, and {class_name} has {settings.version}: create the "
-            "actor from the newer class"
+        raise StateRejected(
+            f"the state of {key!r} has version {manifest.version}, and {class_name} has {settings.version}, so this "
+            "actor has ended: create the actor from the newer class",
+            outcome="not_done",
         )
     if manifest.class_name != class_name and not has_to_migrate(manifest, settings):
         raise MigrationFailed(

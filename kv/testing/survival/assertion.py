@@ -62,6 +62,7 @@ def assert_survives_crashes(
         args: The constructor's arguments. Or a function that returns them in each run, and may create other actors.
         kwargs: The constructor's keyword arguments.
         options: Ray's options for the actor, such as `max_concurrency`. `namespace` and `lifetime` are ignored.
+            With `across_jobs=True`, the actor's name defaults to the name of the class.
         allow_interrupted: Whether a call may raise `Interrupted`. If the scenario catches the error, its result is
             compared as usual. If not, that run is skipped.
         compare_with_plain: If False, the reference is the durable run without a crash. That also holds for a class that
@@ -104,6 +105,8 @@ def assert_survives_crashes(
         )
     given = {**own_options, **(options or {})}
     options = {name: value for name, value in given.items() if name not in ("namespace", "lifetime")}
+    if getattr(cls, SETTINGS).across_jobs:  # such a class does not start without a name or a key
+        options["name"] = options.get("name") or cls.__name__
     case = _pickled(CrashTestCase(cls=cls, scenario=scenario, args=args, kwargs=kwargs or {}, options=options))
     on_progress = on_progress or partial(print, file=sys.stderr, flush=True)
     if getattr(cls, SETTINGS).write_behind_s is not None:

@@ -144,12 +144,12 @@ class SharerMethods(Subject):
 
 
 def sharer_classes(settings: dict[str, Any]) -> tuple[type, type]:
-    @kv.durable(STORE, **settings)
+    @kv.durable(STORE, across_jobs=True, **settings)
     class ThreadedSharer(SharerMethods):
         def add(self) -> int:
             return self._add()
 
-    @kv.durable(STORE, **settings)
+    @kv.durable(STORE, across_jobs=True, **settings)
     class AsyncSharer(SharerMethods):
         async def add(self) -> int:
             return self._add()
@@ -168,11 +168,11 @@ def classes(queue: str, settings: dict[str, Any] | None) -> tuple[type, type]:
 
         return CounterMethods, PlainLedger
 
-    @kv.durable(STORE, transient=("killer",), **settings)
+    @kv.durable(STORE, across_jobs=True, transient=("killer",), **settings)
     class DurableCounter(CounterMethods):
         pass
 
-    @kv.durable(STORE, transient=("killer",), **settings)
+    @kv.durable(STORE, across_jobs=True, transient=("killer",), **settings)
     class DurableLedger(LedgerMethods):
         def _hand_out(self, job: int) -> None:
             kv.enqueue(self, queue, job)

@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shutil
+import subprocess
+import sys
 import threading
 import uuid
 from collections.abc import Iterator
@@ -24,6 +27,7 @@ from raft_actors.kv.cli import doctor
 from raft_actors.kv.cli.actor_findings import logged_warnings, start_findings
 from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.hosts import ray_host
+from tests.support import error_cases
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 
 pytestmark = pytest.mark.cluster
@@ -220,6 +224,85 @@ def test_tenants_with_uuids_as_namespaces_do_not_share_a_state(store: kv.Client)
 
     own = actor_class.options(name="cart", max_restarts=0).remote()
     assert get(own.__ray_call__.remote(check, carts[0]._actor_id.hex())) == ("cart", True, False, False)
+
+
+OTHER_JOB = """
+import sys, ray
+from raft_actors import kv
+
+ray.init(sys.argv[1], log_to_driver=False)
+
+@kv.durable("durable")
+class Counter:
+    def __init__(self):
+        self.count = 10
+
+Counter()
+for key, options in (("progress", {}), ("app/service", {"namespace": "app", "lifetime": "detached"})):
+    actor = ray.remote(num_cpus=0)(Counter).options(name=key.removeprefix("app/"), **options).remote()
+    ray.get(actor.__ray_ready__.remote())
+    ray.kill(actor)
+"""
+
+
+@pytest.mark.long
+def test_an_actor_asks_before_it_continues_from_the_state_of_another_job(store: kv.Client) -> None:
+    def create(name: str, settings: dict[str, Any], **options: Any) -> Any:
+        eventually(lambda: name not in [row["name"] for row in ray.util.list_named_actors(all_namespaces=True)])
+        return ray.remote(**RESTARTING)(counter_class(**settings)).options(name=name, **options).remote()
+
+    address = ray.get_runtime_context().gcs_address
+    subprocess.run([sys.executable, "-c", OTHER_JOB, address], check=True, timeout=4 * PATIENCE_S)
+    with error_cases.STATE_OF_OTHER_JOB.raises():
+        counter_class()()
+
+    asked = create("progress", {})
+    ended = "'progress' .* is dead: another job"  # without any call
+    eventually(lambda: any(re.search(ended, risk) for risk in start_findings(STORE, PATIENCE_S)[1]))
+    continued = create("progress", {"across_jobs": True})
+    assert get(continued.add.remote()) == 11
+    with pytest.raises(ActorDiedError, match=error_cases.STATE_OF_OTHER_JOB.pattern):
+        get(asked.add.remote())
+
+    service = create("service", {}, namespace="app", lifetime="detached")
+    assert get(service.add.remote()) == 11
+    ray.kill(service)
+    ray.kill(continued)
+    same_job = create("progress", {}, lifetime="detached")  # but in an anonymous namespace
+    assert get(same_job.add.remote()) == 12
+    eventually(lambda: "will not start while another job" in " ".join(logged_warnings(STORE, PATIENCE_S)))
+    assert "app/service" not in " ".join(logged_warnings(STORE, PATIENCE_S))
+    ray.kill(same_job)
+
+
+@pytest.mark.slow_cluster
+def test_an_older_class_frees_its_name_and_the_doctor_names_it(store: kv.Client) -> None:
+    def create(version: int) -> Any:
+        factory = ray.remote(**RESTARTING)(counter_class(version=version))
+        return factory.options(name="aging", namespace="app", lifetime="detached", get_if_exists=True).remote()
+
+    assert counter_class(key="app/aging", version=2)().add() == 1
+    with pytest.raises(ActorDiedError, match=error_cases.CLASS_OUTDATED.pattern):
+        get(create(1).add.remote())
+    newer = create(2)
+    assert get(newer.add.remote()) == 2
+    assert any("'app/aging'" in risk for risk in start_findings(STORE, PATIENCE_S)[1])
+    ray.kill(newer)
+
+    broken = type("Counter", (counter_class(key="app/aging", version=2),), {"__setstate__": lambda _, x: x["gone"]})
+    with pytest.raises(ActorDiedError, match="raise version="):
+        get(ray.remote(**RESTARTING)(broken).remote().add.remote())
+    eventually(lambda: any(risk.endswith("is dead: KeyError") for risk in start_findings(STORE, PATIENCE_S)[1]))
+
+
+@pytest.mark.slow_cluster
+def test_names_and_keys_are_required_where_nothing_else_finds_the_state(store: kv.Client) -> None:
+    with pytest.raises(ActorDiedError, match=r"across_jobs=True, but no name"):
+        get(ray.remote(**RESTARTING)(counter_class(across_jobs=True)).remote().add.remote())
+    trial = ray.remote(num_cpus=0)(lambda cls: cls().add())
+    with pytest.raises(kv.errors.ConfigError, match="inside a Ray task or actor needs a key"):
+        get(trial.remote(counter_class()))
+    assert [get(trial.remote(counter_class(key=key))) for key in "ab"] == [1, 1]
 
 
 def test_the_host_knows_whether_calls_can_overlap(store: kv.Client) -> None:

@@ -109,7 +109,7 @@ USES: dict[internals.Ability, Callable[[], object]] = {
     internals.OBJECT_SIZES: lambda: internals.measure(1),
     internals.ATTEMPTS: internals.attempt_number,
     internals.OWN_ACTOR: lambda: internals.is_own_actor(object()),
-    internals.LIBRARY_ACTORS: lambda: internals.library_role("an actor"),
+    internals.DEPLOYMENT_ACTORS: lambda: internals.is_deployment_actor("an actor"),
     internals.TASK_CONSUMERS: lambda: internals.is_task_consumer(object()),
     internals.CRASH_TESTS: lambda: internals.job_with_import_path([]),
     internals.LOCAL_ADDRESS: lambda: connect_command_line("auto"),

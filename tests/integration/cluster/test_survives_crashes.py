@@ -203,8 +203,8 @@ def test_the_runs_get_the_runtime_environment_of_the_tests_job(tmp_path: Path) -
 
 @pytest.mark.slow_cluster
 @pytest.mark.usefixtures("forked_drivers")
-def test_write_behind_is_turned_off_and_the_test_says_so() -> None:
-    @kv.durable(write_behind_s=3600)
+def test_write_behind_is_turned_off_and_the_test_says_so_and_supplies_a_name() -> None:
+    @kv.durable(write_behind_s=3600, across_jobs=True)
     class Steps:
         count = 0
 

@@ -59,7 +59,7 @@ def failure_of(deployment: Any) -> str:
 @pytest.mark.usefixtures("serving")
 def test_a_durable_deployment_is_rejected() -> None:
     deployment = serve.deployment(num_replicas=2, ray_actor_options=NO_CPU, max_constructor_retry_count=1)
-    assert "class Counter cannot run in a replica of Ray Serve" in failure_of(deployment(counter_class()))
+    assert "Counter inside a Ray task or actor needs a key" in failure_of(deployment(counter_class()))
 
 
 @pytest.mark.usefixtures("serving")
@@ -113,13 +113,13 @@ def test_the_recipe_fails_no_request_during_updates_and_a_crash(tmp_path: Any) -
 
 
 def test_a_durable_class_of_map_batches_is_rejected() -> None:
-    with pytest.raises(Exception, match="the durable class Counter cannot run in a worker of Ray Data"):
+    with pytest.raises(Exception, match="Counter inside a Ray task or actor needs a key"):
         ray.data.range(4).map_batches(counter_class(), compute=ray.data.ActorPoolStrategy(size=2)).take_all()
 
 
 def test_the_workers_of_map_batches_share_a_durable_actor() -> None:
     @ray.remote(**NO_CPU)
-    @kv.durable(store="running")
+    @kv.durable(store="running", across_jobs=False)
     class Seen:
         def __init__(self) -> None:
             self.rows: set[int] = set()

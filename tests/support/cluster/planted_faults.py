@@ -26,7 +26,7 @@ KILLS: Final = 5
 ROUNDS_MIN: Final = 12
 
 
-@kv.durable
+@kv.durable(across_jobs=True)
 class Station:
     def __init__(self) -> None:
         self.total = 0
@@ -40,7 +40,7 @@ class Station:
         self.total += number
 
 
-@kv.durable
+@kv.durable(across_jobs=True)
 class Depot:
     def __init__(self) -> None:
         self.items = self.marks = b""

@@ -21,6 +21,7 @@ from raft_actors.kv.config import Limits
 from raft_actors.kv.durable_actors.calls.wrappers import instance_of
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.hosts.host import LocalHost
+from raft_actors.kv.durable_actors.layout import UNNAMED
 from raft_actors.kv.recipes.renewal import process_renewer
 from tests.support.kv.waiters import LONG_S, until
 from tests.support.kv.watched import WatchedServers
@@ -38,11 +39,16 @@ class Exited(BaseException):
 class PlayedHost(LocalHost):
     """A fake `Host`, with the answers that Ray would give to an actor whose key is "it"."""
 
-    def __init__(self, actor: int, *, is_restarted: bool) -> None:
+    def __init__(self, actor: int, job: int = 1, *, is_restarted: bool) -> None:
         super().__init__("it")
         self.actor_id = f"{actor:032x}"
+        self.private_key = UNNAMED + self.actor_id
+        self._job = job
         self._is_restarted = is_restarted
         self.has_ended = False
+
+    def job(self) -> str:
+        return f"{self._job:016x}"
 
     def is_restarted(self) -> bool:
         return self._is_restarted
@@ -123,6 +129,8 @@ class DurableRig:
         self.hosts: list[PlayedHost] = []
         self.actor = 1
         """The Ray actor whose process the next object is."""
+        self.job = 1
+        """The job of that actor."""
         self._crashed: list[Calls] = []
 
     def crash(self, actor: object) -> None:
@@ -135,7 +143,7 @@ class DurableRig:
 
     def choose_host(self, _: object) -> PlayedHost:
         is_restarted = any(int(host.actor_id, 16) == self.actor for host in self.hosts)
-        self.hosts.append(PlayedHost(self.actor, is_restarted=is_restarted))
+        self.hosts.append(PlayedHost(self.actor, self.job, is_restarted=is_restarted))
         return self.hosts[-1]
 
     def intercept(self, wait: Callable[..., Any]) -> Callable[..., Any]:

@@ -16,7 +16,7 @@ from tests.support.kv.tasks import App
 from tests.support.releases import NAME
 
 
-@kv.durable(store=NAME)
+@kv.durable(store=NAME, across_jobs=True)
 class Ledger:
     def __init__(self) -> None:
         self.balances = kv.Table[str, int]()
@@ -29,7 +29,7 @@ class Ledger:
         return self.balances[account]
 
 
-@kv.durable(store=NAME)
+@kv.durable(store=NAME, across_jobs=True)
 class Learner:
     """Has the stored forms that came with 1.1.0: diffs, buffers, a table's pages, and an alias of an entry."""
 

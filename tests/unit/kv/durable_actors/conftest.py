@@ -38,11 +38,11 @@ def rig(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Iterator[Du
 @pytest.fixture
 def as_on_ray(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each object has its own process and a crash history, and every call after a restart is a retry."""
-    history: list[str | None] = [None]
+    histories: dict[str, str] = {}
     monkeypatch.setattr(PlayedHost, "has_own_process", True)
     monkeypatch.setattr(PlayedHost, "is_retry", PlayedHost.is_restarted)
-    monkeypatch.setattr(PlayedHost, "read_history", lambda _: history[-1])
-    monkeypatch.setattr(PlayedHost, "write_history", history.append)
+    monkeypatch.setattr(PlayedHost, "read_history", lambda host: histories.get(host.actor_id))
+    monkeypatch.setattr(PlayedHost, "write_history", lambda host, text: histories.update({host.actor_id: text}))
     monkeypatch.setattr(crashes, "PAUSE_S_MIN", 0.001)
     monkeypatch.setattr(crashes, "PAUSE_S_MAX", 0.005)
     monkeypatch.setattr(lifecycle, "EXIT_AFTER_S", 0)

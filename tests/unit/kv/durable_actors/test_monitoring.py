@@ -199,6 +199,17 @@ class TestNotes:
         assert KEYS.notes not in store
 
 
+def test_a_dead_actor_that_could_not_load_is_named_for_a_day(monkeypatch: pytest.MonkeyPatch) -> None:
+    reports = [
+        StartReport("1", key, "Shelf", [], failure="too old", time_s=int(time.time()) - age_s)
+        for key, age_s in (("today", 3600), ("earlier", 90_000))
+    ]
+    monkeypatch.setattr(actor_findings, "read_reports", lambda _: reports)
+    monkeypatch.setattr(ray_internals, "actor_row", lambda _: None)
+    problems, [risk] = start_findings("g", LONG_S)
+    assert (problems, "'today'" in risk, risk.endswith("is dead: too old")) == ([], True, True)
+
+
 def test_a_crash_loop_is_five_recent_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
     head: dict[str, str] = {}
     row, now_s = SimpleNamespace(state="RESTARTING"), time.time()

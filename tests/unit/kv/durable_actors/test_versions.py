@@ -14,6 +14,7 @@ from decimal import Decimal
 from fractions import Fraction
 from pathlib import Path
 from typing import Any
+from unittest import mock
 from uuid import UUID
 
 import pytest
@@ -162,7 +163,7 @@ def test_plain_attributes_stay_readable_when_a_class_is_gone(
 def test_a_state_of_release_1_0_0_loads_with_its_once_calls(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """The pickles in the file use every name of kv/protocol/renamed.py. Never write the file again."""
 
-    @kv.durable
+    @kv.durable(across_jobs=True)
     class Released:
         @kv.once(by="order")
         def fill(self, order: str, details: Any) -> str:
@@ -232,13 +233,39 @@ def test_a_migration_may_be_larger_than_a_commit(store: kv.Client) -> None:
     assert second(lambda *_: {"names": dict.fromkeys("abcdefghij", bytes(2**20))}).add("k") == 11
 
 
-def test_an_older_class_is_rejected_and_leaves_the_newer_instance_alone(rig: DurableRig) -> None:
+def test_an_older_class_fails_in_its_constructor_and_leaves_the_newer_instance_alone(rig: DurableRig) -> None:
     newer = second()
     rig.actor = 2
-    older = First()
     with pytest.raises(kv.errors.DurableActorError, match="version 2, and First has 1"):
-        older.add("x")
+        First()
     assert newer.add("y") == 1
+    rig.actor = 3
+    assert second().add("z") == 2
+
+
+def test_an_older_class_that_meets_the_state_only_at_a_call_ends_permanently(rig: DurableRig, store: kv.Client) -> None:
+    second()
+    rig.actor = 2
+    rig.reads.append(mock.Mock(side_effect=kv.errors.UnknownStore("no store yet")))
+    older = First()
+    for _ in range(2):
+        with error_cases.CLASS_OUTDATED.raises():
+            older.add("x")
+        assert rig.hosts[-1].has_ended
+        kv.delete_durable(store, "it")
+
+
+def test_a_failing_setstate_advises_a_migration_which_cures_it() -> None:
+    class Renamed(First):
+        def __setstate__(self, state: dict[str, Any]) -> None:
+            self.names = state["words"]
+
+    Renamed.__name__ = "First"
+    First().add("x")
+    with pytest.raises(KeyError, match=r"raise version= .* migrate="):
+        Renamed()
+    cured = kv.durable(version=2, migrate=lambda old, _: old | {"words": old["names"]})(Renamed)
+    assert cured().add("y") == 2
 
 
 def test_an_older_class_that_was_about_to_start_is_rejected_too(rig: DurableRig) -> None:

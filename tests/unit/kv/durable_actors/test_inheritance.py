@@ -1,0 +1,181 @@
+"""Whether a new durable actor continues from the state that another job has left under its name.
+
+The tests run without Ray. A new object plays the Ray actor `rig.actor` of the job `rig.job`, under the name "it".
+"""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.kv import stand_ins
+from raft_actors.kv.durable_actors import advice
+from raft_actors.kv.durable_actors.calls import lifecycle
+from raft_actors.kv.durable_actors.hosts import ray_host
+from raft_actors.kv.durable_actors.layout import ActorKeys
+from raft_actors.kv.durable_actors.start import cleanup
+from raft_actors.network import ray_internals
+from tests.support import error_cases
+from tests.support.kv.durable import DurableRig, Exited, PlayedHost, after, die
+
+MANIFEST = ActorKeys("it").manifest
+
+
+def progress(**settings: Any) -> Any:
+    @kv.durable(**settings)
+    class Progress:
+        def __init__(self) -> None:
+            self.done = 0
+
+        def add(self) -> int:
+            self.done += 1
+            return self.done
+
+    return Progress()
+
+
+@pytest.fixture
+def second_job(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first job has counted to 1."""
+    monkeypatch.setattr(cleanup, "in_background", lambda job: job())
+    progress().add()
+    rig.actor, rig.job = 2, 2
+
+
+@pytest.mark.usefixtures("second_job")
+class TestASecondJob:
+    def test_its_constructor_raises_and_writes_nothing(self, rig: DurableRig) -> None:
+        write_count = rig.write_count
+        with error_cases.STATE_OF_OTHER_JOB.raises():
+            progress()
+        assert rig.write_count == write_count
+
+    @pytest.mark.parametrize("settings", [{"across_jobs": True}, {"key": "it"}])
+    def test_it_continues_if_told_so_and_then_owns_the_state(self, rig: DurableRig, settings: dict[str, Any]) -> None:
+        assert progress(**settings).add() == 2
+        rig.actor = 3
+        assert progress().add() == 3
+        rig.actor, rig.job = 4, 1
+        with error_cases.STATE_OF_OTHER_JOB.raises():
+            progress()
+
+    def test_it_continues_after_a_deletion(self, store: kv.Client) -> None:
+        kv.delete_durable(store, "it")
+        assert progress().add() == 1
+
+    def test_a_detached_actor_in_a_namespace_continues_unless_told_otherwise(self, rig: DurableRig) -> None:
+        with mock.patch.object(PlayedHost, "is_detached_in_namespace", return_value=True):
+            assert progress().add() == 2
+            rig.actor = 3
+            assert progress(across_jobs=False).add() == 1
+
+    def test_an_own_state_survives_restarts_and_only_own_states_are_cleaned_up(
+        self, rig: DurableRig, store: kv.Client
+    ) -> None:
+        assert [progress(across_jobs=False).add() for _ in range(2)] == [1, 2]
+        rig.actor = 3
+        with mock.patch.object(PlayedHost, "is_dead", lambda host, other: other != host.actor_id):
+            assert progress(across_jobs=False).add() == 1
+        assert [state.key for state in kv.list_durable(store)] == [rig.hosts[-1].private_key, "it"]
+        assert kv.read_durable(store, "it") == {"done": 1}
+
+    def test_a_postponed_first_load_asks_and_ends_the_actor(self, rig: DurableRig) -> None:
+        rig.reads.append(mock.Mock(side_effect=kv.errors.UnknownStore("no store yet")))
+        late = progress()
+        with error_cases.STATE_OF_OTHER_JOB.raises():
+            late.add()
+        assert rig.hosts[-1].has_ended
+
+    @pytest.mark.usefixtures("as_on_ray")
+    def test_a_crash_before_the_first_load_does_not_skip_the_question(self, rig: DurableRig) -> None:
+        rig.reads.append(die)
+        with pytest.raises(Exited):
+            progress()
+        with error_cases.STATE_OF_OTHER_JOB.raises():
+            progress()
+
+    @pytest.mark.usefixtures("as_on_ray")
+    @pytest.mark.parametrize("restarts", [False, True])
+    def test_a_restore_does_not_ask(self, store: kv.Client, restarts: bool) -> None:
+        earlier = store.scan()
+        kv.delete_durable(store, "it")
+        running = progress()
+        store.put_many(earlier)
+        assert (progress() if restarts else running).add() == 2
+
+    def test_a_full_store_lets_it_continue_and_own_the_state(self, rig: DurableRig, store: kv.Client) -> None:
+        store.set_quota(1)
+        assert progress(across_jobs=True).done == 1
+        rig.actor = 3
+        assert progress().done == 1
+
+
+def test_a_state_that_appears_during_the_start_is_not_inherited(rig: DurableRig) -> None:
+    def other_job() -> None:
+        rig.actor, rig.job = 2, 2
+        progress().add()
+
+    rig.writes.append(after(other_job))
+    with error_cases.STATE_OF_OTHER_JOB.raises():
+        progress()
+
+
+def test_a_state_of_release_1_is_another_jobs_except_for_its_own_actor(rig: DurableRig, store: kv.Client) -> None:
+    progress().add()
+    store.put(MANIFEST, {name: value for name, value in store.get(MANIFEST).items() if name != "job"})
+    store.set_quota(1)
+    rig.actor = 2
+    with error_cases.STATE_OF_OTHER_JOB.raises():
+        progress()
+    rig.actor = 1
+    assert progress().done == 1
+    rig.actor = 3
+    assert progress(across_jobs=True).done == 1
+
+
+def test_equal_job_ids_of_two_clusters_are_two_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+    def job(cluster: str, job_id: str) -> str:
+        context = mock.Mock(get_session_name=lambda: cluster, get_job_id=lambda: job_id)
+        monkeypatch.setattr(ray_host, "runtime_context", lambda: context)
+        return ray_host.current_job()
+
+    monkeypatch.setattr(ray_host, "connection", lambda: "connected")
+    assert len({job("a", "01"), job("a", "01"), job("a", "02"), job("b", "01")}) == 3
+
+
+@pytest.mark.usefixtures("as_on_ray")
+@pytest.mark.parametrize("settings", [{}, {"across_jobs": True}, {"across_jobs": False}, {"key": "it"}])
+def test_only_the_first_start_of_an_undecided_actor_announces_the_question(
+    settings: dict[str, Any], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stand_ins, "is_replaced", lambda _: False)
+    monkeypatch.setattr(lifecycle, "ActorMonitor", mock.Mock())
+    monkeypatch.setattr(cleanup, "in_background", lambda job: job())
+    for _ in range(2):
+        advice.GIVEN.clear()
+        progress(**settings)
+    assert caplog.text.count("will not start while another job") == len(advice.LOGGED) == (not settings)
+
+
+@pytest.mark.usefixtures("rig")
+def test_arguments_that_contradict_each_other_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(kv.errors.ConfigError, match="remove one of the two"):
+        progress(across_jobs=False, key="it")
+    with pytest.raises(kv.errors.ConfigError, match="must be True or False"):
+        progress(across_jobs="no")
+    monkeypatch.setattr(PlayedHost, "is_named", False)
+    with pytest.raises(kv.errors.ConfigError, match="no name"):
+        progress(across_jobs=True)
+    assert progress(across_jobs=True, key="it").add() == 1
+
+
+@pytest.mark.usefixtures("kv_store")
+def test_an_object_inside_a_task_needs_a_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert [progress(across_jobs=False).add() for _ in range(2)] == [1, 1]
+    monkeypatch.setattr(ray_internals, "is_worker_process", lambda: True)
+    with pytest.raises(kv.errors.ConfigError, match="Progress inside a Ray task or actor needs a key"):
+        progress(across_jobs=True)
+    assert [progress(key=trial).add() for trial in "ab"] == [1, 1]
