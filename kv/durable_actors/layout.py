@@ -40,7 +40,7 @@ from raft_actors.errors import IncompatibleVersion
 from raft_actors.kv.errors import ValueUnreadable
 from raft_actors.kv.protocol.encoded import Versioned
 
-FORMAT: Final = 3
+FORMAT: Final = 4
 """The format number that this release writes into a manifest."""
 MANIFESTS: Final = ".durable/actors/"
 UNNAMED: Final = ".unnamed/"
@@ -51,8 +51,8 @@ KEYS_AT_ONCE: Final = 2000
 """The most keys in one page of a scan, and in one commit of a staged change or of a clean-up."""
 REPLACED_MAX: Final = 32
 """The number of replaced actors that a manifest lists."""
-NO_ACTOR: Final = "-" * 32
-"""Pads the manifest's list of replaced actors. It is as long as an actor's id."""
+_NO_ACTOR: Final = "-" * 32
+"""Releases 1.x padded the manifest's list of replaced actors with this."""
 SERIALS: Final = 2**32
 """The number of values that fit into 8 hex digits. The head's serial number and its time wrap around here."""
 
@@ -144,9 +144,8 @@ class ActorManifest:
     """The records' generation."""
     initial: dict[str, str] = field(default_factory=dict)
     """The attributes that `__init__` has created, each with the fingerprint of its first value."""
-    replaced: tuple[str, ...] = (NO_ACTOR,) * REPLACED_MAX
-    """The ids of the Ray actors from which a later actor has taken the state, latest first. The tuple is padded with
-    `NO_ACTOR`, so that a full store accepts a further id."""
+    replaced: tuple[str, ...] = ()
+    """The ids of the Ray actors from which a later actor has taken the state, latest first."""
     cluster: str | None = None
     """The Ray cluster whose actor has created the state; None: it is not known."""
     job: str | None = None
@@ -181,7 +180,7 @@ class ActorManifest:
                     "1.0.0, which converts the state, or remove the state with kv.delete_durable"
                 )
             case {
-                "format": 2 | 3 as number,
+                "format": 2 | 3 | 4 as number,
                 "initial": dict(initial),
                 "class": str(class_name),
                 "version": int(version),
@@ -194,7 +193,7 @@ class ActorManifest:
                     fields_generation=fields_generation,
                     records_generation=records_generation,
                     initial=initial,
-                    replaced=value.get("replaced", (NO_ACTOR,) * REPLACED_MAX),
+                    replaced=tuple(each for each in value.get("replaced", ()) if each != _NO_ACTOR),
                     cluster=value.get("cluster"),
                     job=value.get("job"),
                     format=number,

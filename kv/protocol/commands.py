@@ -117,6 +117,8 @@ class Opcode(IntEnum):
 
     DEQUEUE = 70
     """Only within a `TRANSACT`."""
+    OVERDRAW = 71
+    """Wraps a `COMMIT` or a `TRANSACT`, which may then exceed the quota by the overdraft (kv/server/keyspace.py)."""
 
     CONFIGURE = 76
     FORGET = 77

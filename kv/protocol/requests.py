@@ -501,6 +501,12 @@ class Requests:
             request.decode = _notifying_lease(fence, NotHeld, request.decode)
         return request
 
+    def overdrawing(self, commit: StoreRequest[T], *, may_overdraw: bool) -> StoreRequest[T]:
+        """Lets a commit that writes exceed the quota by the overdraft, if it `may_overdraw`."""
+        if may_overdraw:
+            commit.data = bytes((Opcode.OVERDRAW,)) + commit.data
+        return commit
+
     def end_lease(self, lease_id: int) -> StoreRequest[bool]:
         """Request to end a lease. Its result says whether the lease was still active."""
         data = lease_commands.encode_for_lease(Opcode.END_LEASE, LeaseToken(self.group, plain(lease_id)).id)

@@ -99,6 +99,8 @@ class _Transaction:
         self._conflict_key: str | None = None
         """The key, or the prefix of the range, whose change has ended the transaction as a conflict."""
         self._has_begun = False
+        self._may_overdraw = False
+        """Whether the commit may exceed the quota by the overdraft. Only a durable actor sets this."""
         self.versions: dict[str, int] = {}
         """The new version of each changed key, set by the commit. 0 means that there was nothing to delete."""
 
@@ -329,7 +331,8 @@ class _Transaction:
         request = self._requests.commit_encoded(
             conditions + expected, self._changes, {}, read_versions, self._leases, ttls_ms=self._ttls_ms
         )
-        request = self._requests.fenced(self._with_further_writes(request), self._fence)
+        request = self._requests.overdrawing(self._with_further_writes(request), may_overdraw=self._may_overdraw)
+        request = self._requests.fenced(request, self._fence)
         with ExitStack() as acknowledging:
             for held in self._acks:
                 acknowledging.enter_context(held.acknowledging(is_alone=len(self._acks) == 1))

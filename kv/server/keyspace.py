@@ -48,6 +48,10 @@ KEY_OVERHEAD_BYTES: Final = 200
 order. `python -m tests.benchmarks.state_size` compares it with a process's growth."""
 EXPIRY_OVERHEAD_BYTES: Final = 90
 """The memory that an expiry takes beyond the copy of the key in the index."""
+OVERDRAFT_BYTES_MIN: Final = 64 * 2**20
+OVERDRAFT_DIVISOR: Final = 10
+"""The *overdraft* is 64 MiB or a tenth of the quota, whichever is more. These numbers decide the results of commands in
+old logs, so they never change."""
 
 STEP_WORK_MAX: Final = 10_000
 """The work of one step of `delete_prefix`, in the unit of `_work`."""
@@ -136,9 +140,11 @@ class Keyspace:
             quota_bytes += counted_bytes(len(key), body_bytes, expires=expires_ms > 0)
         return value_bytes, quota_bytes
 
-    def require_capacity(self, growth_bytes: int) -> None:
-        """Raises `StoreFull` if a command with this net effect would grow the state beyond the quota."""
-        if growth_bytes > 0 and self.size_bytes + growth_bytes > self.size_bytes_max:
+    def require_capacity(self, growth_bytes: int, *, may_overdraw: bool = False) -> None:
+        """Raises `StoreFull` if a command with this net effect would grow the state beyond the quota, or with
+        `may_overdraw` beyond the quota and the overdraft."""
+        overdraft_bytes = max(OVERDRAFT_BYTES_MIN, self.size_bytes_max // OVERDRAFT_DIVISOR) if may_overdraw else 0
+        if growth_bytes > 0 and self.size_bytes + growth_bytes > self.size_bytes_max + overdraft_bytes:
             raise STORE_FULL.of(
                 state_bytes=self.size_bytes, growth_bytes=growth_bytes, state_bytes_max=self.size_bytes_max
             )

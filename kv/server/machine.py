@@ -296,17 +296,17 @@ class KVMachine:
             self._keys.write(key, value, lease_id, expires_ms)
         return results.encode_number(first)
 
-    def _commit(self, command: bytes) -> bytes:
+    def _commit(self, command: bytes, *, may_overdraw: bool = False) -> bytes:
         """Applies "if all conditions hold, make these changes, otherwise those", like a Txn in etcd."""
         failed, changes = self._choose_changes(command)
         self._check_leases(changes)
         keys = self._keys
         # Far from the quota, an upper bound saves the exact sum. The quota counts the bytes of an expiring key twice.
         if keys.size_bytes + 2 * len(command) + len(changes) * _EMPTY_EXPIRING_BYTES > keys.size_bytes_max:
-            keys.require_capacity(self._growth_bytes(changes))
+            keys.require_capacity(self._growth_bytes(changes), may_overdraw=may_overdraw)
         return self._change(failed, changes)
 
-    def _transact(self, command: bytes) -> bytes:
+    def _transact(self, command: bytes, *, may_overdraw: bool = False) -> bytes:
         """Applies a commit together with additions to counters and writes to queues: all of them, or none."""
         self._limits.check_batch(len(command))
         transact = transactions.decode_transact(command)
@@ -323,10 +323,16 @@ class KVMachine:
         commands.require_count(len(keys) + len(plan.added) + len(plan.removed))
         self._check_leases(changes)
         growth_bytes = self._growth_bytes(changes) + sum(each.growth_bytes for each in sums)
-        self._keys.require_capacity(growth_bytes + self._queues.growth_bytes(plan))
+        self._keys.require_capacity(growth_bytes + self._queues.growth_bytes(plan), may_overdraw=may_overdraw)
         result = transactions.encode_transacted(self._change(None, changes), list(map(self._write_sum, sums)))
         self._apply_plan(plan)  # last: it ends the claims, which a change may name as its lease
         return result
+
+    def _overdraw(self, command: bytes) -> bytes:
+        """Applies the commit or the transaction that the command wraps, even if it exceeds the quota a little."""
+        if len(command) < 2 or command[1] not in (Opcode.COMMIT, Opcode.TRANSACT):
+            raise COMMAND_MALFORMED.of()
+        return (self._commit if command[1] == Opcode.COMMIT else self._transact)(command[1:], may_overdraw=True)
 
     def _choose_changes(self, command: bytes) -> tuple[int | None, list[Change]]:
         """Returns the index of a commit's first condition that fails, or None, and the changes of that branch."""
@@ -817,6 +823,7 @@ _DISPATCH: Final[dict[Opcode, tuple[_Handler, _Handler]]] = {
     Opcode.PUT_MANY: (KVMachine._put_many, _reject),
     Opcode.COMMIT: (KVMachine._commit, KVMachine._compare),
     Opcode.TRANSACT: (KVMachine._transact, _reject),
+    Opcode.OVERDRAW: (KVMachine._overdraw, _reject),
     Opcode.READ_AT: (_reject, KVMachine._read_at),
     Opcode.ADD: (KVMachine._add, _reject),
     Opcode.ADD_V2: (KVMachine._add, _reject),

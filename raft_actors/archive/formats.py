@@ -52,10 +52,10 @@ from raft_actors.protocol.entries import (
 
 T = TypeVar("T")
 
-ARCHIVE_FORMAT: Final = 2
+ARCHIVE_FORMAT: Final = 3
 """The format that this release writes, and the highest that it reads."""
 ARCHIVE_FORMAT_MIN: Final = 2
-"""The format of release 1.0.0, and the lowest that this release reads."""
+"""The format of releases 1.x, and the lowest that this release reads. It has the same objects and fewer commands."""
 
 MAGIC: Final = b"RAFTCOPY"
 _HEAD: Final = Struct("<8sII")  # magic, format, length of the fields

@@ -54,6 +54,8 @@ class StateCheckpoint:
 
     changes: Changes = field(default_factory=dict)
     """The changed keys of the attributes, by path (layout.py)."""
+    growth_bytes: int = 0
+    """How much larger the changes make the attributes; negative for smaller."""
     items: list[OutgoingItem] = field(default_factory=list)
     """The items from `kv.enqueue`."""
     endings: dict[str, RecordedEnding] = field(default_factory=dict)
@@ -132,7 +134,7 @@ class Committer:
         """With write-behind: when the oldest call was answered whose checkpoint is not queued yet. None: no such
         call."""
         self._is_store_full = False
-        """Whether the store had no space for the last records, so that only the calls' ids were kept
+        """Whether the store had no space for the last records, so that the calls' results were not kept
         (remembered_calls.py)."""
         self._fields_prefix = current.keys.prefix(manifest.fields_generation)
         self._records_prefix = current.keys.prefix(manifest.records_generation)
@@ -360,7 +362,7 @@ class Committer:
         with self._lock:
             self._remembered.apply(update)
             if update.endings:
-                self._is_store_full = update.reserve is not None
+                self._is_store_full = update.is_for_full_store
             self._expected_callers = min(len(self._queue), CALLS_AT_ONCE)
             for checkpoint in checkpoints:
                 self._queue.popleft().is_committed = True
@@ -377,11 +379,11 @@ class Committer:
         items = [item for each in checkpoints for item in each.items]
         endings = {call_id: ending for each in checkpoints for call_id, ending in each.endings.items()}
 
-        def write_with(update: RecordsUpdate) -> RecordsUpdate:
+        def write_with(update: RecordsUpdate, *, may_overdraw: bool = False) -> RecordsUpdate:
             records = {self._records_prefix + path: value for path, value in update.changes.items()}
             began_s = time.monotonic()
             self.current.committed_s = int(time.time())
-            write_atomically(self.current, self._area, changes | records, items)
+            write_atomically(self.current, self._area, changes | records, items, may_overdraw=may_overdraw)
             if self.current.meter.observers:
                 self.current.meter.committed(
                     CommitMeasurement(
@@ -397,12 +399,14 @@ class Committer:
 
         try:
             return write_with(self._remembered.prepare(endings, time.monotonic()))
-        # Perhaps only the record does not fit. A call that shrinks the state must succeed in a full store, so try again
-        # with only the calls' ids, in the key of fixed size that is reserved for them.
+        # Calls that do not grow the state must succeed in a full store, although their commit may take space: for the
+        # ids, a diff or staged values. So try again without the results, and let such a commit use the overdraft.
         except StoreFull:
-            if not endings or (in_reserve := self._remembered.prepare_in_reserve(endings)) is None:
+            growth_bytes = sum(each.growth_bytes for each in checkpoints) + sum(len(x.value.data) for x in items)
+            if growth_bytes > 0 and not endings:
                 raise
-            return write_with(in_reserve)
+            update = self._remembered.prepare_for_full_store(endings, time.monotonic())
+            return write_with(update, may_overdraw=growth_bytes <= 0)
 
     def _fail_all(self, failure: Exception) -> None:
         """Fails every checkpoint in the queue, for a reason that none of them has caused."""

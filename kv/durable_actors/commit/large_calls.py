@@ -25,7 +25,7 @@ def hash_of(call_id: str) -> bytes:
 
 
 def hashes_in(data: bytes) -> list[bytes]:
-    """Splits a stored value into its hashes, and leaves out the zeros that pad the value."""
+    """Splits a stored value into its hashes, and leaves out the zeros with which releases 1.x padded a reserve."""
     return [each for start in range(0, len(data), HASH_BYTES) if any(each := data[start : start + HASH_BYTES])]
 
 

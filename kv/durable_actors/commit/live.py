@@ -284,11 +284,13 @@ class LiveObject:
         return bool(changes)
 
     def take_measured(self, snapshots: ObjectSnapshots, authors: set[ActorCall]) -> Changes:
-        """Returns the changes since the last snapshot. In a recorded run, charges their cost to the authors."""
-        if not self.current.meter.is_recording:
-            return snapshots.take(self.attributes(), authors)
+        """Returns the changes since the last snapshot, and adds their growth to the next checkpoint. In a recorded run,
+        charges their cost to the authors."""
         began_s = time.perf_counter()
         changes = snapshots.take(self.attributes(), authors)
+        self.unsent.growth_bytes += snapshots.growth_bytes
+        if not self.current.meter.is_recording:
+            return changes
         cost = SnapshotCost(time.perf_counter() - began_s, {})
         try:
             cost.written = snapshots.bytes_by_attribute(changes)

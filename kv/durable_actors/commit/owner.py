@@ -54,6 +54,7 @@ from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.errors import AnswerMalformed, VersionMismatch
 from raft_actors.kv.protocol.conditions import MISSING, Condition, version_of
 from raft_actors.kv.protocol.encoded import Encoded, Versioned
+from raft_actors.kv.protocol.requests import NOTHING
 from raft_actors.retry import Backoff
 
 if TYPE_CHECKING:
@@ -249,7 +250,8 @@ class CurrentInstance:
             conditions.append(version_of(self.keys.head) == head_version)
         changes = {} if manifest is None else {self.keys.manifest: manifest.value}
         try:
-            self._commit_if(conditions, self._next_head(), changes)
+            # The manifest may list one more replaced actor, and a full store must not keep a state from loading.
+            self._commit_if(conditions, self._next_head(), changes, may_overdraw=manifest is not None)
         except OperationError as failure:
             if failure.outcome == "unknown":
                 # Note the manifest's version, as in the example of `note_attempt`. If there is no manifest and the head
@@ -266,8 +268,11 @@ class CurrentInstance:
         self._last_sent = ActorHead(instance, actor, began, (serial + 1) % SERIALS, self.committed_s)
         return self._last_sent.encode()
 
-    def _commit_if(self, conditions: list[Condition], head: str, changes: Mapping[str, Any]) -> None:
-        committed = self.store.commit(compare=conditions, then={self.keys.head: head, **changes})
+    def _commit_if(
+        self, conditions: list[Condition], head: str, changes: Mapping[str, Any], *, may_overdraw: bool = False
+    ) -> None:
+        commit = self.store._requests.commit(conditions, {self.keys.head: head, **changes}, NOTHING)
+        committed = self.store._calls.wait(self.store._requests.overdrawing(commit, may_overdraw=may_overdraw))
         if not committed.held:
             raise HeadChanged
         self._last_applied = Versioned(head, committed.versions[self.keys.head])
@@ -299,8 +304,11 @@ class CurrentInstance:
         (outage := outage or OutageWait(self._settings.store)).pause(failure)
         return outage
 
-    def write(self, changes: Mapping[str, Any], items: Sequence[OutgoingItem] = ()) -> None:
+    def write(
+        self, changes: Mapping[str, Any], items: Sequence[OutgoingItem] = (), *, may_overdraw: bool = False
+    ) -> None:
         """Commits the changes and the queue items, provided that the head is still this instance's last write.
+        `may_overdraw`: whether the commit may exceed the store's quota by the overdraft.
 
         Once the commit may have been sent, this method waits through any outage to learn the outcome. Raises
         `HeadChanged`, or an `OperationError` after which the commit is known not to be applied."""
@@ -309,9 +317,9 @@ class CurrentInstance:
             head = self._next_head()
             try:
                 if items or Expiring in map(type, changes.values()):
-                    self._transact(head, changes, items)
+                    self._transact(head, changes, items, may_overdraw=may_overdraw)
                 else:
-                    self._commit_if(self._if_head_unchanged(), head, changes)
+                    self._commit_if(self._if_head_unchanged(), head, changes, may_overdraw=may_overdraw)
                 self.last_op_id = LAST_OP_ID.get()
             except OperationError as failure:
                 self.last_op_id = LAST_OP_ID.get()
@@ -325,10 +333,13 @@ class CurrentInstance:
     def _if_head_unchanged(self) -> list[Condition]:
         return [version_of(self.keys.head) == self._last_applied.version]
 
-    def _transact(self, head: str, changes: Mapping[str, Any], items: Sequence[OutgoingItem]) -> None:
+    def _transact(
+        self, head: str, changes: Mapping[str, Any], items: Sequence[OutgoingItem], *, may_overdraw: bool
+    ) -> None:
         """Commits through a transaction, because `store.commit` takes neither queue items nor expiring values."""
         try:
             with self.store.transaction() as transaction:
+                transaction._may_overdraw = may_overdraw
                 transaction.put(self.keys.head, head, if_version=self._last_applied.version)
                 for key, value in changes.items():
                     if value is MISSING:

@@ -8,7 +8,8 @@ A call is remembered in up to three places of the key prefix that is called the 
 
 - A *record* is a key with the endings of calls that were committed together, in the same commit as their changes. A
   result above 256 bytes has separate keys, so that it can be dropped before its record (`keep_bytes`).
-- If the store is too full for a record, only the hash of the call's id is kept, in the *reserve*, a key of fixed size.
+- If the store is too full for a record, only the hash of the call's id is kept, in the *reserve*. That key is
+  first written then, and holds the last `RESERVE_CALLS` hashes.
 - A call whose result Ray may have to rebuild days later also leaves its hash in `LargeCalls` (large_calls.py).
 
 Each commit removes old records, as long as `keep_calls` calls remain. But a record stays for at least
@@ -28,7 +29,7 @@ from dataclasses import dataclass, field, replace
 from itertools import chain, islice, pairwise
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.commit.large_calls import HASH_BYTES, LargeCalls, hash_of, hashes_in
+from raft_actors.kv.durable_actors.commit.large_calls import LargeCalls, hash_of, hashes_in
 from raft_actors.kv.durable_actors.commit.owner import Expiring
 from raft_actors.kv.durable_actors.layout import LARGE_CALLS, RESERVE, RESULTS, CallsRecord, Changes, RecordedEnding
 from raft_actors.kv.durable_actors.settings import DurableSettings
@@ -48,7 +49,6 @@ EARLY_KEEP_FACTOR: Final = 10
 """With write-behind, `keep_calls` calls may take only two seconds, and Ray can retry later than that. So up to this
 many times as many calls are kept while they are younger than `EARLY_KEEP_S`."""
 RESERVE_CALLS: Final = 1024
-EMPTY_RESERVE: Final = bytes(RESERVE_CALLS * HASH_BYTES)
 
 
 @dataclass(slots=True)
@@ -65,6 +65,7 @@ class RecordsUpdate:
     """The endings whose separately stored results the commit removes."""
     reserve: dict[bytes, RecordedEnding] | None = None
     """The new content of the reserve, if the endings go there instead of into records."""
+    is_for_full_store: bool = False
     large_calls: Changes = field(default_factory=dict)
     """The part of `changes` that `LargeCalls` has prepared."""
 
@@ -159,9 +160,9 @@ class RememberedCalls:
             for path in stored
             if path.startswith(RESULTS) and not path.startswith(LARGE_CALLS) and path not in used
         }
-        """What the start has to write, by path: the removal of results that no record uses, and a missing reserve."""
-        if RESERVE not in stored:
-            self.repairs[RESERVE] = EMPTY_RESERVE
+        """What the start has to write, by path: it removes results that no record uses, and a reserve's padding."""
+        if stored.get(RESERVE, b"") != (hashes := b"".join(self._reserve)):
+            self.repairs[RESERVE] = hashes or MISSING
 
     def find(self, call_id: str) -> RecordedEnding | None:
         """Returns the ending of the call with this id, or None. If only a hash is known, the ending has no result."""
@@ -257,29 +258,28 @@ class RememberedCalls:
                 size_bytes -= self._separate_results[ending]
         update.changes.update({path: MISSING for ending in update.dropped for path in ending.paths})
 
-    def prepare_in_reserve(self, endings: Mapping[str, RecordedEnding]) -> RecordsUpdate | None:
-        """For a full store: returns an update that only writes the ids' hashes into the reserve, and so needs no space.
-        Returns None if the calls are too many, or if one is a generator's, whose count of items the reserve cannot
-        hold."""
-        if any(ending.item_count is not None for ending in endings.values()):
-            return None
+    def prepare_for_full_store(self, endings: Mapping[str, RecordedEnding], now_s: float) -> RecordsUpdate:
+        """Returns an update that takes little space: it only writes the ids' hashes into the reserve. If the calls are
+        too many, or one is a generator's, whose count of items the reserve cannot hold, the update has records without
+        results instead."""
+        bare = {each: replace(ending, data=None) for each, ending in endings.items()}
         # Open calls that are in the reserve become its newest entries, so they are not pushed out. The other open calls
         # are not added: after a restart, their partial records say more than a hash does.
         newest = {
             hash_of(each): ending for each, ending in self._open_endings.items() if hash_of(each) in self._reserve
         }
         # An open resumable call is left out. A restart takes a hash for a finished call, and would not resume it.
-        newest |= {hash_of(each): replace(x, data=None) for each, x in endings.items() if not x.is_resumable}
-        if len(newest) > RESERVE_CALLS // 2:
-            return None
+        newest |= {hash_of(each): ending for each, ending in bare.items() if not ending.is_resumable}
+        if len(newest) > RESERVE_CALLS // 2 or any(ending.item_count is not None for ending in bare.values()):
+            return replace(self.prepare(bare, now_s), is_for_full_store=True)
         older = [(each, ending) for each, ending in self._reserve.items() if each not in newest]
         reserve = dict([*older, *newest.items()][-RESERVE_CALLS:])
-        return RecordsUpdate({RESERVE: b"".join(reserve).ljust(len(EMPTY_RESERVE), b"\0")}, endings, reserve=reserve)
+        return RecordsUpdate({RESERVE: b"".join(reserve) or MISSING}, endings, reserve=reserve, is_for_full_store=True)
 
     # -- after the commit ---------------------------------------------------------------------------------------------
 
     def apply(self, update: RecordsUpdate) -> None:
-        """Updates the memory, after the result of `prepare` or `prepare_in_reserve` has been committed."""
+        """Updates the memory, after the result of `prepare` or `prepare_for_full_store` has been committed."""
         for ending in update.dropped:
             self._separate_bytes -= self._separate_results.pop(ending)
             ending.data, ending.paths = None, ()

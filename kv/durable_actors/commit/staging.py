@@ -111,28 +111,31 @@ def _size_bytes(value: Any) -> int:
 
 
 def write_atomically(
-    current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[OutgoingItem] = ()
+    current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[OutgoingItem], *, may_overdraw: bool
 ) -> None:
     """Commits changes of any size and the queue items, all or nothing, provided that this process still owns the state.
-    Raises `HeadChanged`, or an `OperationError` after which the change has not taken effect."""
+    `may_overdraw`: see `CurrentInstance.write`. Raises `HeadChanged`, or an `OperationError` after which the change has
+    not taken effect."""
     if probing.probe is not None:
         probing.probe.before_commit()
-    _write(current, area, changes, items)
+    _write(current, area, changes, items, may_overdraw=may_overdraw)
     if probing.probe is not None:
         probing.probe.after_commit()
 
 
-def _write(current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[OutgoingItem]) -> None:
+def _write(
+    current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[OutgoingItem], *, may_overdraw: bool
+) -> None:
     """Tries a single commit, and stages the change if that commit is too large."""
     if len(changes) + len(items) <= COMMIT_KEYS_MAX:
         try:
-            current.write(changes, items)
+            current.write(changes, items, may_overdraw=may_overdraw)
         except SizeLimitExceeded as rejection:
             if rejection.code != BATCH_TOO_LARGE.code:
                 raise
         else:
             return
-    staged = _commit_staged(current, area, changes, items)
+    staged = _commit_staged(current, area, changes, items, may_overdraw=may_overdraw)
     outage = OutageWait(current.store.group)
     for step in area.remaining_steps(staged):
         while not _try_write(current, step, outage):
@@ -140,7 +143,7 @@ def _write(current: CurrentInstance, area: StagingArea, changes: Changes, items:
 
 
 def _commit_staged(
-    current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[OutgoingItem]
+    current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[OutgoingItem], *, may_overdraw: bool
 ) -> Changes:
     """Steps 1 and 2. Returns the staged keys."""
     removals = [key for key, value in changes.items() if value is MISSING]
@@ -156,9 +159,9 @@ def _commit_staged(
     written: list[str] = []
     try:
         for step in steps:
-            current.write(step)
+            current.write(step, may_overdraw=may_overdraw)
             written += step
-        current.write({**last, **early_removals, **manifest, area.marker: True}, items)
+        current.write({**last, **early_removals, **manifest, area.marker: True}, items, may_overdraw=may_overdraw)
     except OUTAGES:  # nothing more is written before the next load, which removes the staged keys
         raise
     except OperationError:

@@ -27,7 +27,6 @@ from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.inspection import read_generation
 from raft_actors.kv.durable_actors.layout import (
     KEYS_AT_ONCE,
-    NO_ACTOR,
     REPLACED_MAX,
     ActorHead,
     ActorKeys,
@@ -129,9 +128,9 @@ class Loader:
         actor must end instead of taking the state back. So the manifest lists the last `REPLACED_MAX` replaced actors,
         and an actor that finds itself there ends."""
         if manifest is not None:
-            # Once the list is full, and so has no `NO_ACTOR` left, this actor may have been pushed out of it. A
-            # restarted actor then ends too, unless the owner is dead.
-            may_be_unlisted = NO_ACTOR not in manifest.replaced and self.host.is_restarted()
+            # Once the list is full, this actor may have been pushed out of it. A restarted actor then ends too, unless
+            # the owner is dead.
+            may_be_unlisted = len(manifest.replaced) >= REPLACED_MAX and self.host.is_restarted()
             if self.host.actor_id in manifest.replaced or (may_be_unlisted and not self.host.is_dead(owner.actor)):
                 self.current.yield_to(owner)
         if self.host.is_other_tenant(owner.actor):
@@ -179,11 +178,9 @@ class Loader:
             records_generation=new_generation(),
             cluster=self.host.cluster,
         )
-        # Put the predecessor at the front of the replaced actors, and take this actor out. The length stays the same.
-        replaced = [
-            each for each in (admission.predecessor, *manifest.replaced) if each not in (None, self.host.actor_id)
-        ]
-        manifest = replace(manifest, replaced=(*replaced, NO_ACTOR)[:REPLACED_MAX])
+        # Put the predecessor at the front of the replaced actors, and take this actor out.
+        replaced = [x for x in (admission.predecessor, *manifest.replaced) if x and x != self.host.actor_id]
+        manifest = replace(manifest, replaced=tuple(replaced[:REPLACED_MAX]))
         if found is not None and old is not None and manifest.replaced != old.replaced:
             found = replace(found, value=found.value | {"replaced": manifest.replaced})
         self.current.committed_s = admission.committed_s

@@ -354,7 +354,8 @@ class ObjectBuilder:
             if writes:
                 area = StagingArea(keys, manifest.fields_generation)
                 began_s, costs = time.monotonic(), [] if live.unsent.cost is None else [live.unsent.cost]
-                write_atomically(self.current, area, writes, unsent.items if unsent else ())
+                may_overdraw = stored.exists and live.unsent.growth_bytes <= 0
+                write_atomically(self.current, area, writes, unsent.items if unsent else (), may_overdraw=may_overdraw)
                 took_s, size_bytes = time.monotonic() - began_s, stored_bytes(changes.values())
                 self.meter.committed(CommitMeasurement(took_s, size_bytes, 0, None, costs, self.current.last_op_id))
         except StoreFull:
@@ -363,10 +364,9 @@ class ObjectBuilder:
             # default, and the next start might compute another one.
             if must_write_manifest or has_new_fields:
                 raise
-            # Raise the format number now, before a call writes what an earlier release would misread, and name
-            # the job if the manifest has room for one. The manifest keeps its size, so the full store accepts this.
-            if (same_size := replace(manifest, job=old.job and manifest.job)) != old:
-                self.current.write({keys.manifest: same_size.encode()})
+            # Name the job and raise the format number now, before a call writes what an earlier release would misread.
+            if manifest != old:
+                self.current.write({keys.manifest: manifest.encode()}, may_overdraw=True)
             return changes
         if update is not None:
             calls.apply(update)

@@ -9,12 +9,11 @@ opcodes, or the raw bytes of a large buffer. A large pickle with many small buff
 (packing.py): the buffers, the *outline* around them, and the lengths that join both again. So a path has one of three
 values (docs/internals/formats.md#durable-actors):
 
-    b"..."                                                                       a small pickle
-    ["9f2c...", "07ab..."]                                                       the names of a large pickle's chunks
-    {"outline": [...], "lengths": [...], "buffers": [...], "padding": b"..."}    a divided pickle
+    b"..."                                                    a small pickle
+    ["9f2c...", "07ab..."]                                    the names of a large pickle's chunks
+    {"outline": [...], "lengths": [...], "buffers": [...]}    a divided pickle
 
-`ChunkedValues` handles the small pickles itself, and has a `_LargeValue` for each other path. Several rules below serve
-one promise: a write that shrinks a pickle must not grow the store, because a full store would reject the write.
+`ChunkedValues` handles the small pickles itself, and has a `_LargeValue` for each other path.
 """
 
 from __future__ import annotations
@@ -43,10 +42,6 @@ DIVIDED_MARGIN: Final = 1.25
 """A divided pickle may miss the limits of packing.py by this factor, because a change of form writes all chunks."""
 WRITES_BETWEEN_SEARCHES: Final = 32
 """Whether to divide a pickle is decided again after so many writes, or when its frames have doubled."""
-PADDING_BYTES_MAX: Final = 32 * 1024
-"""The most zeros that are stored with a divided pickle, to keep space for its later writes."""
-KEY_COST_BYTES: Final = 1024
-"""More than the store's quota counts for the key of a chunk."""
 
 
 def split(data: bytes) -> list[bytes]:
@@ -66,8 +61,8 @@ def sizes_by_path(stored: Mapping[str, Any]) -> dict[str, int]:
     for path, value in stored.items():
         if value is not MISSING and not path.startswith(CHUNKS):
             names = chunk_names(value)
-            at_path = [*names, value["padding"]] if type(value) is dict else names or [value]
-            sizes[path] = sum(map(len, at_path)) + sum(len(stored.get(CHUNKS + x, b"")) for x in set(names))
+            chunk_bytes = sum(len(stored.get(CHUNKS + name, b"")) for name in set(names))
+            sizes[path] = sum(map(len, names or [value])) + chunk_bytes
     return sizes
 
 
@@ -125,8 +120,8 @@ class _LargeValue:
         """Whether the stored pickle is divided."""
         self._divided: DividedPickle | None = None
         """The division of the last write, which speeds up the next division. None after a read."""
-        self._size_bytes = self._padding_bytes = 0
-        """The sizes of the stored pickle when it is joined, and of its padding."""
+        self._size_bytes = 0
+        """The size of the stored pickle when it is joined."""
         self._frame_bytes_at_decision = self._writes_since_decision = 0
         """The size of the frames when `_divide` last decided on the form, and the writes since then."""
 
@@ -143,7 +138,7 @@ class _LargeValue:
 
         self._packs = [self._by_piece[id(data[name])][0] for name in value["buffers"]]
         joined = join_parts(*(b"".join([data[name] for name in value[part]]) for part in PARTS))
-        self._size_bytes, self._padding_bytes = len(joined), len(value["padding"])
+        self._size_bytes = len(joined)
         self.is_divided = True
         return [joined]
 
@@ -151,7 +146,6 @@ class _LargeValue:
         """Adds the changes that replace the stored pickle: the new chunks, the path, the removal of unused chunks."""
         writer = _ChunkWriter(self._path, self._by_piece, changes)
         old_bytes, self._size_bytes = self._size_bytes, sum(map(len, pieces))
-        may_grow = self._size_bytes > old_bytes or not self.is_divided
         self._divided = divided = self._divide(pieces, self._size_bytes - old_bytes)
         self.is_divided = divided is not None
         value: Any
@@ -165,23 +159,8 @@ class _LargeValue:
             value = {part: [chunk.name for chunk in chunks] for part, chunks in parts}
         old = self.sizes
         self.sizes = {name: old.get(name) or len(changes[CHUNKS + name]) for name in chunk_names(value)}
-        if divided is not None:
-            value["padding"] = self._padding(old, may_grow=may_grow)
         changes[self._path], self._by_piece = value, writer.by_piece
         changes.update({CHUNKS + name: MISSING for name in old if name not in self.sizes})
-
-    def _padding(self, old_sizes: dict[str, int], *, may_grow: bool) -> bytes:
-        """Returns the zeros to store with a divided pickle. `old_sizes`: of the chunks before this write.
-
-        The removal of an item can make the chunks larger, because a shorter outline may compress worse. A full store
-        must still accept that write. So a write that `may_grow` reserves space with zeros, say 4,096. If a later
-        removal makes the chunks 300 bytes larger, that write stores only 3,796 zeros, and the sum stays the same."""
-        compressed_bytes = sum(size for name, size in self.sizes.items() if name.startswith(COMPRESSED))
-        wanted = min(4 * KEY_COST_BYTES + compressed_bytes // 8, PADDING_BYTES_MAX)
-        growth = sum(self.sizes.values()) - sum(old_sizes.values())
-        growth += KEY_COST_BYTES * max(0, len(self.sizes) - len(old_sizes))
-        self._padding_bytes = wanted if may_grow else max(0, min(wanted, self._padding_bytes - growth))
-        return bytes(self._padding_bytes)
 
     def _divide(self, pieces: Pieces, growth_bytes: int) -> DividedPickle | None:
         """Returns the divided pickle, or None if the value is better stored as it is.

@@ -39,7 +39,7 @@ from raft_actors.kv.durable_actors.state.losses import ENTRIES_MAX, LossCheck, w
 from raft_actors.kv.durable_actors.state.pages import BULK_ENTRIES_MIN, EntryKeys
 from raft_actors.kv.durable_actors.state.parts import saved_parts
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
-from raft_actors.kv.durable_actors.state.pieces import Pieces, same_bytes
+from raft_actors.kv.durable_actors.state.pieces import Pieces, same_bytes, size_of
 from raft_actors.kv.durable_actors.state.primitives import Author
 from raft_actors.kv.durable_actors.state.references import SavedReference
 from raft_actors.kv.durable_actors.state.unsaveable import Unsaveable, cannot_be_saved
@@ -63,6 +63,10 @@ class _SavedEntry:
     """The key as JSON."""
     pieces: Pieces
     """The encoded value."""
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.key_text) + size_of(self.pieces)
 
 
 @dataclass(slots=True)
@@ -217,11 +221,14 @@ class TableEntries:
             warn_of_losses(islice(entries, ENTRIES_MAX), self._codec.actor)
         return comparison
 
-    def apply(self, comparison: Comparison, changes: Changes) -> None:
-        """Adds the changes for the result of `compare`, and for the removed entries."""
+    def apply(self, comparison: Comparison, changes: Changes) -> int:
+        """Adds the changes for the result of `compare`, and for the removed entries. Returns by how many bytes the
+        table has grown."""
+        growth_bytes = 0
         for key in self._uses.removed:
             if (saved := self._saved.pop(key, None)) is not None:
                 self._stored.remove(saved.number, changes)
+                growth_bytes -= saved.size_bytes
             self._keep_references(key, [])
         self._uses.removed.clear()
         for key, references in comparison.references.items():
@@ -232,10 +239,14 @@ class TableEntries:
             if (saved := self._saved.get(key)) is None:
                 saved = self._saved[key] = _SavedEntry(self._next_number, json.dumps(key).encode(), pieces)
                 self._next_number += 1
+                growth_bytes += saved.size_bytes
+            else:
+                growth_bytes += size_of(pieces) - size_of(saved.pieces)
             saved.pieces = pieces
             stored = [saved.key_text + b"\n", *pieces]
             self._stored.put(saved.number, stored, changes, is_bulk=is_bulk and saved.number >= first_new)
         self._stored.flush(changes)
+        return growth_bytes
 
     def _keep_references(self, key: Any, references: list[SavedReference]) -> None:
         self._references.pop(key, None)
@@ -320,13 +331,15 @@ class TableEntries:
         has_own = kind is TypeKind.DATA_FRAME or (kind is TypeKind.PRIMITIVE and self._codec.primitives.follows(value))
         return sum(cpython.outside_references(references, key) for key in references) != int(has_own)
 
-    def remove(self, changes: Changes) -> None:
-        """Adds the changes that remove all entries. The table is no longer part of the state, but stays usable."""
+    def remove(self, changes: Changes) -> int:
+        """Adds the changes that remove all entries, and returns the growth, which is negative. The table is no longer
+        part of the state, but stays usable."""
         for saved in self._saved.values():
             self._stored.remove(saved.number, changes)
         self._stored.flush(changes)
         if self.table._uses is self._new_uses:
             self.table._uses = None
+        return -sum(saved.size_bytes for saved in self._saved.values())
 
 
 def _split_off_key(stored: Pieces) -> tuple[bytes, Pieces]:

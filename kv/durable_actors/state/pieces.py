@@ -88,6 +88,10 @@ def frame_start(piece: bytes) -> int | None:
     return None if start < 0 else start
 
 
+def size_of(pieces: Pieces) -> int:
+    return sum(map(len, pieces))
+
+
 def same_bytes(first: Pieces, second: Pieces | None) -> bool:
     """Whether the concatenations are equal. A pickle that was read from the store is cut in other places."""
     if second is None or first == second:

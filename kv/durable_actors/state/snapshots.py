@@ -41,7 +41,7 @@ from raft_actors.kv.durable_actors.state.in_place import InPlaceLoad
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.losses import LossCheck, warn_of_losses
 from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec
-from raft_actors.kv.durable_actors.state.pieces import Pieces, same_bytes
+from raft_actors.kv.durable_actors.state.pieces import Pieces, same_bytes, size_of
 from raft_actors.kv.durable_actors.state.primitives import Author
 from raft_actors.kv.durable_actors.state.references import SavedReference
 from raft_actors.kv.durable_actors.state.resources import holds_only_resources
@@ -101,6 +101,9 @@ class ObjectSnapshots:
         """The `ObjectRef`s in the attributes. This list only keeps their outcomes alive (references.py)."""
         self.pickled_bytes = 0
         """How much the last snapshot had to pickle or compare outside tables."""
+        self.growth_bytes = 0
+        """How much larger the last snapshot has found the state; negative for smaller. This counts the pickles, and not
+        the form in which they are stored. A full store accepts changes without growth (commit/committer.py)."""
         self._slow_count = 0
         """How many snapshots in a row were slow."""
         self._loss_check = LossCheck()
@@ -187,6 +190,7 @@ class ObjectSnapshots:
     ) -> Changes:
         """Returns the changes since the last snapshot, by path. `authors`: the calls that have run since then. Raises
         `TypeMismatch`, and then the last snapshot stays as it was. `is_trial`: the changes will not be committed."""
+        self.growth_bytes = 0
         if (numbers := self._replaced_numbers(attributes)) is not None:
             compared = _compare_entries(self._tables)
             if not self._codec.has_nested_tables:  # or else an attribute's table may be an entry too
@@ -210,14 +214,14 @@ class ObjectSnapshots:
             names = [name for name in reversed(pickles) if name in attributes]
             warn_of_losses([(f"{self._class_name}.{name}", attributes[name]) for name in names], self._codec.actor)
         for key in self._tables.keys() - tables.keys():
-            self._tables[key].remove(changes)
+            self.growth_bytes += self._tables[key].remove(changes)
         self._tables, self._is_restart, self._references = tables, False, references
         self._stored_tables.clear()
         # The shortcut for numbers updates neither aliases nor tracked containers. Even a state of scalars can have such
         # a container, if a scalar's bytes look like a reference to the container (diffs/tracking.py).
         is_simple = not (aliases or self._containers.holders) and _CONSTANT.issuperset(map(type, attributes.values()))
         self._simple_values = list(attributes.values()) if is_simple else None
-        _save_entries(compared, authors, changes)
+        self._save_entries(compared, authors, changes)
         for entries, _ in compared:
             entries.aliased.clear()
         for alias in aliases:
@@ -289,10 +293,11 @@ class ObjectSnapshots:
         changes: Changes = {}
         for name in names:
             if (pieces := [pickle.dumps(attributes[name], pickle.HIGHEST_PROTOCOL)]) != self._pickles[name]:
+                self.growth_bytes += size_of(pieces) - size_of(self._pickles[name])
                 self._pickles[name] = pieces
                 self._chunks.put(ATTRIBUTES + name, pieces, changes)
         self._simple_values = list(attributes.values())
-        _save_entries(compared, authors, changes)
+        self._save_entries(compared, authors, changes)
         return changes
 
     def _dump(
@@ -356,13 +361,22 @@ class ObjectSnapshots:
                 pickles[name] = old  # the chunks keep these pieces in memory anyway
             elif not same_bytes(pieces, old):
                 self._chunks.put(ATTRIBUTES + name, pieces, changes)
+                self.growth_bytes += size_of(pieces) - size_of(old or [])
         for name in self._pickles.keys() - pickles.keys():
             self._chunks.remove(ATTRIBUTES + name, changes)
-        has_new_holders, holders = self._containers.save(changes), self._containers.holders
+            self.growth_bytes -= size_of(self._pickles[name])
+        old_holders = self._containers.holders
+        self.growth_bytes += self._containers.save(changes)
+        has_new_holders = (holders := self._containers.holders) != old_holders
         if has_new_holders or self._index is None or names != self.names or list(pickles) != list(self._pickles):
             self._index = json.dumps([names, list(pickles), *([holders] if holders else [])]).encode()
             self._chunks.put(INDEX, [self._index], changes)
         self._pickles, self.names = pickles, names
+
+    def _save_entries(self, compared: _Compared, authors: Collection[Author], changes: Changes) -> None:
+        for entries, comparison in compared:
+            self.growth_bytes += entries.apply(comparison, changes)
+            entries.watch(comparison.shared, authors)
 
     def _warn_if_slow(self, seconds: float) -> None:
         if self._slow_count >= SLOW_COUNT or not self._pickles:
@@ -370,8 +384,7 @@ class ObjectSnapshots:
         self._slow_count = self._slow_count + 1 if seconds > SLOW_S else 0
         if self._slow_count == SLOW_COUNT:
             size_bytes, name = max(
-                (sum(map(len, pieces)) + self._containers.size_bytes(name), name)
-                for name, pieces in self._pickles.items()
+                (size_of(pieces) + self._containers.size_bytes(name), name) for name, pieces in self._pickles.items()
             )
             warn_once(
                 "each save of %s spends %.0f ms on pickling and comparing its attributes, of which %s is the largest "
@@ -387,12 +400,6 @@ def _compare_entries(tables: Mapping[int, TableEntries]) -> _Compared:
     return [(entries, entries.compare()) for entries in tables.values() if entries.collect_uses()]
 
 
-def _save_entries(compared: _Compared, authors: Collection[Author], changes: Changes) -> None:
-    for entries, comparison in compared:
-        entries.apply(comparison, changes)
-        entries.watch(comparison.shared, authors)
-
-
 def _size_class(pieces: list[bytes]) -> int:
     """Returns the rank by which pickles are sorted. It grows only when a size doubles, so the order rarely changes."""
-    return (sum(map(len, pieces)) // SMALL_BYTES).bit_length()
+    return (size_of(pieces) // SMALL_BYTES).bit_length()

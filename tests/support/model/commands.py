@@ -200,4 +200,6 @@ class RandomCommands:
             transact = transact._replace(dequeues=[dequeue] * rng.randrange(2))
         command = transactions.encode_transact(transact, limits=LIMITS)
         fence = rng.choice((self._contender(NameKind.SEMAPHORE), self._claim_id()))
-        return leases.encode_fenced(fence, command) if rng.random() < 0.3 else command
+        if (draw := rng.random()) > 0.8:
+            return bytes((commands.Opcode.OVERDRAW,)) + command
+        return leases.encode_fenced(fence, command) if draw < 0.3 else command

@@ -103,6 +103,7 @@ class Model:
 
     def judge(self, command: bytes, result: bytes) -> None:
         """Applies the command that the store has applied with this result. Raises `Disagreement`."""
+        command = command.removeprefix(bytes((Opcode.OVERDRAW,)))  # the model counts no bytes, so it has no quota
         opcode = Opcode(command[0])
         if opcode is Opcode.FENCED:
             opcode = Opcode(leases.decode_fenced(command)[1][0])

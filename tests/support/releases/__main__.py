@@ -15,6 +15,7 @@ import ray
 from packaging.version import Version
 
 from raft_actors import kv
+from raft_actors.cluster.caller.lifecycle import member_rows
 from tests.support.releases import FOLDER, NAME, ReleaseData, guests
 from tests.support.releases.replay import format_numbers, histories, outcomes, vocabulary
 from tests.support.releases.workload import Workload
@@ -47,8 +48,9 @@ def second_generation(live: ReleaseData, kept: ReleaseData) -> tuple[int, str]:
     store.flush()
     (member,) = kv.status(NAME).members
     assert member.pid is not None
-    assert member.last_applied is not None
-    assert member.state_hash is not None
+    # The index must come in one answer with its hash. `last_applied` is the peer's, and leases are being renewed.
+    server = member_rows(NAME, 60)[0].server
+    assert server is not None
     store.flush()
     os.kill(member.pid, signal.SIGSTOP)  # its files are now as a crash would leave them
     try:
@@ -58,7 +60,7 @@ def second_generation(live: ReleaseData, kept: ReleaseData) -> tuple[int, str]:
         os.kill(member.pid, signal.SIGCONT)
     workload.close()
     kv.shutdown(NAME)
-    return member.last_applied, member.state_hash
+    return server["applied_index"], server["state_hash"]
 
 
 def start(live: ReleaseData) -> kv.Client:

@@ -81,6 +81,10 @@ class Workload:
         store.set_quota(1)  # not the present size: a key that expires meanwhile would make room
         with suppress(kv.StoreFull):
             store.put(f"{prefix}gone/refused", 1)
+        with store.transaction() as transaction:
+            transaction._may_overdraw = True  # as in a durable actor's commit
+            transaction.put(f"{prefix}gone/overdrawn", 1)
+        store.delete(f"{prefix}gone/overdrawn")
         store.set_quota(2**29)
 
     def _locks(self, prefix: str) -> None:

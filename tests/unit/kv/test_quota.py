@@ -22,9 +22,10 @@ from raft_actors.kv.cli.main import cli
 from raft_actors.kv.cli.options import Common
 from raft_actors.kv.protocol import commands, results
 from raft_actors.kv.server.actor import KVServer
+from raft_actors.kv.server.keyspace import counted_bytes
 from tests.benchmarks import state_size
 from tests.support.kv.clocks import Clocks
-from tests.support.kv.store import Store
+from tests.support.kv.store import GENEROUS, Store, to_encoded
 from tests.support.kv.watched import WatchedServers
 
 Call = Callable[[kv.Client], Any]
@@ -158,6 +159,22 @@ class TestAFullStore:
         store.set_quota(10_000)
         work()
         assert store.get("result") == 1
+
+    @pytest.mark.parametrize(("quota_bytes", "overdraft_bytes"), [(1, 64 * 2**20), (10**9, 10**8)])
+    def test_only_a_command_that_asks_gets_the_overdraft(self, quota_bytes: int, overdraft_bytes: int) -> None:
+        one, overdraw = Store(), bytes((commands.Opcode.OVERDRAW,))
+        commit = commands.encode_commit((), {"k": to_encoded(b"")}, {}, limits=GENEROUS)
+        one.apply(commands.encode_quota(quota_bytes))
+        limit_bytes = quota_bytes + overdraft_bytes - counted_bytes(1, 0)
+        for command, size_bytes in ((commit, limit_bytes), (overdraw + commit, limit_bytes + 1)):
+            one.machine._keys.size_bytes = size_bytes
+            with pytest.raises(kv.StoreFull, match=f"quota of {quota_bytes:,}:"):
+                results.decode_committed(one.apply(command), ["k"], ())
+        one.machine._keys.size_bytes = limit_bytes
+        assert results.decode_committed(one.apply(overdraw + commit), ["k"], ()).held
+        for wrapped in (b"", overdraw + commit, commands.encode_quota(1)):
+            with pytest.raises(kv.InvalidArgument):
+                results.decode_committed(one.apply(overdraw + wrapped), ["k"], ())
 
 
 class TestTheQuotaIsState:

@@ -37,9 +37,10 @@ from raft_actors.kv.durable_actors.state.diffs.edits import (
     count_shifts,
     find_edits,
 )
-from raft_actors.kv.durable_actors.state.diffs.journal import DiffJournal, page_path
+from raft_actors.kv.durable_actors.state.diffs.journal import DiffJournal, page_path, spare_bytes
 from raft_actors.kv.durable_actors.state.diffs.numbers import NUMBERS, pickle_built_in
 from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec
+from raft_actors.kv.durable_actors.state.pieces import size_of
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.protocol.pickles import Finder
 
@@ -229,8 +230,9 @@ class TrackedContainer:
             shifts=shifts,
         )
 
-    def _compaction(self, columns: list[list[Any]], growth_bytes: int = 0) -> ContainerUpdate:
-        """Returns an update with a new base. Raises `NotDiffable` if the container is compacted too often."""
+    def _compaction(self, columns: list[list[Any]], growth_bytes: int | None = None) -> ContainerUpdate:
+        """Returns an update with a new base. `growth_bytes`: None if the changed items are not known. Raises
+        `NotDiffable` if the container is compacted too often."""
         if self._compaction_debt + COMPACTION_DEBT > DEBT_MAX:
             raise NotDiffable
         census = take_census(columns)
@@ -238,6 +240,8 @@ class TrackedContainer:
         pickled = self._codec.dump([base])
         self._codec.require_loadable(pickled, [base], is_whole=True)
         pieces = pickled.values.pop()
+        if growth_bytes is None:  # a first base gets a margin, for the reason that `remove` gives
+            growth_bytes = size_of(pieces) - (self.journal.stored_bytes or spare_bytes(size_of(pieces)))
         return ContainerUpdate(self, columns, census, pickled=pickled, base=pieces, growth_bytes=growth_bytes)
 
     # -- saving -------------------------------------------------------------------------------------------------------
@@ -248,9 +252,8 @@ class TrackedContainer:
         self._count_unchanged(has_changed=update.columns is not self._columns)
         self._columns, self._stored_base, self._open_dump = update.columns, b"", update.pickled or self._open_dump
         if update.base is not None:
-            is_first = not self.journal.base_bytes
             self._chunks.put(self.path, update.base, changes)
-            self.journal.reset(sum(map(len, update.base)), changes, may_grow=is_first or update.growth_bytes > 0)
+            self.journal.reset(size_of(update.base), changes)
             self._reset_census(update.added)
             self._shape, self._shifts = _shape_of(self.live), 0
             self._is_base_due, self._has_base_pickler, self._has_stored_order = False, True, True
@@ -263,9 +266,12 @@ class TrackedContainer:
             self._shifts += update.shifts
             self._compaction_debt = max(self._compaction_debt - 1, 0)
 
-    def remove(self, changes: Changes) -> None:
+    def remove(self, changes: Changes) -> int:
+        """Returns the growth, which is negative. It has a margin: the container may move into its attribute's pickle,
+        where the same items can take a few more bytes, and a full store must not take that for growth."""
         self._chunks.remove(self.path, changes)
         self.journal.remove(changes)
+        return -self.journal.stored_bytes - spare_bytes(self.journal.base_bytes)
 
     def _count_unchanged(self, *, has_changed: bool) -> None:
         self._unchanged_count += 1

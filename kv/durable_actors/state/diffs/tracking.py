@@ -136,7 +136,7 @@ class TrackedContainers:
         size_bytes = new_bytes + self.size_bytes()
         has_doubled = size_bytes > 2 * self._searched_bytes
         self._until_search -= 1
-        # No search in a call that shrinks the state: a journal takes space, and the store may be full.
+        # No search in a call that shrinks the state: the whole container would be written, into a full store perhaps.
         if new_bytes < old_bytes or not (has_doubled or self._until_search <= 0):
             return False
         self._until_search, self._searched_bytes = self._search_pause, size_bytes
@@ -178,21 +178,21 @@ class TrackedContainers:
             self._next_holders, self._updates = holders, updates
         return not unfit
 
-    def save(self, changes: Changes) -> bool:
-        """Completes the snapshot, and adds what has to be written. Returns whether `holders` has changed."""
+    def save(self, changes: Changes) -> int:
+        """Completes the snapshot, and adds what has to be written. Returns by how many bytes the containers have
+        grown."""
         if not (self._tracked or self._saved):
-            return False
+            return 0
         ended = [each for path, each in self._saved.items() if path not in self._tracked]
-        for each in ended:
-            each.remove(changes)
+        growth_bytes = sum(each.remove(changes) for each in ended) + sum(x.growth_bytes for x in self._updates.values())
         if any(each.snapshot_count < WORTHWHILE_SNAPSHOTS for each in ended):
             self._back_off()
         elif ended:
             self._search_pause = self._until_search = SEARCH_PAUSE_MIN
         for path, each in self._tracked.items():
             each.save(self._updates.pop(path), changes)
-        earlier, self.holders, self._saved = self.holders, self._next_holders, self._tracked
-        return self.holders != earlier
+        self.holders, self._saved = self._next_holders, self._tracked
+        return growth_bytes
 
     def _back_off(self) -> None:
         self._search_pause = self._until_search = min(4 * self._search_pause, SEARCH_PAUSE_MAX)

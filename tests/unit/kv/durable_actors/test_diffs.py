@@ -19,7 +19,7 @@ from raft_actors.kv.durable_actors.commit.staging import apply_changes
 from raft_actors.kv.durable_actors.layout import CONTAINERS, Changes
 from raft_actors.kv.durable_actors.state import snapshots
 from raft_actors.kv.durable_actors.state.chunks import sizes_by_path
-from raft_actors.kv.durable_actors.state.diffs import container, tracking
+from raft_actors.kv.durable_actors.state.diffs import container, journal, tracking
 from raft_actors.kv.durable_actors.state.diffs.edits import apply_edits, are_identical, find_edits
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
@@ -145,7 +145,7 @@ def test_compactions_bound_the_stored_size_and_the_mean_write(saved: Counter[str
         del state.live.items[f"key {n:05}"]
         state.live.items[f"key {n + 1000:05}"] = 0.5
         written_bytes += size_of(state.save())
-        assert size_of(state.stored) <= first_bytes
+        assert size_of(state.stored) <= first_bytes + 2 * journal.spare_bytes(first_bytes)
         if n % 70 == 0:
             assert [*state.live.items.items()] == [*state.reloaded().items.items()]
     assert saved["compaction"] >= 3
@@ -404,6 +404,16 @@ def test_a_full_store_rejects_growth_and_lets_the_container_drain(store: kv.Clie
         actor.do(lambda self: self.items.append("more"))
     assert [actor.do(lambda self: self.items.pop(0)) for _ in range(150)] == [f"job {n}" for n in range(150)]
     assert saved["compaction"]
+
+
+def test_a_journal_that_ends_in_zeros_as_in_release_1_1_takes_further_diffs(saved: Counter[str]) -> None:
+    state = SavedAttributes(items=[f"{number:100}" for number in range(100)])
+    state.stored |= {f"{CONTAINERS}0/{page}": bytes(1024) for page in range(3)}
+    for number in range(100, 103):
+        state.restart()
+        state.live.items.append(f"{number:400}")
+        state.save()
+    assert (list(map(int, state.reloaded().items)), saved["diff"]) == (list(range(103)), 3)
 
 
 def test_built_in_data_needs_no_pickle_permission(rig: DurableRig, saved: Counter[str]) -> None:

@@ -15,6 +15,9 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors.commit import large_calls, remembered_calls, staging
+from raft_actors.kv.durable_actors.layout import MANIFESTS, RESERVE, ActorKeys
+from raft_actors.kv.server import keyspace
+from tests.support.kv import diffs
 from tests.support.kv.durable import DurableRig, Exited, Fault, after, answer_lost, call, die, down, live, passes
 
 pytestmark = pytest.mark.usefixtures("rig")
@@ -146,9 +149,107 @@ def test_a_full_store_rejects_growth_but_lets_the_actor_restart_read_and_drain(s
     )
 
 
-def test_the_reserve_forgets_its_oldest_ids_and_never_grows(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+class TestTheOverdraft:
+    @pytest.mark.parametrize("is_staged", [False, True])
+    @pytest.mark.parametrize("make", [set, dict.fromkeys, list, deque])
+    def test_a_large_container_drains_in_every_form(
+        self, make: Any, store: kv.Client, monkeypatch: pytest.MonkeyPatch, *, is_staged: bool
+    ) -> None:
+        saved = diffs.lower_limits(monkeypatch, items_min=20, shifts_max=4)
+        Depot().do(lambda self: setattr(self, "blobs", make(f"{number:500}" for number in range(24))))
+        monkeypatch.setattr(staging, "COMMIT_KEYS_MAX", 1 if is_staged else 100)
+        store.set_quota(1)
+        depot, pop = Depot(), dict.popitem if make == dict.fromkeys else make.pop
+        for number in range(16):
+            call(str(number), depot.do, lambda self: pop(self.blobs))
+        assert (len(kv.read_durable(store, "it")["blobs"]), saved["diff"] > 0, saved["compaction"] > 1) == (8, 1, 1)
+
+    @pytest.mark.parametrize(
+        "grow",
+        [
+            lambda self: setattr(self, "count", 2**20),
+            lambda self: setattr(self, "new", None),
+            lambda self: self.blobs.append(0),
+            lambda self: self.entries.update({2: 0}),
+            lambda self: self.entries.update({1: "longer"}),
+            lambda self: kv.enqueue(self, "q", 0),
+        ],
+    )
+    def test_growth_has_to_wait_for_a_higher_quota(self, grow: Any, store: kv.Client) -> None:
+        (depot := Depot()).fill(2)
+        store.set_quota(store.quota().state_bytes)
+        with pytest.raises(kv.StoreFull, match="raise the quota"):
+            call("a", depot.do, grow)
+        store.set_quota(MIB)
+        call("a", depot.do, grow)
+
+    def test_an_item_may_move_into_a_queue(self, store: kv.Client) -> None:
+        (depot := Depot()).fill(2, bytes(50))
+        store.set_quota(1)
+        call("a", depot.do, lambda self: kv.enqueue(self, "q", self.entries.pop(1)))
+        assert summary(store) == (1, {}, 1)
+
+    def test_a_stream_drains_a_full_store_and_does_not_run_twice(self, store: kv.Client) -> None:
+        class Draining(Depot):
+            def drain(self) -> Any:
+                while self.blobs:
+                    yield self.blobs.pop()
+
+        Draining().do(lambda self: self.blobs.extend(range(3)))
+        store.set_quota(1)
+        assert call("a", lambda: list(Draining().drain())) == [2, 1, 0]
+        with pytest.raises(kv.Interrupted):
+            call("a", lambda: list(Draining().drain()))
+
+    def test_more_calls_than_the_reserve_takes_get_records(
+        self, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(remembered_calls, "RESERVE_CALLS", 1)
+        depot = Depot()
+        store.set_quota(1)
+        call("a", depot.answer, MIB)
+        assert used_bytes(store) < 1000
+        with pytest.raises(kv.Interrupted):
+            call("a", Depot().answer, 1)
+
+    def test_a_new_actor_takes_the_state_over_but_creates_none(self, rig: DurableRig, store: kv.Client) -> None:
+        Depot().fill(1)
+        store.set_quota(1)
+        rig.actor += 1
+        assert Depot().do(lambda self: self.count) == 1
+        with pytest.raises(kv.StoreFull):
+            kv.durable(key="new")(type("New", (Depot,), {}))().fill(1)
+
+    def test_the_overdraft_ends(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(keyspace, "OVERDRAFT_BYTES_MIN", 0)
+        depot = Depot()
+        store.set_quota(1)
+        with pytest.raises(kv.StoreFull):
+            call("a", depot.answer, 1)
+
+
+def test_a_small_state_takes_little_of_the_quota(store: kv.Client) -> None:
+    call("a" * 48, Depot().answer, 1)
+    assert store.quota().state_bytes < 2300
+
+
+@pytest.mark.parametrize("ids", [[], ["a"]])
+def test_a_start_reads_the_reserve_of_release_1_1_and_drops_the_padding(ids: list[str], store: kv.Client) -> None:
+    Depot()
+    manifest, hashes = store.get(MANIFESTS + "it"), b"".join(map(large_calls.hash_of, ids))
+    reserve = ActorKeys("it").prefix(manifest["records_generation"]) + RESERVE
+    old_manifest = manifest | {"format": 3, "replaced": ("-" * 32,) * 32}
+    store.put_many({reserve: hashes.ljust(8192, b"\0"), MANIFESTS + "it": old_manifest})
+    store.set_quota(1)
+    for depot in (Depot() for _ in range(2)):
+        assert (store.get(reserve, b""), store.get(MANIFESTS + "it")) == (hashes, manifest)
+        for name in ids:
+            with pytest.raises(kv.Interrupted):
+                call(name, depot.answer, 1)
+
+
+def test_the_reserve_forgets_its_oldest_ids(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(remembered_calls, "RESERVE_CALLS", 2)
-    monkeypatch.setattr(remembered_calls, "EMPTY_RESERVE", bytes(2 * remembered_calls.HASH_BYTES))
     depot = Depot()
     store.set_quota(1)
     assert [call(name, depot.answer, 1)[0] for name in "abca"] == [1, 2, 3, 4]

@@ -93,7 +93,7 @@ class TestTheListing:
         shelf = Shelf()
         with mock.patch("time.time", return_value=1e9):
             shelf.set(count=1)
-        rig.writes.append(full)
+        rig.writes += [full, full]  # the second try asks for the overdraft
         with pytest.raises(kv.StoreFull):
             shelf.set(count=2)
         shelf.set()

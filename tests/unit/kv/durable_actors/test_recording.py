@@ -119,7 +119,7 @@ def test_outcomes_are_recorded_and_no_data_of_the_user(rig: DurableRig, finish: 
         shop.pay("another", "")
     with pytest.raises(kv.InvalidArgument):
         shop.pay("secret id", "another card")
-    rig.writes.append(full)
+    rig.writes += [full, full]  # the second try asks for the overdraft
     with pytest.raises(kv.StoreFull):
         shop.change()
     shop.change(lambda shop: setattr(shop, "stock", 0x12345678))

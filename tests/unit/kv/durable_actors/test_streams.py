@@ -150,7 +150,7 @@ def test_a_committed_count_covers_every_item_after_a_change(rig: DurableRig, str
 def test_the_item_of_a_failed_commit_does_not_leave(rig: DurableRig, stream: Opener, fault: Any) -> None:
     items = stream(feed := Feed(), changing)
     assert next(items) == [0]
-    rig.writes.append(fault)
+    rig.writes += [fault] * (2 if fault is full else 1)  # a full store gets a second try, without results
     assert count_errors(items) == 0
     assert feed.run(lambda self: self.log) == [0]
 

@@ -82,7 +82,7 @@ def test_a_migration_that_dies_at_any_write_happens_once(
     assert kv.read_durable(store, "it")["names"] in (["x", "y", "z"], {"x": 1, "y": 1, "z": 1})
     second()
     assert kv.read_durable(store, "it") == {"names": {"x": 1, "y": 1, "z": 1}, "added": 7}
-    assert store.count(".durable/data/") == 3 + 2 + 2  # entries, attributes, the index and the reserve
+    assert store.count(".durable/data/") == 3 + 2 + 1  # entries, attributes and the index
 
 
 def test_a_release_whose_constructor_fails_replaces_nothing(rig: DurableRig, store: kv.Client) -> None:
@@ -333,7 +333,7 @@ def test_a_newer_format_is_rejected_and_unknown_fields_are_ignored(store: kv.Cli
     manifest = store.get(".durable/actors/it")
     store.put(".durable/actors/it", manifest | {"later": 1})
     assert First().add("y") == 2
-    for value, error in (({"format": 4}, IncompatibleVersion), (manifest | {"initial": 1}, kv.errors.ValueUnreadable)):
+    for value, error in (({"format": 5}, IncompatibleVersion), (manifest | {"initial": 1}, kv.errors.ValueUnreadable)):
         store.put(".durable/actors/it", value)
         for use in (First().add, lambda: kv.read_durable(store, "it"), lambda: kv.list_durable(store)):
             with pytest.raises(error):
@@ -362,7 +362,7 @@ def test_a_deletion_spares_the_state_of_an_instance_that_starts_meanwhile(
     call("a", First().add, "x", "y")
     rig.reads.append(after(lambda: call("a", First().add, "z")))  # before the deletion's first page
     kv.delete_durable(store, "it")
-    assert (kv.read_durable(store, "it"), store.count(".durable/data/")) == ({"names": ["z"]}, 4)
+    assert (kv.read_durable(store, "it"), store.count(".durable/data/")) == ({"names": ["z"]}, 3)
 
 
 @pytest.mark.parametrize("reads", range(5))

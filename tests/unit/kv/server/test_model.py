@@ -13,12 +13,15 @@ from raft_actors.kv.protocol.commands import Opcode, encode_quota, encode_skip
 from raft_actors.kv.protocol.leases import encode_renew
 from raft_actors.kv.protocol.queues import decode_enqueue
 from raft_actors.kv.protocol.results import REJECTION_CODES
+from raft_actors.kv.server import keyspace
 from raft_actors.kv.server.machine import KVMachine
 from tests.support.model.commands import LIMITS, RandomCommands
 from tests.support.model.queue import Queue
 from tests.support.model.store import CASES, Model
 
 ENTRIES = 150
+OVERDRAFT_BYTES = 400
+"""Small, so that commands exceed the overdraft too."""
 
 
 def restored(machine: KVMachine) -> KVMachine:
@@ -39,7 +42,7 @@ def size_without_quota(machine: KVMachine, command: bytes) -> int:
 def must_obey_the_quota(command: bytes, model: Model) -> bool:
     """Claims, waiters and their reservations have a reserve."""
     has_waiters = any(queue.consumers.waiters or queue.producers.waiters for queue in model.all_of(Queue))
-    is_growth = command[0] == Opcode.TRANSACT or (
+    is_growth = command[0] in (Opcode.TRANSACT, Opcode.OVERDRAW) or (
         command[0] == Opcode.ENQUEUE and not decode_enqueue(command).is_forced
     )
     return is_growth and not has_waiters
@@ -81,14 +84,15 @@ def play(seed: int) -> Counter[str]:
         for _ in range(rng.choice((0, 1, 2, 4))):
             command, size_bytes = commands.draw(), machine.size_bytes
             result = machine.apply(index, command)
+            limit_bytes = quota_bytes + (OVERDRAFT_BYTES if command[0] == Opcode.OVERDRAW else 0)
             if REJECTION_CODES.get(result[0]) is STORE_FULL:
                 assert machine.size_bytes == size_bytes, "a rejection changes nothing"
-                assert size_without_quota(machine, command) > max(size_bytes, quota_bytes), "a rejection has a cause"
+                assert size_without_quota(machine, command) > max(size_bytes, limit_bytes), "a rejection has a cause"
                 model.shared.record("rejected: StoreFull")
             else:
                 model.judge(command, result)
             if must_obey_the_quota(command, model):
-                assert machine.size_bytes <= max(size_bytes, quota_bytes), "an accepted command obeys the quota"
+                assert machine.size_bytes <= max(size_bytes, limit_bytes), "an accepted command obeys the quota"
             model.compare(machine.query)
         if rng.random() < 0.05:
             machine = restored(machine)
@@ -96,6 +100,7 @@ def play(seed: int) -> Counter[str]:
 
 
 @pytest.mark.long
-def test_the_machine_does_what_the_models_do_in_every_case() -> None:
+def test_the_machine_does_what_the_models_do_in_every_case(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keyspace, "OVERDRAFT_BYTES_MIN", OVERDRAFT_BYTES)
     counts = sum(map(play, range(40)), Counter[str]())
     assert [case for case in (*CASES, "rejected: StoreFull", "restore of an older state") if not counts[case]] == []

@@ -98,6 +98,8 @@ class Traffic:
                 further = ([self._well_formed(each) for _ in range(pick((0, 0, 1, 2)))] for each in kinds)
                 transact = transactions.Transact(self._well_formed(Opcode.COMMIT), *further)
                 return transactions.encode_transact(transact, limits=limits)
+            case Opcode.OVERDRAW:
+                return bytes((opcode,)) + self._well_formed(pick((Opcode.COMMIT, Opcode.TRANSACT)))
             case Opcode.READ_AT:
                 read = self._well_formed(pick((Opcode.SCAN, Opcode.GET_MANY)))
                 return transactions.encode_read_at(
