@@ -249,7 +249,7 @@ class Config:
         sessions: Limits on the client sessions that provide exactly-once execution. They are stored with the data when
             the store is created, and cannot be changed. Default: `SessionLimits()`.
         allow_unsafe_data_dir: Whether `data_dir` may be on tmpfs, on a network file system or below a world-writable
-            directory. Default: False.
+            directory, and whether `data_dir` and `storage_path` may be in Ray's session folder. Default: False.
 
     Raises:
         ConfigError: The largest batch does not fit in `raft.proposal_bytes_max`.

@@ -62,6 +62,7 @@ from raft_actors.network.head import note_change
 from raft_actors.network.names import check_group, shell_command
 from raft_actors.protocol.codec import FieldReader, Malformed
 from raft_actors.storage.backups import BackupReader
+from raft_actors.storage.protection import in_ray_session
 
 SAVE_TIMEOUT_S: Final = 600.0
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -111,6 +112,8 @@ def save_snapshot(
     timeout_s = limit_s(timeout_s)
     with uploaded(path, storage_options, replace=force, timeout_s=timeout_s) as file, head_timeout(timeout_s):
         saved = save_group(name, file, replace=force, timeout_s=timeout_s, begun=begun, on_bytes=progress)
+    if file == local_path(path) and (where := in_ray_session(os.path.realpath(file))):
+        LOG.warning("store=%s was saved %s: save to a bucket, or to a path in your home directory", name, where)
     return replace(saved, path=path)
 
 

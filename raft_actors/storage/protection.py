@@ -2,8 +2,8 @@
 
 directory.py runs these checks whenever a member opens its directory.
 
-A symbolic link or another owner is always rejected. Another user's directory on the path, and file systems that lose or
-share data, are rejected unless `allow_unsafe_data_dir` is set.
+A symbolic link or another owner is always rejected. Another user's directory on the path, file systems that lose or
+share data, and Ray's session folder are rejected unless `allow_unsafe_data_dir` is set.
 
 Well-meaning programs widen permissions: `chmod -R g+rwX`, or Kubernetes, which does so to a whole volume at each start
 of a pod with an `fsGroup`. Other users may then have changed the files, and no checksum detects that
@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import logging
 import os.path
+import re
 import stat
 from collections import Counter
 from collections.abc import Callable
@@ -37,6 +38,8 @@ _REJECTED_FILESYSTEMS: Final = {
 """Types of file systems on Linux and macOS (`Files.filesystem_type`), and what is wrong with each."""
 _ROOT: Final = 0
 """The user that may do everything anyway."""
+_RAY_SESSION: Final = re.compile(r".*/session_\d{4}-\d\d-\d\d_\d\d-\d\d-\d\d_\d+_\d+(?=/|$)")
+"""The folder of a running or an earlier Ray cluster, which Ray names by its start time and process id."""
 
 
 # -- the location -------------------------------------------------------------------------------------------------
@@ -45,6 +48,19 @@ _ROOT: Final = 0
 def is_rejected(files: Files, descriptor: int) -> bool:
     """Whether this is on a file system that loses or shares data."""
     return files.filesystem_type(descriptor) in _REJECTED_FILESYSTEMS
+
+
+def in_ray_session(real_path: str) -> str | None:
+    """If the path is in a session folder of Ray, returns a phrase that says so, and why data is not safe there.
+
+    A job with a `working_dir` runs in such a folder, so every relative path and `os.path.abspath("data")` lead there.
+    """
+    if (found := _RAY_SESSION.match(real_path)) is None:
+        return None
+    return (
+        f"in Ray's session folder {found[0]}, where the next cluster, or a job with changed code, will not find it, "
+        "and where Ray may delete it"
+    )
 
 
 def check_location(files: Files, path: str, allow_unsafe: bool) -> bool:
@@ -57,6 +73,12 @@ def check_location(files: Files, path: str, allow_unsafe: bool) -> bool:
     if not stat.S_ISDIR(found.mode):
         raise StorageError(f"{existing} is not a directory; move it away or give another data_dir", path=path)
     if not allow_unsafe:
+        if where := in_ray_session(path):
+            raise StorageError(
+                f"data directory {path} is {where}: give a data_dir that lasts, such as '~/.raft_actors', or "
+                "allow_unsafe_data_dir=True if losing the store is acceptable",
+                path=path,
+            )
         _check_ancestors(files, path)
         _check_filesystem(files, path, existing)
     return existing == path

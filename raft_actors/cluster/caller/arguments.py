@@ -14,20 +14,25 @@ The code selects arguments by these lists of names:
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, Final
 
 from raft_actors import cluster
+from raft_actors.archive.location import is_uri
 from raft_actors.cluster.caller.start_configs import RestorePoint, to_options
 from raft_actors.cluster.options import ARCHIVE_PARAMETERS, LASTING, ONE_START, PARAMETERS, GroupOptions
 from raft_actors.config import ARCHIVE_SETTINGS, ArchiveOptions, RaftConfig, check_archive_settings
 from raft_actors.errors import ConfigError
 from raft_actors.network.actors import inherited_environment
 from raft_actors.storage.inspection import expand_root
+from raft_actors.storage.protection import in_ray_session
+
+LOG: Final = logging.getLogger("raft_actors.cluster")
 
 
 def shared_arguments(variables: Mapping[str, Any]) -> dict[str, Any]:
@@ -49,10 +54,29 @@ def build_options(**arguments: Any) -> GroupOptions:
     values["restore_point"] = _point_text(values.get("restore_point"))
     values["data_dir"] = data_root(values.get("data_dir"), runtime_env)
     if "record_dir" in values:
-        values["record_dir"] = os.path.abspath(os.path.expanduser(os.path.expandvars(values["record_dir"])))
+        values["record_dir"] = os.path.abspath(_expanded(values["record_dir"]))
     if "placement" in values:
         values["placement"] = tuple(values["placement"])
-    return GroupOptions(**values)
+    options = GroupOptions(**values)
+    _check_lasting_folders(options)
+    return options
+
+
+def _check_lasting_folders(options: GroupOptions) -> None:
+    """Rejects an archive in Ray's session folder, and warns of a recording there. Each node checks its `data_dir`."""
+    if options.archive is not None and not options.allow_unsafe_data_dir:
+        path = options.archive.storage_path
+        if not is_uri(path) and (where := in_ray_session(os.path.realpath(_expanded(path)))):
+            raise ConfigError(
+                f"storage_path={path!r} is {where}: give a bucket or a folder that all nodes share (on one machine, "
+                "for example '~/archives'), or allow_unsafe_data_dir=True if losing the archive is acceptable"
+            )
+    if options.record_dir is not None and (where := in_ray_session(os.path.realpath(options.record_dir))):
+        LOG.warning("store=%s records its run %s: give a record_dir such as '~/runs'", options.group, where)
+
+
+def _expanded(path: str) -> str:
+    return os.path.expanduser(os.path.expandvars(path))
 
 
 def binding_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:

@@ -106,7 +106,7 @@ def start(
             `SessionLimits()`.
         storage: The function that opens a member's log and snapshots. It is called on the member's node.
         allow_unsafe_data_dir: Whether `data_dir` may be on tmpfs, on a network file system or below a world-writable
-            directory.
+            directory, and whether `data_dir` and `storage_path` may be in Ray's session folder.
         record_dir: Directory in which to record the run, for `analysis`. By default nothing is recorded.
         replace_after_s: Seconds (at least 5) after which a member that does not answer is replaced, on its own machine
             or on a free one; `math.inf` means never. By default a member is replaced only if its node is gone, after

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import ray
 
 import raft_actors
 from raft_actors import kv
@@ -120,7 +121,12 @@ class TestARejectionStartsNothing:
         self, group_name: str, data_dir: str, tmp_path: Path
     ) -> None:
         (tmp_path / "file").touch()
-        for root, reason in (("/dev/shm/raft-actors", "allow_unsafe_data_dir=True"), (f"{tmp_path}/file", "directory")):
+        context = ray.get_runtime_context()
+        for root, reason in (
+            ("/dev/shm/raft-actors", "allow_unsafe_data_dir=True"),
+            (f"{tmp_path}/file", "directory"),
+            (f"{context.get_temp_dir()}/{context.get_session_name()}/data", "in Ray's session folder"),
+        ):
             sentence = self.rejected(lambda root=root: kv.start(group_name, data_dir=root), StartFailed, group_name)
             assert (sentence.count(root), reason in sentence) == (1, True), sentence
         assert not Path("/dev/shm/raft-actors").exists()
