@@ -21,7 +21,7 @@ from raft_actors.cluster.caller.arguments import (
 )
 from raft_actors.cluster.caller.first_write import start_and_write
 from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
-from raft_actors.cluster.caller.lifecycle import ASK_TIMEOUT_S, Progress, ignore_progress
+from raft_actors.cluster.caller.lifecycle import ASK_TIMEOUT_S, Progress
 from raft_actors.cluster.caller.membership import Members
 from raft_actors.cluster.caller.old_arguments import accepts_old_arguments
 from raft_actors.cluster.caller.shutdown import stop_group
@@ -82,13 +82,13 @@ def start(
     must_exist: bool = False,
     runtime_env: dict[str, Any] | None = None,
     start_timeout_s: float | UseDefault | None = USE_DEFAULT,
-    on_progress: Progress = ignore_progress,
+    on_progress: Progress | None = None,
 ) -> Client:
     """Starts a store on the connected Ray cluster, or attaches to the running store of this name.
 
     The call returns once the store has committed a write. For a new store, it logs a warning for each failure that the
-    store would not survive, such as the loss of a machine that runs two of three members. If the start is rejected
-    because of its options or its `data_dir`, nothing is left running.
+    store would not survive, such as the loss of one of several machines that runs two of three members. If the start is
+    rejected because of its options or its `data_dir`, nothing is left running.
 
     Args:
         name: The store's name.
@@ -123,7 +123,8 @@ def start(
             previous owner, or on a download that is making progress, is not included. The default is 60, plus the time
             in which Ray installs packages for the members, up to Ray's own limit.
         on_progress: Called with a line such as "starting members: 2 of 3 ready" whenever the start advances.
-            `raft_actors.Progress` lists the phases.
+            `raft_actors.Progress` lists the phases. By default, a start that takes over 3 s prints such lines to
+            stderr.
 
     Returns:
         A client. Its `began` is "created", "resumed" (data existed), "restored" (from the archive), "running", or
@@ -133,7 +134,8 @@ def start(
         ConfigError: The name or an option is invalid, or an option that you passed differs from that of the running
             store.
         NotFound: `must_exist` is set, and no store was found. The message lists the directories that were searched.
-        StartTimeout: `start_timeout_s` has passed. The message says which member waits for what.
+        StartTimeout: `start_timeout_s` has passed. The message says which member waits for what, and whether this
+            machine is overloaded.
         StartFailed: A node cannot run a new member, or the keeper or too many members keep failing. Raised within
             seconds.
         BucketError: A member's node cannot use `storage_path` or `restore.source`. The message names the node.

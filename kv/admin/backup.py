@@ -29,7 +29,7 @@ from raft_actors.cluster.caller.backup import Backup, OnCount, restore_group, sa
 from raft_actors.cluster.caller.disaster_recovery import RecoveryPlan, carry_out, stop_without_quorum, with_spread
 from raft_actors.cluster.caller.disaster_recovery import plan_recovery as plan_of
 from raft_actors.cluster.caller.first_write import start_and_write
-from raft_actors.cluster.caller.lifecycle import Progress, ignore_progress
+from raft_actors.cluster.caller.lifecycle import Progress
 from raft_actors.cluster.caller.old_arguments import accepts_old_arguments
 from raft_actors.cluster.caller.start_configs import ArchiveConfig, to_options
 from raft_actors.cluster.deadline import start_limit_s
@@ -135,7 +135,7 @@ def restore_snapshot(
     start_timeout_s: float | UseDefault | None = USE_DEFAULT,
     verified: OnCount = lambda _: None,
     progress: OnCount = lambda _: None,
-    on_progress: Progress = ignore_progress,
+    on_progress: Progress | None = None,
 ) -> Client:
     """Starts a new store with the keys, values, versions and sessions of a file that `save_snapshot` wrote.
 
@@ -215,7 +215,7 @@ def _start_restored(
     allow_pickle: bool,
     timeout_s: float | UseDefault | None,
     rebuilt_as: str,
-    on_progress: Progress,
+    on_progress: Progress | None,
 ) -> Client:
     """Starts the store on the newly restored directory, and returns a client.
 
@@ -282,7 +282,7 @@ def recover(
     config: Config | None = None,
     allow_pickle: bool = True,
     start_timeout_s: float | UseDefault | None = USE_DEFAULT,
-    on_progress: Progress = ignore_progress,
+    on_progress: Progress | None = None,
 ) -> Client:
     """Stops what is left of a store that lost its quorum permanently, and starts a new cluster from one member's data.
 
@@ -332,7 +332,8 @@ def recover(
         else:
             own_archive = archive_options(storage_path, given["storage_options"], given)
             options = store_options(plan.group, config or Config(), members=1, data_dir=data_dir, archive=own_archive)
-        on_progress(f"creating a new cluster from member {plan.member}")
+        if on_progress is not None:
+            on_progress(f"creating a new cluster from member {plan.member}")
         genesis = carry_out(plan, replace(options, take_over=take_over))
     count = len(genesis.configuration.members)
     # A placement has one selector for each member, so it applies only if the number of members is unchanged.
@@ -346,7 +347,7 @@ def recover_from_archive(
     *,
     allow_pickle: bool = True,
     start_timeout_s: float | UseDefault | None = USE_DEFAULT,
-    on_progress: Progress = ignore_progress,
+    on_progress: Progress | None = None,
 ) -> Client:
     """Stops what is left of a store that lost its quorum permanently, and restores it from its `storage_path`.
 
@@ -379,7 +380,8 @@ def recover_from_archive(
                 "with kv.admin.recover (`raft-kv recover`)"
             )
         options = with_spread(options)
-        on_progress("stopping the remaining members")
+        if on_progress is not None:
+            on_progress("stopping the remaining members")
         stop_without_quorum(name)
         options = replace(options, restore_point=NEWEST, must_exist=True)
         began = start_and_write(options, {"members": options.members}, start_timeout_s, on_progress)

@@ -133,6 +133,8 @@ def _in_a_line(row: Mapping[str, Any]) -> str:
 
 POLL_S: Final = 0.1
 FAULTS_SHOWN: Final = 20
+START_S: Final = 600.0
+"""Long enough for an overloaded machine. A slow start prints its progress, and a failing one ends at once."""
 NEW_LEADER_S: Final = 30.0
 RESTART_S: Final = 30.0
 ASK_S: Final = 10.0
@@ -171,7 +173,7 @@ def run_demo(
 
         def start(**options: Any) -> kv.Client:
             began_s = time.monotonic()
-            store = kv.start(name, members=members, data_dir=data_dir, **options)
+            store = kv.start(name, members=members, data_dir=data_dir, start_timeout_s=START_S, **options)
             say(f"Store {name!r} {store.began} with {members} members in {_since(began_s)}. Its data is in {data_dir}.")
             return store
 

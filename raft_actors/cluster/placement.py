@@ -229,7 +229,7 @@ def placement_risks(
     """Returns a warning for each failure that the placement would not survive.
 
     Members on nodes that are not in `reports` are ignored. A group with an archive gets no warning about missing
-    volumes.
+    volumes, and a Ray cluster of one machine, such as a laptop, gets none about sharing that machine.
     """
     nodes = {report.node.node_id: report for report in reports}
     placed = {
@@ -238,7 +238,7 @@ def placement_risks(
         if description is not None and description.get("node_id") in nodes
     }
     return [
-        *_on_few_machines(placed),
+        *(_on_few_machines(placed) if len({report.node.address for report in reports}) > 1 else ()),
         *_in_few_zones(placed, reports),
         *(() if has_archive else _without_a_volume(placed)),
     ]

@@ -9,9 +9,11 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, Final
 
+import psutil
 from ray.exceptions import RayError
 
 from raft_actors.client.timeouts import UseDefault
@@ -21,11 +23,11 @@ from raft_actors.cluster.caller.lifecycle import (
     Blocked,
     Progress,
     each_reason_once,
-    ignore_progress,
     members_of,
     start_group,
 )
 from raft_actors.cluster.caller.membership import change_settings
+from raft_actors.cluster.caller.progress import progress_of_start
 from raft_actors.cluster.caller.status import (
     archive_problem,
     blocked_by,
@@ -60,13 +62,15 @@ WRITE_ATTEMPT_MS: Final = 1000
 POLL_S: Final = 0.05
 DIAGNOSE_S: Final = 0.5
 """While a start waits for its first write to commit: seconds between two status checks, and the timeout of each."""
+OVERLOAD: Final = 2.0
+"""The load average per core from which a machine counts as overloaded. A start's own processes stay below that."""
 
 
 def start_and_write(
     options: GroupOptions,
     passed: Mapping[str, object],
     timeout_s: float | UseDefault | None,
-    on_progress: Progress = ignore_progress,
+    on_progress: Progress | None = None,
     *,
     rebuilt_as: str = "",
 ) -> Began:
@@ -79,14 +83,15 @@ def start_and_write(
     deadline = Deadline(timeout_s)
     public: Mapping[str, Any] = options.public()
     given = {option: public[option] for option, value in passed.items() if value is not None}
-    phases = PhaseReporter(on_progress)
     how: Began = "running"
     index = None
-    while index is None:  # repeats if the group loses its majority before the write commits
-        began = start_group(options, given, deadline, phases)
-        how = how if began == "running" else began  # a repetition keeps what an earlier round has done
-        phases.report(AWAITING_LEADER)
-        index = _committed_write(options.group, deadline.at_s, deadline.timeout_s, phases)
+    with progress_of_start(options.group, on_progress) as report, _naming_overload():
+        phases = PhaseReporter(report)
+        while index is None:  # repeats if the group loses its majority before the write commits
+            began = start_group(options, given, deadline, phases)
+            how = how if began == "running" else began  # a repetition keeps what an earlier round has done
+            phases.report(AWAITING_LEADER)
+            index = _committed_write(options.group, deadline.at_s, deadline.timeout_s, phases)
     if settings := {option: float(given[option]) for option in DYNAMIC_SETTINGS if option in given}:
         change_settings(options.group, settings, deadline.at_s)
     if of_archive := {option: passed[option] for option in ARCHIVE_SETTINGS if option in given}:
@@ -96,6 +101,23 @@ def start_and_write(
         start_recorder(options.group, how, options.members, options.record_dir, options.config.to_dict())
     LOG.info("store=%s %s: %s members, log at index %s", options.group, rebuilt_as or how, options.members, index)
     return how
+
+
+@contextmanager
+def _naming_overload() -> Iterator[None]:
+    """Adds to a `StartTimeout` that this machine is overloaded, if it is. The members' reasons do not show that: they
+    only say that a process is still starting, or does not answer."""
+    try:
+        yield
+    except StartTimeout as timeout:
+        load, cores = psutil.getloadavg()[0], psutil.cpu_count() or 1
+        if load < OVERLOAD * cores:
+            raise
+        raise StartTimeout(
+            f"{timeout}. This machine is overloaded (load average {load:.0f} on {cores} cores), so the start may "
+            "merely be slow: start again with a larger start_timeout_s (--timeout)",
+            **timeout.details,
+        ) from None
 
 
 def _warn(options: GroupOptions, began: Began) -> None:

@@ -30,7 +30,6 @@ from raft_actors.cluster.caller.first_write import start_and_write
 from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
 from raft_actors.cluster.caller.lifecycle import (
     Progress,
-    ignore_progress,
     members_of,
 )
 from raft_actors.cluster.caller.membership import Members
@@ -81,7 +80,7 @@ def start(
     must_exist: bool = False,
     runtime_env: dict[str, Any] | None = None,
     start_timeout_s: float | UseDefault | None = USE_DEFAULT,
-    on_progress: Progress = ignore_progress,
+    on_progress: Progress | None = None,
 ) -> Group:
     """Starts a replicated state machine, or attaches to the running group of this name.
 
@@ -125,7 +124,8 @@ def start(
             previous owner, or on a download that is making progress, is not included. The default is 60, plus the time
             in which Ray installs packages for the members, up to Ray's own limit.
         on_progress: Called with a line such as "starting members: 2 of 3 ready" whenever the start advances.
-            `raft_actors.Progress` lists the phases.
+            `raft_actors.Progress` lists the phases. By default, a start that takes over 3 s prints such lines to
+            stderr.
 
     Returns:
         A handle to the group.

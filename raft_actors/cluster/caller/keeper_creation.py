@@ -21,12 +21,11 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
-import threading
 import time
-from collections.abc import Callable, Collection, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Collection
+from contextlib import ExitStack
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from importlib.metadata import packages_distributions
 from typing import Any, Final
 
@@ -70,8 +69,6 @@ MESSAGE: Final = re.compile(rb"\nraft-actors: (.*)\n")
 PROCESS_S_MIN: Final = 10.0
 """The minimum timeout of the helper process in seconds, however little time its caller has left."""
 POLL_S: Final = 0.1
-QUIET_S: Final = 10.0
-"""Seconds after which an installation is also logged, for a caller without `on_progress`."""
 _installed: Final = cache(packages_distributions)
 """Installed distributions by import name. Cached, because it reads a file of each package."""
 RAY_KEEPER: Final[Any] = ray.remote(from_fragments(Keeper))
@@ -93,42 +90,17 @@ def create_keeper(options: GroupOptions, deadline: Deadline, phases: PhaseReport
     packages = packages_of(options.machine, options.open_storage, for_buckets=for_buckets)
     key = release.upload()
     arguments = options.group, key, packed(replace(options, release_key=key)), options.runtime_env, packages
-    with _reporting(options.group, phases) as report:
-        if inherited_environment():
-            note_change()
-            was_made, sent = _create_in_helper_process(arguments, deadline, report)
-            keeper = find_actor(keeper_name(options.group))
-        else:
-            keeper, was_made, sent = _created(*arguments, deadline, report)
-            warn_of_loose_code(options.machine, sent)
+    report = partial(phases.report, STARTING_KEEPER)
+    if inherited_environment():
+        note_change()
+        was_made, sent = _create_in_helper_process(arguments, deadline, report)
+        keeper = find_actor(keeper_name(options.group))
+    else:
+        keeper, was_made, sent = _created(*arguments, deadline, report)
+        warn_of_loose_code(options.machine, sent)
     if sent:
         LOG.info("store=%s sent %s to the members, because a node lacks them", options.group, ", ".join(sent))
     return keeper, was_made
-
-
-@contextmanager
-def _reporting(group: str, phases: PhaseReporter) -> Iterator[Callable[[str], None]]:
-    """Yields a function that takes a sentence on what Ray is installing, or "" when the installation has ended.
-
-    The sentence goes to `phases` at once, and to the log if no other report follows within `QUIET_S`.
-    """
-    timers: list[threading.Timer] = []
-
-    def cancel() -> None:
-        while timers:
-            timers.pop().cancel()
-
-    def report(sentence: str) -> None:
-        cancel()
-        phases.report(STARTING_KEEPER, sentence)
-        if sentence:
-            timers.append(threading.Timer(QUIET_S, LOG.warning, ("store=%s %s", group, sentence)))
-            timers[-1].start()
-
-    try:
-        yield report
-    finally:
-        cancel()
 
 
 def warn_of_loose_code(machine: object, sent: Collection[str] = ()) -> None:

@@ -85,10 +85,6 @@ not need. The detail is meant for people, and its wording may change.
 """
 
 
-def ignore_progress(_: str) -> None:
-    """The default of `on_progress`: ignores the report."""
-
-
 def start_group(options: GroupOptions, given: Mapping[str, Any], deadline: Deadline, phases: PhaseReporter) -> Began:
     """Creates the group or attaches to it. The group may have no leader yet when this returns.
 

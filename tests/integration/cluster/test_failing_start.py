@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import ray
 
@@ -16,7 +17,7 @@ import raft_actors
 from raft_actors import kv
 from raft_actors.application.actor import ApplicationActor
 from raft_actors.cluster.caller import group as group_module
-from raft_actors.errors import ConfigError, StartFailed
+from raft_actors.errors import ConfigError, StartFailed, StartTimeout
 from raft_actors.kv.cli.doctor import examine
 from raft_actors.kv.config import Limits
 from raft_actors.storage.wal import FileStorage
@@ -107,6 +108,16 @@ def test_a_start_right_after_the_repair_succeeds(group_name: str, data_dir: str,
     eventually(lambda: "planted" in " ".join(examine(group_name).problems))
     repaired.touch()
     raft_actors.start(group_name, Tally, storage=disk, **options).close()
+
+
+def test_a_start_that_was_merely_slow_succeeds_with_a_larger_timeout(
+    group_name: str, data_dir: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(psutil, "getloadavg", lambda: (1e6, 0, 0))
+    options: dict[str, Any] = {"members": 1, "data_dir": data_dir, "config": CONFIG}
+    with pytest.raises(StartTimeout, match=r"overloaded.*start again with a larger start_timeout_s"):
+        kv.start(group_name, **options, start_timeout_s=0.01)
+    kv.start(group_name, **options, start_timeout_s=NEVER_S).close()
 
 
 class TestARejectionStartsNothing:

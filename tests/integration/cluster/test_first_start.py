@@ -43,7 +43,8 @@ def output_of(script: str, folder: Path) -> str:
     return done.stdout
 
 
-def test_a_healthy_start_prints_one_line(tmp_path: Path) -> None:
+def test_a_healthy_start_prints_only_its_progress(tmp_path: Path) -> None:
     output = output_of(INIT + CREATE_AND_RESTORE, tmp_path)
     starts = [part.partition("STARTED")[0].splitlines() for part in output.split("BEGIN\n")[1:3]]
-    assert [len(lines) for lines in starts] == [1, 1], output
+    others = [line for lines in starts for line in lines if not line.startswith("store 'default' after ")]
+    assert (len(starts), others) == (2, []), output

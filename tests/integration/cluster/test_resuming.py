@@ -38,7 +38,7 @@ def test_a_store_resumes_after_its_volume_was_made_group_writable(
     with kv.start(group_name, members=3, data_dir=data_dir, config=CONFIG) as store:
         store.put("k", "v")
         assert store.began == "created"
-        assert "members 0, 1 and 2 share the machine" in caplog.text
+        assert "share the machine" not in caplog.text, "the cluster has only one"
         assert pickle.loads(pickle.dumps(store)).began is None
     with raft_actors.connect(group_name) as group, kv.start(group_name) as store:
         assert (group.began, store.began) == (None, "running")

@@ -159,6 +159,6 @@ def test_a_first_start_in_a_pip_job_waits_for_pip_with_the_default_timeout(
         unlimited = "kv.start('unlimited', members=1, start_timeout_s=None)"
         output = cluster.command(sys.executable, "-c", PREAMBLE + connect + unlimited + WITH_A_SLOW_INDEX)
     assert reported(output) == {"began": "created"}
-    assert "store=slow Ray is installing the store's runtime_env" in output
+    assert " s: starting the keeper: Ray is installing the store's runtime_env" in output
     assert any("Ray is installing" in line and "xxhash" in line for line in found["lines"])
     assert "/pip/" in found["path"]

@@ -7,30 +7,14 @@ from unittest.mock import Mock
 import pytest
 
 from raft_actors.kv.cli import progress
-from raft_actors.kv.cli.progress import REPEAT_S, SLOW_S, ProgressLog, showing_progress
+from raft_actors.kv.cli.progress import showing_progress
 from tests.support.kv.waiters import until
-
-
-def test_a_log_gets_each_phase_once_and_the_news_of_a_slow_phase() -> None:
-    log = ProgressLog()
-    for now_s, report, is_logged in [
-        (0, "", False),
-        (0, "checking: reading", True),
-        (1, "checking: belongs to owner 2", False),
-        (SLOW_S, "checking: belongs to owner 2", True),
-        (SLOW_S + 1, "checking: belongs to owner 3", False),
-        (SLOW_S + REPEAT_S, "checking: belongs to owner 3", True),
-        (100, "checking: belongs to owner 3", False),
-        (100, "starting: 0 of 3", True),
-        (100, "waiting", True),
-    ]:
-        assert log.accepts(report, now_s) is is_logged, (now_s, report)
 
 
 def test_a_stalled_phase_is_logged_without_a_further_report(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(progress, "SLOW_S", 0.2)
+    monkeypatch.setattr("raft_actors.cluster.caller.progress.SLOW_S", 0.2)
     say = Mock(wraps=progress.say)
     monkeypatch.setattr(progress, "say", say)
     with showing_progress() as on_progress:

@@ -28,10 +28,14 @@ def test_a_machine_and_a_volume_for_each_are_fine() -> None:
     assert told([node("a")], "a") == []
 
 
+def test_a_cluster_of_one_machine_gets_no_warning_about_sharing_it() -> None:
+    assert told([node("a")], "aaa") == told([node("a"), node("b", address="address-a")], "aba") == []
+
+
 def test_members_that_share_a_machine() -> None:
     (line,) = told([node("a"), node("b")], "aba")
     assert line.startswith("members 0 and 2 share the machine address-a: the store does not survive its loss;")
-    (line,) = told([node("a"), node("b", address="address-a")], "aba")
+    (line,) = told([node("a"), node("b", address="address-a"), node("c")], "aba")
     assert line.startswith("members 0, 1 and 2 share the machine address-a"), "two nodes of Ray may be one machine"
     assert [line.rpartition(": ")[2] for line in told([node("a"), node("b"), node("c")], "aabbc")] == [
         "its loss would stop 2 of 5 members; for fault tolerance, run each member on its own machine",
