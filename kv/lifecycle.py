@@ -37,6 +37,7 @@ from raft_actors.kv.config import Config, Limits, without_quota
 from raft_actors.kv.discovery import connect
 from raft_actors.kv.server.actor import KVServer
 from raft_actors.kv.server.machine import KVMachine
+from raft_actors.kv.status_table import StatusTable
 from raft_actors.network.actors import head_timeout
 from raft_actors.network.names import check_group
 from raft_actors.storage.wal import FileStorage
@@ -190,7 +191,10 @@ def warn_of_other_quota(client: Client, given: Limits) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Status:
-    """The status of a store's members, as each member reported it when `kv.status` was called."""
+    """The status of a store's members, as each member reported it when `kv.status` was called.
+
+    It prints as a table, also in a notebook. `rows()` has all fields.
+    """
 
     name: str
     members: tuple[MemberStatus, ...]
@@ -254,6 +258,18 @@ class Status:
     def rows(self) -> list[dict[str, Any]]:
         """Returns one dict per member, for a table or a dataframe."""
         return [member.row() for member in self.members]
+
+    def __repr__(self) -> str:
+        return self._table().text()
+
+    def _repr_html_(self) -> str:
+        return self._table().html()
+
+    def _table(self) -> StatusTable:
+        quorum = f"member {self.leader} leads a quorum" if self.has_quorum else "NO QUORUM"
+        headline = f"Store {self.name!r}: {quorum}. Keeper: {self.keeper_phase or 'no answer'}."
+        notes = self.keeper_failure, self.advice, self.demand, self.archive_problem
+        return StatusTable(headline, self.members, notes)
 
 
 def status(name: str = "default", *, timeout_s: float | None = ASK_TIMEOUT_S) -> Status:

@@ -9,7 +9,7 @@ raised, and the paragraph "What to do:" follows. Stored pickles name `_rebuild`:
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Self, TypeAlias
 
 from raft_actors._exports import RENAMED, warn_of_old_name
@@ -105,16 +105,21 @@ class UnknownStore(RequestRejected):
     default_retryable = True
 
     @classmethod
-    def of(cls, name: str) -> Self:
+    def of(cls, name: str, running: Sequence[str] = ()) -> Self:
         """Returns the error with the standard message for this store.
 
         Args:
             name: The name that was not found.
+            running: The names of the stores that do run.
         """
         start = "kv.start()" if name == "default" else f"kv.start({name!r})"
-        return cls(
-            f"no store {name!r} runs on this Ray cluster: start it with {start}, or check the name with `raft-kv list`"
-        )
+        missing = f"no store {name!r} runs on this Ray cluster"
+        if len(running) == 1:
+            return cls(
+                f"{missing}, but the store {running[0]!r} does: give that name (in a shell, --name {running[0]}), or "
+                f"start {name!r} with {start}"
+            )
+        return cls(f"{missing}: start it with {start}, or check the name with `raft-kv list`")
 
 
 class NotFound(RequestRejected, LookupError):

@@ -57,7 +57,7 @@ from raft_actors.kv.server.machine import KVMachine
 from raft_actors.kv.server.names import parse_settings
 from raft_actors.kv.server.queue_entries import ITEM_STATES, EntryState, QueueEntry, is_index, parse_entry
 from raft_actors.kv.server.snapshot import read_snapshot
-from raft_actors.network.actors import head_timeout
+from raft_actors.network.actors import head_timeout, unknown_store
 from raft_actors.network.head import note_change
 from raft_actors.network.names import check_group, shell_command
 from raft_actors.protocol.codec import FieldReader, Malformed
@@ -372,7 +372,7 @@ def recover_from_archive(
     stand_ins.reject_in_crash_test("kv.admin.recover_from_archive")
     with head_timeout(silence_s=start_limit_s(start_timeout_s)):
         if not (running := _running(name)):
-            raise UnknownStore.of(name)
+            raise unknown_store(name)
         options = options_of_running(running, group=name, **A_STORE)
         if options.archive is None:
             raise OperationError(

@@ -14,8 +14,8 @@ from ray.exceptions import RayError
 
 from raft_actors._version import __version__
 from raft_actors.client.remote_recorder import RemoteRecorder, find_recorder
-from raft_actors.errors import IncompatibleVersion, RecorderUnreachable, UnknownStore
-from raft_actors.network.actors import connection, find_actor, members_with, require_ray, result_of
+from raft_actors.errors import IncompatibleVersion, RecorderUnreachable
+from raft_actors.network.actors import connection, find_actor, members_with, require_ray, result_of, unknown_store
 from raft_actors.network.names import faults_name, keeper_name, shell_command
 
 KEEPERS_MAX: Final = 64
@@ -73,7 +73,7 @@ def group_options(group: str, timeout_s: float, *, may_be_old: bool = False) -> 
     while True:
         keeper = find_actor(keeper_name(group))
         if keeper is None and not members_with(group, "peer", "server"):
-            raise UnknownStore.of(group)
+            raise unknown_store(group)
         if may_be_old and (earlier := _answers.get((connection(), keeper))) is not None:
             return earlier
         left_s = deadline_s - time.monotonic()

@@ -26,7 +26,7 @@ import ray.util
 from ray.exceptions import GetTimeoutError, RayError, RayTaskError
 
 from raft_actors.core.types import MemberId
-from raft_actors.errors import HeadUnreachable, Outcome, UnsupportedEnvironment
+from raft_actors.errors import HeadUnreachable, Outcome, UnknownStore, UnsupportedEnvironment
 from raft_actors.network import ray_internals
 from raft_actors.network.head import SILENCE_S_MIN, Head, ask_head, scope, slices
 from raft_actors.network.names import NAMESPACE, member_of
@@ -186,6 +186,16 @@ def actor_names() -> list[str]:
     reject_in_a_fork()
     rows = ask_head(lambda: ray.util.list_named_actors(all_namespaces=True))
     return [row["name"] for row in rows if row["namespace"] == NAMESPACE]
+
+
+def group_names() -> list[str]:
+    """Returns the sorted names of the groups that have a keeper. Raises what `find_actor` does."""
+    return sorted(name.split(":")[1] for name in actor_names() if name.startswith("raft:") and name.endswith(":keeper"))
+
+
+def unknown_store(group: str) -> UnknownStore:
+    """Returns the error for a group that was not found, with a hint if another one runs. Raises like `find_actor`."""
+    return UnknownStore.of(group, [name for name in group_names() if name != group])
 
 
 def members_with(group: str, *parts: str) -> set[MemberId]:

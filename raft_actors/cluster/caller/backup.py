@@ -40,9 +40,8 @@ from raft_actors.errors import (
     RecoveryRejected,
     SnapshotFailed,
     SnapshotGone,
-    UnknownStore,
 )
-from raft_actors.network.actors import answer_of, answers_of, begin, find_actor, get, require_ray
+from raft_actors.network.actors import answer_of, answers_of, begin, find_actor, get, require_ray, unknown_store
 from raft_actors.network.names import check_group, keeper_name, peer_name, server_name
 from raft_actors.protocol.application_messages import AskSlice, ClusterId, Restore
 from raft_actors.protocol.codec import Malformed
@@ -95,7 +94,7 @@ def save_group(group: str, path: str, *, replace: bool, timeout_s: float, begun:
     check_group(group)
     deadline_s = time.monotonic() + timeout_s
     if not members_of(group):
-        raise UnknownStore.of(group)
+        raise unknown_store(group)
     view = confirmed_membership(group, min(ASK_TIMEOUT_S, timeout_s))
     if view is None:
         raise NoQuorum(

@@ -43,10 +43,11 @@ from raft_actors.cluster.caller.status import (
 from raft_actors.cluster.deadline import start_limit_s
 from raft_actors.cluster.options import Began
 from raft_actors.config import RaftConfig
-from raft_actors.errors import ConfigError, UnknownStore
+from raft_actors.errors import ConfigError
 from raft_actors.network.actors import (
     find_actor,
     head_timeout,
+    unknown_store,
 )
 from raft_actors.network.names import check_group, peer_name, server_name
 from raft_actors.protocol.client_messages import CONSISTENCIES, Consistency
@@ -476,6 +477,6 @@ def _connected(name: str, options: dict[str, Any], records: bool) -> Group:
 def _handles(group: str, naming: Any) -> list[Any]:
     members = members_of(group)
     if not members:
-        raise UnknownStore.of(group)
+        raise unknown_store(group)
     found = [find_actor(naming(group, member_id)) for member_id in members]
     return [actor for actor in found if actor is not None]  # one of a member's two actors may not exist yet

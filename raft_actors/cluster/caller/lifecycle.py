@@ -51,15 +51,16 @@ from raft_actors.cluster.phases import (
 from raft_actors.cluster.placement import members_named
 from raft_actors.config import ARCHIVE_SETTINGS
 from raft_actors.core.types import MemberId
-from raft_actors.errors import ConfigError, StartFailed, StartTimeout, UnknownStore
+from raft_actors.errors import ConfigError, StartFailed, StartTimeout
 from raft_actors.failures import last_line
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import (
-    actor_names,
     find_actor,
     get,
+    group_names,
     head_timeout,
     require_ray,
+    unknown_store,
 )
 from raft_actors.network.head import check_head
 from raft_actors.network.names import check_group, keeper_name, shell_command
@@ -414,7 +415,7 @@ def members_of(group: str) -> list[MemberId]:
 def groups() -> list[str]:
     """Names of all groups that run on this Ray cluster."""
     require_ray()
-    return sorted(name.split(":")[1] for name in actor_names() if name.startswith("raft:") and name.endswith(":keeper"))
+    return group_names()
 
 
 def member_rows(group: str, timeout_s: float = ASK_TIMEOUT_S) -> list[MemberAnswers]:
@@ -425,7 +426,7 @@ def member_rows(group: str, timeout_s: float = ASK_TIMEOUT_S) -> list[MemberAnsw
     """
     members = members_of(group)
     if not members and find_actor(keeper_name(group)) is None:
-        raise UnknownStore.of(group)
+        raise unknown_store(group)
     rows = ask_members(group, members, timeout_s)
     versions = [row.peer["version"] for row in rows if row.peer is not None]
     if versions and __version__ not in versions:

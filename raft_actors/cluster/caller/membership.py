@@ -48,7 +48,7 @@ from raft_actors.core.events import (
 )
 from raft_actors.core.types import EMPTY_SLOT, MemberId
 from raft_actors.errors import MembershipError, NoLeader, StartTimeout, TransferFailed, UnknownStore
-from raft_actors.network.actors import answer_of, ask, begin, find_actor, head_timeout, require_ray
+from raft_actors.network.actors import answer_of, ask, begin, find_actor, head_timeout, require_ray, unknown_store
 from raft_actors.network.head import note_change
 from raft_actors.network.names import check_group, keeper_name, peer_name
 from raft_actors.peer.membership import Membership, MemberView
@@ -499,7 +499,7 @@ class Members:
         while True:
             peers = peers_of(self._group)
             if not members_with_actors(self._group) and find_actor(keeper_name(self._group)) is None:
-                raise UnknownStore.of(self._group)
+                raise unknown_store(self._group)
             view = ask_membership(peers)
             if view is not None:
                 return view

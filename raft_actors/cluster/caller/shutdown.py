@@ -31,7 +31,7 @@ from raft_actors.cluster.nodes import TASK, live_nodes, run_on, supply_nodes, su
 from raft_actors.cluster.placement import directories_with_data
 from raft_actors.cluster.recorder import stop_recorder
 from raft_actors.core.types import MemberId
-from raft_actors.errors import DirectoryLocked, FlushFailed, PeerFailed, StorageError, Superseded, UnknownStore
+from raft_actors.errors import DirectoryLocked, FlushFailed, PeerFailed, StorageError, Superseded
 from raft_actors.network.actors import (
     ANSWERED_S,
     answer_of,
@@ -40,6 +40,7 @@ from raft_actors.network.actors import (
     find_actor,
     head_timeout,
     require_ray,
+    unknown_store,
     wait_for_all,
 )
 from raft_actors.network.head import note_change
@@ -99,7 +100,7 @@ def stop_group(
     is_there = bool(members_with_actors(group)) or keeper is not None  # only listing actors needs Ray's head
     failures = _stop_injector_and_recorder(group)
     if not is_there:
-        raise UnknownStore.of(group)
+        raise unknown_store(group)
     note_change()
     try:
         member_failures, unflushed = _stop_keeper_and_members(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -141,6 +142,11 @@ class TestManagementCommands:
         (leader,) = [row["id"] for row in members if row["role"] == "leader"]
         ours = [row for row in shell.rows("list") if row["name"] == shell.name]
         assert ours == [{"name": shell.name, "members": 3, "running": 3, "leader": leader, "has_quorum": True}]
+
+    def test_status_of_another_name_names_the_only_store(self, shell: Shell) -> None:
+        advice = re.search(r"--name ([\w.-]+)", Shell("default").fails("status", code=2))
+        assert advice is not None
+        assert Shell(advice[1]).rows("status")
 
     def test_start_attaches_to_a_running_store_and_rejects_other_options(self, shell: Shell) -> None:
         assert len(shell.rows("start")) == 3

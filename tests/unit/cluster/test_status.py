@@ -1,7 +1,11 @@
-"""How a group's status lists members that are missing or do not answer."""
+"""How a group's status lists members that are missing or do not answer, and how a store's status prints."""
 
 from __future__ import annotations
 
+from dataclasses import replace
+from xml.etree import ElementTree
+
+from raft_actors import kv
 from raft_actors.cluster.actors import node_of
 from raft_actors.cluster.caller.lifecycle import how_far
 from raft_actors.cluster.caller.status import MemberStatus, with_missing_members
@@ -63,3 +67,23 @@ def test_a_start_says_what_it_waits_for_members_with_the_same_reason_together() 
         "each of members 0 and 2: it does not answer; member 1: it is uninitialised; node ten is not well"
     )
     assert how_far({"waiting_for": {}, "problem": None, "advice": None}) == "looking for its members"
+
+
+def test_a_status_prints_as_a_table_with_its_problems_below() -> None:
+    leader = replace(runs(0, 0, 1, 2), node="10.0.0.1", role="leader", advice="replace member 2")
+    members = leader, replace(runs(1, 0, 1, 2), role="follower"), MemberStatus(id=2, error="<disk> & full")
+    status = kv.types.Status(name="jobs", members=members, keeper_phase="supervising")
+    lines = repr(status).splitlines()
+    assert lines == [
+        "Store 'jobs': member 0 leads a quorum. Keeper: supervising.",
+        "id  node      state        role      term  commit_index  last_applied  state_bytes",
+        "0   10.0.0.1  running      leader    3     9             -             -",
+        "1   -         running      follower  3     9             -             -",
+        "2   -         unreachable  -         0     -             -             -",
+        "member 2: <disk> & full",
+        "replace member 2",
+    ]
+    page = ElementTree.fromstring(f"<div>{status._repr_html_()}</div>")
+    assert [[cell.text for cell in row] for row in page.iter("tr")] == [line.split() for line in lines[1:5]]
+    assert [each.text for each in page.iter("p")] == [lines[0], *lines[5:]]
+    assert repr(kv.types.Status(name="jobs", members=())).startswith("Store 'jobs': NO QUORUM. Keeper: no answer.\nid")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import ray.util.client
@@ -45,3 +47,17 @@ def test_an_actor_in_a_users_namespace_is_not_taken_for_a_member(monkeypatch: py
     assert members_with("g", "server") == {0}
     assert members_with("g", "server", "peer") == {0, 1}
     assert members_with("other", "server", "peer") == set()
+
+
+@pytest.mark.parametrize("call", [kv.connect, kv.status, kv.shutdown], ids=lambda call: call.__name__)
+def test_an_unknown_store_names_the_only_running_one(call: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = ["raft:jobs:keeper", "raft:jobs:peer:0"]
+    monkeypatch.setattr(ray, "is_initialized", lambda: True)
+    monkeypatch.setattr(ray, "get_actor", Mock(side_effect=ValueError))
+    monkeypatch.setattr(actors, "connection", lambda: None)
+    monkeypatch.setattr(actors, "actor_names", lambda: names)
+    with pytest.raises(kv.errors.UnknownStore, match=r"no store 'default' runs.*the store 'jobs' does.*--name jobs\)"):
+        call()
+    names.append("raft:other:keeper")
+    with pytest.raises(kv.errors.UnknownStore, match="raft-kv list"):
+        call()
