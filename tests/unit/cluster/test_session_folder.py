@@ -26,9 +26,10 @@ each_way_there = pytest.mark.parametrize("path", ["{job}/data", "~/ray/session_l
 
 
 @pytest.fixture(autouse=True)
-def _in_a_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, a_real_disk: None) -> None:
+def _in_a_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (job := tmp_path / "ray" / SESSION / "runtime_resources" / "working_dir_files" / "_ray_pkg_1").mkdir(parents=True)
     (tmp_path / "ray" / "session_latest").symlink_to(SESSION)
+    monkeypatch.setattr("raft_actors.storage.protection._check_filesystem", Mock())  # `tmp_path` may be on tmpfs
     monkeypatch.chdir(job)
     monkeypatch.setenv("JOB", str(job))
     monkeypatch.setenv("HOME", str(tmp_path))
