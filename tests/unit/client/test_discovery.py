@@ -33,6 +33,7 @@ def ray(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     monkeypatch.setattr(discovery, "connection", lambda: ray.connection)
     monkeypatch.setattr(discovery, "find_actor", lambda name: ray.keeper)
     monkeypatch.setattr(discovery, "members_with", lambda *_: set())
+    monkeypatch.setattr(discovery, "unknown_store", UnknownStore.of)
     monkeypatch.setattr(discovery, "result_of", lambda ref, timeout_s: ref)
     return ray
 
