@@ -1,4 +1,5 @@
 # `make help` lists the targets. `make demo` and `make test` need only make and Python 3.11 or newer.
+# This file keeps to what a Mac has: GNU make 3.81, and BSD's tools.
 #
 # A target first installs missing dependencies into a virtual environment. A stamp file skips that step on later runs.
 # `make help` prints the `##@ Group` lines and the `target: ## Description. ## VARIABLE=example` lines of this file,
@@ -17,6 +18,7 @@ STAMP  := $(VENV)/.installed
 RUN    := $(BIN)/python -m
 PYTEST := $(RUN) pytest
 SIMULATE := $(PYTEST) -n 2 --dist worksteal -o timeout=1800 -o faulthandler_timeout=0
+CORES  := $$($(BIN)/python -c 'from raft_actors.system import cpu_count; print(cpu_count())')
 PIP    := $(BIN)/python -m pip --disable-pip-version-check --quiet
 
 # With NAME=chaos, `$(call command,campaign)` is the value of the variable `campaign.chaos`.
@@ -32,7 +34,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help demo clean lint fix verify test test-rest test-floor test-libraries test-pickles test-buckets test-platforms \
-	campaign bench results docs release-data
+	test-macos campaign bench results docs release-data
 
 $(STAMP): pyproject.toml $(CONSTRAINTS)
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
@@ -151,15 +153,21 @@ build/buckets/.installed:
 test-platforms: $(STAMP) ## Install and try the package on several Python versions, as a user other than root. ## ONLY=conda-3.14-zip
 	$(BIN)/python -m tests.integration.platforms $(ONLY)
 
+ON_MACOS := tests/unit/sockets tests/unit/peer/test_application_listener.py \
+	$(addprefix tests/integration/cluster/test_store.py::,TestBasicCalls TestFromAnotherNode TestFailures)
+
+test-macos: $(STAMP) ## Test sockets and a store on Linux, with macOS's calls imitated and Linux's hidden. ## ON_MACOS=tests/unit/storage
+	RAFT_ACTORS_TEST_AS_MACOS=1 $(PYTEST) -q -m 'not long' $(ON_MACOS) $(ARGS)
+
 ##@ Long fault tests
 
 campaign: $(STAMP) ## Run the campaign NAME with the options ARGS.
 	$(call command,campaign) $(ARGS)
 
 ## Simulate Raft clusters under random faults.
-campaign.sim = $(RUN) tests.simulation.sim run --workers $$(nproc)
+campaign.sim = $(RUN) tests.simulation.sim run --workers $(CORES)
 ## Simulate clusters that share an archive in a faulty bucket.
-campaign.sim-archives = $(RUN) tests.simulation.archives run --workers $$(nproc)
+campaign.sim-archives = $(RUN) tests.simulation.archives run --workers $(CORES)
 ## Simulate a keeper among nodes that come, drain, die and return.
 campaign.sim-repairs = $(RUN) tests.simulation.repairs
 ## Simulate the scenarios of the Ruaft and MIT Raft test suites, on all seeds.
@@ -167,11 +175,11 @@ campaign.sim-catalogue = $(SIMULATE) tests/simulation/sim/test_catalogue.py
 ## Test the storage layer with crashes, corruption, I/O errors and malformed input.
 campaign.storage = $(RUN) tests.campaigns.storage all
 ## Compare durable classes with plain ones, on SCRIPTS=500 new random scripts.
-campaign.durable-differential = DIFFERENTIAL_SCRIPTS=$(or $(SCRIPTS),500) $(PYTEST) -q -n $$(nproc) -o timeout=0 tests/unit/kv/durable_actors/test_differential.py
+campaign.durable-differential = DIFFERENTIAL_SCRIPTS=$(or $(SCRIPTS),500) $(PYTEST) -q -n $(CORES) -o timeout=0 tests/unit/kv/durable_actors/test_differential.py
 ## Run the unit tests with random pauses in their threads.
 campaign.races = $(PYTEST) -q -n 4 -p tests.support.races tests/unit
 ## Insert known bugs into the code, one at a time, and check that each is caught.
-campaign.mutants = set -f; $(RUN) tests.campaigns.mutants run --workers $$(nproc)
+campaign.mutants = set -f; $(RUN) tests.campaigns.mutants run --workers $(CORES)
 ## Run the scenarios of the Ruaft and MIT Raft test suites on real actors.
 campaign.catalogue = $(RUN) tests.campaigns.catalogue
 ## Run the slow tests on Ray, which `make test test-rest` leaves out.

@@ -43,3 +43,18 @@ jobs:
           cache-dependency-path: constraints.txt
       - run: make test
       - run: make test-rest
+      - run: make test-macos
+
+  macos:
+    name: test (macOS, experimental)
+    runs-on: macos-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - run: make demo
+      - run: make test

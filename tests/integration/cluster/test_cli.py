@@ -16,6 +16,7 @@ import ray
 
 from raft_actors import kv
 from raft_actors.storage.directory import write_stopped
+from tests.support.as_macos import IS_MACOS
 from tests.support.cluster.shell import Shell
 from tests.support.cluster.world import PATIENCE_S, all_running, eventually, kill_process, shutting_down
 
@@ -163,6 +164,7 @@ class TestManagementCommands:
         eventually(lambda: all_running(shell.name))
         found = shell.rows(*PATIENT_DOCTOR)
         assert found["problems"] == []
+        assert any("experimental, not yet run on a Mac" in risk for risk in found["risks"]) == IS_MACOS
         (node,) = found["nodes"]
         assert (node["data_root"], node["fsync_ms"] > 0) == (module_data_dir, True)
         assert [row["path"] for row in found["data"]] == [f"{module_data_dir}/{shell.name}/{id}" for id in range(3)]

@@ -147,7 +147,7 @@ class TestDisconnection:
 
 class TestConnecting:
     def test_connecting_to_another_node_fails_at_once(self) -> None:
-        with pytest.raises(OSError, match="refused"):
+        with pytest.raises(OSError, match=r"refused|No such file"):
             ServerLink(socket_address("of-another-node"))
 
     def test_connecting_to_another_users_server_fails(self, server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
