@@ -56,7 +56,8 @@ def test_each_kind_of_use_is_found(source: str) -> None:
 def test_mypy_finds_every_name_on_macos(ours: Sources, tmp_path: Path) -> None:
     """Runs `mypy --platform darwin` on system.py, and on a list of the other files' names from `SYSTEM_MODULES`.
 
-    The rest of the product is the same on both systems, and `make lint` checks it, in ten times the time.
+    The rest of the product is the same on both systems, and `make lint` checks it. A second full run would take
+    thirty times as long as this one.
     """
     used = {name for file in ours.files if file.path != HOME for name, _ in file.uses}
     names = sorted(name for name in used if name.partition(".")[0] in SYSTEM_MODULES)
