@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import reprlib
 from dataclasses import asdict
 from typing import Any, Final
 
@@ -18,9 +17,6 @@ from raft_actors.kv.durable_actors.inspection import read_with_sizes
 from raft_actors.kv.durable_actors.listing import describe_actors, listed_actors
 
 COLUMNS: Final = ("key", "class_name", "version", "status", "restarts", "size", "quota_use", "last_commit")
-PREVIEW_BITS_MAX: Final = 1024
-"""A longer integer is shown only by its size, because Python refuses to print a very long integer."""
-PREVIEW_CHARACTERS_MAX: Final = 60
 
 
 @click.command(cls=DataCommand)
@@ -61,9 +57,9 @@ def _row(state: kv.types.DurableState, output: str) -> dict[str, Any]:
 def actor(common: Common, key: str, deletes: bool, shows_values: bool, allow_pickle: bool) -> None:
     """Show or delete the stored state of a durable actor.
 
-    KEY is the actor's key, as listed by `raft-kv actors`. The command shows the size and the beginning of each saved
-    attribute, largest first, then the attributes that are not saved, and the warnings that the actor has logged. It
-    downloads the state, and does not call the actor.
+    KEY is the actor's key, as listed by `raft-kv actors`. The command shows the type and size of each saved attribute,
+    largest first, then the attributes that are not saved, and the warnings that the actor has logged. Values may be
+    secrets, so only --values prints them. The command downloads the state, and does not call the actor.
 
     Exit code: 0 on success, 1 if there is no such actor, 2 after any other error.
     """
@@ -94,34 +90,17 @@ def _description(store: kv.Client, key: str, output: str) -> str:
         raise kv.errors.NotFound(key)
     values, sizes = read_with_sizes(store, key)
     sizes = {name: sizes.get(name, 0) for name in sorted(values, key=lambda name: -sizes.get(name, 0))}
+    types = {name: "<pickle>" if isinstance(x, kv.types.Encoded) else type(x).__name__ for name, x in values.items()}
     unsaved = {name: reason for name, reason in listed.notes.unsaved.items() if name not in values}
     warnings = current_warnings(listed).values()
     summary = _row(describe_actors(store, [listed])[0], output)
     if output != "table":
         details = {"attribute_bytes": sizes, "not_saved": unsaved, "warnings": [each.text for each in warnings]}
-        return document_text(summary | details, output)
-    rows = [
-        {
-            "attribute": name,
-            "size": size_text(size),
-            "value": cell(_Preview().repr(values[name]), PREVIEW_CHARACTERS_MAX),
-        }
-        for name, size in sizes.items()
-    ]
-    rows += [{"attribute": name, "size": "not saved", "value": f"({reason})"} for name, reason in unsaved.items()]
-    tables = rows_text([summary], output, COLUMNS), rows_text(rows, output, ("attribute", "size", "value"))
+        return document_text(summary | {"attribute_types": types} | details, output)
+    rows = [{"attribute": name, "size": size_text(size), "type": types[name]} for name, size in sizes.items()]
+    rows += [{"attribute": name, "size": "not saved", "type": f"({reason})"} for name, reason in unsaved.items()]
+    tables = rows_text([summary], output, COLUMNS), rows_text(rows, output, ("attribute", "size", "type"))
     return "\n\n".join([*tables, *(f"Logged {ago(each.time_s)}: {cell(each.text)}" for each in warnings)])
-
-
-class _Preview(reprlib.Repr):
-    """Shows the beginning of a value of any size."""
-
-    def repr1(self, x: Any, level: int) -> str:
-        if isinstance(x, kv.types.Encoded):
-            return "<pickle>"
-        if type(x) is int and x.bit_length() > PREVIEW_BITS_MAX:
-            return f"<int of {x.bit_length():,} bits>"
-        return super().repr1(x[: self.maxother] if isinstance(x, bytes | bytearray) else x, level)
 
 
 COMMANDS: Final = (actors, actor)

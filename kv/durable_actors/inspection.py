@@ -37,11 +37,13 @@ def read_durable(store: Client, key: str) -> dict[str, Any]:
     Raises:
         NotFound: The store has no state with this key.
     """
-    return _read(store, key)[0]
+    attributes, snapshots, _ = _read(store, key)
+    tables = {id(entries.table): entries.readable() for entries in snapshots.tables()}
+    return {name: tables.get(id(value), value) for name, value in attributes.items()}
 
 
 def read_with_sizes(store: Client, key: str) -> tuple[dict[str, Any], dict[str, int]]:
-    """Like `read_durable`, but also returns the stored bytes of each attribute."""
+    """Like `read_durable`, but leaves a `Table` unread, and also returns the stored bytes of each attribute."""
     values, snapshots, stored = _read(store, key)
     return values, snapshots.bytes_by_attribute(stored)
 
@@ -53,9 +55,7 @@ def _read(store: Client, key: str) -> tuple[dict[str, Any], ObjectSnapshots, dic
         if (stored := read_generation(store, keys, manifest)) is not None:
             codec = StateCodec(None, allow_pickle=allow_pickle, timeout_s=0)
             snapshots = ObjectSnapshots(manifest.class_name, codec, stored)
-            attributes = readable_attributes(snapshots, allow_pickle=allow_pickle)
-            tables = {id(entries.table): entries.readable() for entries in snapshots.tables()}
-            return {name: tables.get(id(value), value) for name, value in attributes.items()}, snapshots, stored
+            return readable_attributes(snapshots, allow_pickle=allow_pickle), snapshots, stored
     raise NotFound(f"the store has no durable actor {key!r:.80}: `raft-kv actors` and kv.list_durable show the keys")
 
 

@@ -14,6 +14,7 @@ by which a load builds an object.
 - in_place.py: the queues and events that a restart does not replace. unsaveable.py: the error for all other objects.
 - finalizers.py: keeps objects with a `__del__` out of a trial load.
 - losses.py: warns of a value that would come back changed. differences.py: compares a value with its loaded copy.
+- secret_attributes.py: warns of a saved attribute that looks like a secret.
 - unpickling.py: reads attributes without their classes.
 - pieces.py: compares large arrays in place. packing.py: takes small buffers out of a pickle.
 - chunks.py: splits large values. pages.py: joins small entries of a table. fingerprints.py: hashes a value's content.

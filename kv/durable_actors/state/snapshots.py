@@ -40,6 +40,7 @@ from raft_actors.kv.durable_actors.state.entries import Comparison, TableEntries
 from raft_actors.kv.durable_actors.state.in_place import InPlaceLoad
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.losses import LossCheck, warn_of_losses
+from raft_actors.kv.durable_actors.state.secret_attributes import warn_of_secrets
 from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec
 from raft_actors.kv.durable_actors.state.pieces import Pieces, same_bytes, size_of
 from raft_actors.kv.durable_actors.state.primitives import Author
@@ -209,6 +210,7 @@ class ObjectSnapshots:
         # From here on, this snapshot replaces the last one.
         changes: Changes = {}
         self._save_attributes(pickles, list(attributes), changes)
+        warn_of_secrets(self._class_name, attributes, pickled.classes)
         may_lose = bool(pickled.classes) and not self._is_restart  # a loaded value has nothing left to lose
         if may_lose and self._loss_check.is_due(self._codec.class_count, has_changed=bool(changes)):
             names = [name for name in reversed(pickles) if name in attributes]

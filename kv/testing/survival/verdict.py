@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from itertools import chain, zip_longest
 from typing import Final, NamedTuple, Protocol
 
+from raft_actors.kv.durable_actors.calls.wrappers import SETTINGS
 from raft_actors.kv.testing.survival.driver import ScenarioEnding
 from raft_actors.kv.testing.survival.failure import CrashFailureKind, CrashTestFailed
 from raft_actors.kv.testing.survival.monitor import CrashPoint, RunNotes, listed
@@ -170,6 +171,8 @@ class CrashTest:
         if kind not in ("difference", "error"):
             return
         if run.notes.crash is not None:
+            if transient := ", ".join(f"self.{name}" for name in sorted(getattr(self._cls, SETTINGS).transient)):
+                yield f"A crash resets the transient attributes ({transient}): to keep one, remove it from transient=."
             yield (
                 "A crash loses globals, class attributes, global random seeds and whatever a pickle leaves out: keep "
                 "such state in the actor's attributes. A crash also skips `finally` blocks, and a retried call repeats "

@@ -53,6 +53,26 @@ def test_a_global_random_seed_is_found_with_its_crash_point_and_attribute() -> N
     assert "After the scenario, self.total is" in str(failure)
 
 
+@pytest.mark.slow_cluster
+@pytest.mark.usefixtures("forked_drivers")
+def test_a_transient_attribute_is_a_suspect_and_passes_once_it_is_saved() -> None:
+    def stepper(*transient: str) -> type:
+        @kv.durable(transient=transient)
+        class Stepper:
+            def __init__(self) -> None:
+                self.steps, self.calls = 0, 0
+
+            def step(self) -> int:
+                self.steps, self.calls = self.steps + 1, self.calls + 1
+                return self.steps
+
+        return Stepper
+
+    options = {"max_crashes": 1, "seed": 1}
+    assert "transient attributes (self.steps)" in str(failure_of(stepper("steps"), three_steps, **options))
+    assert survives(stepper(), three_steps, **options)
+
+
 def test_each_run_has_fresh_state_and_names_and_never_reaches_the_real_store() -> None:
     def scenario(parent: Any) -> None:
         assert three_steps(parent) == [[1], [1, 2], [1, 2, 3]]

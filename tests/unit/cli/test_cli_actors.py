@@ -21,8 +21,8 @@ class Tracker:
         self.tasks = kv.Table({"a": Fraction(1, 2)})
         self.finished = 1
 
-    def finish(self, count: int) -> None:
-        self.finished += count
+    def set(self, **attributes: object) -> None:
+        vars(self).update(attributes)
 
 
 @pytest.mark.usefixtures("kv_store")
@@ -37,16 +37,27 @@ def test_a_state_is_listed_printed_without_opening_its_pickles_and_deleted(monke
     assert invoke("actors", "app/")[1].split()[8:13] == ["app/tracker", "Tracker", "3", "unknown", "-"]
     assert json.loads(invoke("actors", "--format=json")[1])[0]["fields"] == ["finished", "tasks"]
     *_, larger, smaller = map(str.split, invoke("actor", "app/tracker")[1].splitlines())
-    assert (larger[0], larger[-1], smaller) == ("tasks", "<pickle>}", ["finished", "5", "B", "1"])
+    assert (larger[0], larger[-1], smaller) == ("tasks", "Table", ["finished", "5", "B", "int"])
     assert json.loads(invoke("actor", "app/tracker", "--format=json")[1])["attribute_bytes"]["finished"] == 5
     assert invoke("actor", "app/track")[0] == 1
     fields = json.loads(invoke("actor", "app/tracker", "--values")[1])
     assert (fields["finished"], list(fields["tasks"]["a"])) == (1, ["kv:pickle"])
-    assert "Fraction(1, 2)" in invoke("actor", "app/tracker", "--allow-pickle")[1]
     codes = [invoke("actor", "app/tracker", *more)[0] for more in (["--delete"], ["--delete"], [])]
     assert codes == [0, 1, 1]
-    Tracker().finish(1 << 20_000)
-    assert "<int of 20,001 bits>" in invoke("actor", "app/tracker")[1]
+
+
+@pytest.mark.usefixtures("kv_store")
+@pytest.mark.parametrize("output", ["table", "json"])
+def test_only_the_option_values_prints_a_value(monkeypatch: pytest.MonkeyPatch, output: str) -> None:
+    monkeypatch.setattr(Common, "connected", lambda _: nullcontext())
+    Tracker().set(token="sk-hidden", share=Fraction(1, 98765))
+
+    def shown(*options: str) -> set[str]:
+        text = CliRunner().invoke(cli, ["actor", "app/tracker", f"--format={output}", *options]).output
+        return {word for word in ("sk-hidden", "98765", "<pickle>", "Fraction") if word in text}
+
+    assert (shown(), shown("--allow-pickle")) == ({"<pickle>"}, {"Fraction"})
+    assert "sk-hidden" in shown("--values")
 
 
 @pytest.mark.parametrize(("tickets", "stored"), [([1, 2, 2], 3), ([1, 2, 4], 4), ([1, 2, 3], 4)])

@@ -113,7 +113,12 @@ def run(kind: Any = "returned", result: int = 1, **notes: Any) -> ScenarioRun:
     return ScenarioRun(ScenarioEnding(kind, result), RunNotes(points=[POINT], is_starting=False, **notes))
 
 
-def judge(*runs: ScenarioRun, cls: type = Box, allow_interrupted: bool = False) -> list[str]:
+@kv.durable(transient=("seen", "cache"))
+class Judged:
+    pass
+
+
+def judge(*runs: ScenarioRun, cls: type = Judged, allow_interrupted: bool = False) -> list[str]:
     """`runs`: the plain run, the durable run, and so on. All further runs return 1."""
     remaining = iter(runs)
     test = CrashTest(cls, lambda **_: next(remaining, run()), print, allow_interrupted=allow_interrupted)
@@ -127,6 +132,7 @@ def judge(*runs: ScenarioRun, cls: type = Box, allow_interrupted: bool = False) 
         ([run("raised")], "error", "without kv.durable"),
         ([run(), run(result=2)], "difference", "even without a crash"),
         ([run(), run(), run(result=2, crash=POINT)], "difference", "must not depend on their order"),
+        ([run(), run(), run(result=2, crash=POINT)], "difference", "transient attributes (self.cache, self.seen)"),
         ([run(), run(), run(result=2, crash=POINT), run(), run(result=2)], "nondeterministic", "two plain runs"),
         ([run(), run(), run("raised", crash=POINT, warnings=["lossy"])], "error", "has warned: lossy"),
         ([run(), run(), run("hung", crash=POINT, open_calls=["a()", "b()"])], "hang", "Open calls: a(), b()."),

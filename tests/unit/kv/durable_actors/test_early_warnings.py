@@ -10,12 +10,14 @@ import queue
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from raft_actors import kv
+from raft_actors.kv.durable_actors import advice
 from raft_actors.kv.durable_actors.calls import watchdog
 from raft_actors.kv.durable_actors.scheduling import mutex
 from tests.support.kv import advised
@@ -186,3 +188,42 @@ async def test_a_method_waits_for_a_thread_with_blocks_in_the_way_that_the_warni
 
     assert await Writer().write(1) == [1]
     assert await Writer().write(2) == [1, 2]
+
+
+@dataclass(repr=False)
+class SecretStr:
+    """Stands for pydantic's class, which the check knows only by its name."""
+
+    value: str
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "subject"),
+    [
+        ("api_key", "sk-1", "Subject.api_key"),
+        ("_DB_PASSWORD", "sk-1", "Subject._DB_PASSWORD"),
+        ("client_secret", "sk-1", "Subject.client_secret"),
+        ("token", SecretStr("sk-1"), "Subject.token"),
+        ("settings", {"token": SecretStr("sk-1")}, "a SecretStr inside Subject"),
+        ("has_password", True, None),
+        ("secretary", "sk-1", None),
+    ],
+)
+def test_a_saved_secret_gets_one_warning_until_it_is_transient(
+    store: kv.Client, caplog: pytest.LogCaptureFixture, name: str, value: object, subject: str | None
+) -> None:
+    class Holder:
+        def set(self, **attributes: object) -> None:
+            vars(self).update(attributes)
+
+    def warned(**settings: Any) -> list[str]:
+        advice.GIVEN.clear()
+        caplog.clear()
+        actor = durable(Holder, key="it", **settings)()
+        for note in "ab":
+            actor.set(**{name: value}, note=note)
+        assert "sk-1" not in caplog.text
+        return [text.partition(" is saved")[0] for text in caplog.messages if "a secret in transient=" in text]
+
+    assert warned() == ([subject] if subject else [])
+    assert (warned(transient=[name]), kv.read_durable(store, "it")) == ([], {"note": "b"})
