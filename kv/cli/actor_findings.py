@@ -1,24 +1,24 @@
 """Finds the problems of a store's durable actors, as sentences for `raft-kv doctor` and `raft-kv actor`.
 
 There are two sources, and neither needs the actors to answer. `start_findings` reads the restarts that the actors have
-reported to Ray's head, and finds crash loops and failed loads. `logged_warnings` reads the warnings that the actors
-have written to the store.
+reported to Ray's head, and finds crash loops and failed loads. `stored_findings` reads what the actors have written
+to the store: their warnings, and which release they run.
 """
 
 from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
-from raft_actors import kv
+from raft_actors import __version__, kv
 from raft_actors.cluster.start_reports import WINDOW_S, StartReport, read_reports
 from raft_actors.errors import HeadUnreachable, RaftActorsError
 from raft_actors.kv.cli.render import ago, cell
 from raft_actors.kv.durable_actors.layout import LoggedWarning
-from raft_actors.kv.durable_actors.listing import ListedActor, listed_actors
+from raft_actors.kv.durable_actors.listing import ListedActor, listed_actors, running_other_releases
 from raft_actors.network.actors import head_timeout
 
 EVENT_S: Final = 3600
@@ -62,15 +62,27 @@ def _loop_text(report: StartReport) -> str:
     )
 
 
-def logged_warnings(group: str, timeout_s: float) -> list[str]:
-    """Returns a sentence for each warning of the store's actors, and one if they could not all be read in time."""
-    until_s, actors = time.monotonic() + timeout_s, list[ListedActor]()
+def stored_findings(group: str, timeout_s: float) -> tuple[list[str], list[str]]:
+    """Returns the problems (actors of another release) and the risks (the actors' warnings, and a check that did not
+    finish in time)."""
+    until_s, actors, unread = time.monotonic() + timeout_s, list[ListedActor](), []
     try:
         with kv.connect(group, connect_timeout_s=timeout_s, allow_pickle=False) as store:
             actors += listed_actors(store, until_s=until_s)  # an error keeps those that were read before it
     except RaftActorsError as failure:
-        return [*_sentences(actors), f"the warnings of some durable actors could not be read: {failure}"]
-    return _sentences(actors)
+        unread = [f"the warnings of some durable actors could not be read: {failure}"]
+    with head_timeout(max(until_s - time.monotonic(), 0.001)):
+        return other_release_problems(running_other_releases(group, actors)), [*_sentences(actors), *unread]
+
+
+def other_release_problems(keys: Sequence[str]) -> list[str]:
+    """Returns one sentence that names all these actors, with the cure; none if there are no keys."""
+    sentence = (
+        f"durable actors still run another release of raft-actors than the store's {__version__}, so their calls may "
+        f"fail: {', '.join(map(repr, keys))}. End each with ray.kill, and create it again with {__version__}, the same "
+        "namespace and name or the same key=, as the page Upgrade in the manual shows"
+    )
+    return [sentence] if keys else []
 
 
 def current_warnings(actor: ListedActor) -> dict[str, LoggedWarning]:

@@ -9,7 +9,7 @@ import click
 
 from raft_actors import kv
 from raft_actors.analysis.exit_codes import No
-from raft_actors.kv.cli.actor_findings import current_warnings
+from raft_actors.kv.cli.actor_findings import current_warnings, other_release_problems
 from raft_actors.kv.cli.keys import YesNoDataCommand, pickle_option
 from raft_actors.kv.cli.options import Common, DataCommand, command_options, say
 from raft_actors.kv.cli.render import ago, cell, document_text, rows_text, size_text, to_json_types
@@ -32,6 +32,8 @@ def actors(common: Common, prefix: str) -> None:
     with common.store() as store:
         states = kv.list_durable(store, prefix)
     common.show([_row(state, common.format) for state in states], COLUMNS)
+    for problem in other_release_problems([state.key for state in states if state.runs_other_release]):
+        say(problem)
 
 
 def _row(state: kv.types.DurableState, output: str) -> dict[str, Any]:

@@ -43,7 +43,7 @@ from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run
 from raft_actors.config import MIB
 from raft_actors.core.types import MemberId
 from raft_actors.errors import UnknownStore, UnsupportedEnvironment
-from raft_actors.kv.cli.actor_findings import logged_warnings, start_findings
+from raft_actors.kv.cli.actor_findings import start_findings, stored_findings
 from raft_actors.kv.cli.ray_connection import sends_token, token_source
 from raft_actors.network.actors import ask, find_actor, get, wait_for_all
 from raft_actors.network.names import keeper_name, peer_name, server_name, shell_command
@@ -175,7 +175,9 @@ def _examine_durable_actors(found: Findings, timeout_s: float) -> None:
         found.problems += problems
         found.risks += risks
     if any(row["role"] == "leader" for row in found.members):
-        found.risks += logged_warnings(found.group, _left_s(deadline_s))
+        problems, risks = stored_findings(found.group, _left_s(deadline_s))
+        found.problems += problems
+        found.risks += risks
 
 
 # -- nodes -----------------------------------------------------------------------------------------------------------

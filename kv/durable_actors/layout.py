@@ -31,11 +31,14 @@ from __future__ import annotations
 
 import contextlib
 import os
+import secrets
+import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 from urllib.parse import quote
 
+from raft_actors._version import __version__
 from raft_actors.errors import IncompatibleVersion
 from raft_actors.kv.errors import ValueUnreadable
 from raft_actors.kv.protocol.encoded import Versioned
@@ -55,6 +58,9 @@ _NO_ACTOR: Final = "-" * 32
 """Releases 1.x padded the manifest's list of replaced actors with this."""
 SERIALS: Final = 2**32
 """The number of values that fit into 8 hex digits. The head's serial number and its time wrap around here."""
+RELEASE_TAG: Final = f"v{zlib.crc32(__version__.encode()) % 16**3:03x}"
+"""Begins the id of each instance of this release; the ids of 1.x have only hex digits. A separate word would make the
+head longer, and an actor could then not start in a full store after an upgrade."""
 
 # The paths of the attributes' generation:
 INDEX: Final = "index"
@@ -102,6 +108,11 @@ def new_generation() -> str:
     return os.urandom(6).hex()
 
 
+def new_instance_id() -> str:
+    """Returns 16 characters, with 72 random bits."""
+    return RELEASE_TAG + secrets.token_urlsafe(9)
+
+
 class ActorHead(NamedTuple):
     """The value of the head key (commit/owner.py). Its size is constant, so that even a full store accepts a write of
     the head alone."""
@@ -117,6 +128,10 @@ class ActorHead(NamedTuple):
     """Counts the instance's writes of the head, modulo `SERIALS`."""
     committed_s: int = 0
     """The time of the last commit, in seconds since 1970; 0: unknown. Only listings read it."""
+
+    @property
+    def is_of_this_release(self) -> bool:
+        return self.instance.startswith(RELEASE_TAG)
 
     def encode(self) -> str:
         return f"{self.instance} {self.actor} {self.began:016x} {self.committed_s % SERIALS:08x}{self.serial:08x}"

@@ -3,13 +3,14 @@
 `listed_actors` scans three small keys of each actor (layout.py). The *manifest* names the state's class and key
 prefixes. The *head* names the state's Ray actor, and has the time of the last commit. The *notes* hold that actor's
 warnings. `describe_actors` then asks the store for the sizes, and Ray's head for each actor's status and restarts.
+Both work in pages of `ACTORS_AT_ONCE` actors.
 """
 
 from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final, Literal, NamedTuple
@@ -22,8 +23,8 @@ from raft_actors.kv.durable_actors.inspection import checked_key
 from raft_actors.kv.durable_actors.layout import INDEX, MANIFESTS, ActorHead, ActorKeys, ActorManifest, ActorNotes
 from raft_actors.kv.durable_actors.state.snapshots import read_index
 from raft_actors.kv.protocol.encoded import Versioned
-from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection, head_timeout
+from raft_actors.network.ray_internals import ActorTableRow, actor_rows
 
 ACTORS_AT_ONCE: Final = 100
 HEAD_SILENCE_S: Final = 3.0
@@ -56,12 +57,15 @@ class DurableState:
     """How much of the store's quota the actor uses: for its attributes, its remembered calls, and their keys."""
     last_commit: datetime | None = field(default=None, compare=False)
     """When the state was created or last changed, to the second, by the actor's clock. None: by release 1.0.0."""
+    runs_other_release: bool = field(default=False, compare=False)
+    """Whether the actor is still running with another release of raft-actors, because it has outlived an upgrade."""
 
 
 class ListedActor(NamedTuple):
     """The small keys of one actor."""
 
     key: str
+    keys: ActorKeys
     stored_manifest: Any
     head: ActorHead | None
     notes: ActorNotes
@@ -88,59 +92,79 @@ def listed_actors(store: Client, prefix: str = "", until_s: float | None = None)
     prefix, after = MANIFESTS + checked_key(prefix), None
     while manifests := store.scan(prefix, start_after=after, limit=ACTORS_AT_ONCE, timeout_s=left_s()):
         *_, after = manifests  # the next page begins after this page's last key
-        page = {name.removeprefix(MANIFESTS): value for name, value in manifests.items()}
-        names = [name for keys in map(ActorKeys, page) for name in (keys.head, keys.notes)]
-        found = store.get_many(names, timeout_s=left_s())
-        for key, manifest in page.items():
-            keys = ActorKeys(key)
+        page = {key: ActorKeys(key) for key in (name.removeprefix(MANIFESTS) for name in manifests)}
+        found = store.get_many([name for keys in page.values() for name in (keys.head, keys.notes)], timeout_s=left_s())
+        for key, keys in page.items():
             head = ActorHead.decode(Versioned(found[keys.head], 0)) if keys.head in found else None
-            yield ListedActor(key, manifest, head, ActorNotes.of_actor(head and head.actor, found.get(keys.notes)))
+            notes = ActorNotes.of_actor(head and head.actor, found.get(keys.notes))
+            yield ListedActor(key, keys, manifests[keys.manifest], head, notes)
 
 
 def describe_actors(store: Client, actors: list[ListedActor]) -> list[DurableState]:
     """Adds the sizes, and what Ray knows."""
-    is_on_ray = stand_ins.find(store.group) is None and connection() is not None
-    rows = _ask_ray(each.head.actor for each in actors if each.head is not None) if is_on_ray else {}
-    return [_describe(store, each, rows) for each in actors]
+    rows = _ask_ray(store.group, actors)
+    pages = (actors[at : at + ACTORS_AT_ONCE] for at in range(0, len(actors), ACTORS_AT_ONCE))
+    return [state for page in pages for state in _describe(store, page, rows)]
 
 
-def _ask_ray(actor_ids: Iterable[str]) -> dict[str, ray_internals.ActorTableRow | None]:
-    """Returns the answers that Ray's head has given. The store works without that head, and so must the listing."""
-    rows = {}
-    with contextlib.suppress(HeadUnreachable, UnsupportedEnvironment), head_timeout(silence_s=HEAD_SILENCE_S):
-        for actor_id in actor_ids:
-            rows[actor_id] = ray_internals.actor_row(actor_id)
-    return rows
+def running_other_releases(group: str, actors: list[ListedActor]) -> list[str]:
+    """Returns the keys of those actors that have outlived an upgrade. Asks Ray only about the states that another
+    release has written last."""
+    suspects = [each for each in actors if each.head is not None and not each.head.is_of_this_release]
+    rows = _ask_ray(group, suspects)
+    return [each.key for each in suspects if each.head and _runs_other_release(each.head, rows.get(each.head.actor))]
+
+
+def _runs_other_release(head: ActorHead, row: ActorTableRow | None) -> bool:
+    return not head.is_of_this_release and row is not None and row.state != "DEAD"
+
+
+def _ask_ray(group: str, actors: list[ListedActor]) -> dict[str, ActorTableRow | None]:
+    """Returns nothing if Ray's head does not answer. The store works without that head, and so must the listing."""
+    if stand_ins.find(group) is None and connection() is not None:
+        with contextlib.suppress(HeadUnreachable, UnsupportedEnvironment), head_timeout(silence_s=HEAD_SILENCE_S):
+            return actor_rows({each.head.actor for each in actors if each.head is not None})
+    return {}
 
 
 def _describe(
-    store: Client, actor: ListedActor, rows: Mapping[str, ray_internals.ActorTableRow | None]
-) -> DurableState:
-    keys, manifest, head = ActorKeys(actor.key), ActorManifest.decode(actor.stored_manifest), actor.head
-    prefix = keys.prefix(manifest.fields_generation)
-    index = store.get(prefix + INDEX, None)
-    row = None if head is None else rows.get(head.actor)
-    status: Literal["running", "restarting", "dead", "unknown"] = "unknown"
-    if row is not None:
-        status = "dead" if row.state == "DEAD" else "restarting" if row.state == "RESTARTING" else "running"
-    elif head is not None and head.actor in rows and manifest.cluster is not None:
-        status = "dead"  # the actor was on an earlier cluster, or Ray has forgotten it
-    return DurableState(
-        actor.key,
-        manifest.class_name,
-        manifest.version,
-        tuple(sorted(read_index(index)[0] if isinstance(index, bytes) else manifest.initial)),
-        status=status,
-        restarts=None if row is None else row.restarts,
-        size_bytes=_measure(store, prefix)[0],
-        quota_bytes=_measure(store, keys.data)[1],
-        last_commit=datetime.fromtimestamp(head.committed_s, UTC) if head is not None and head.committed_s else None,
-    )
+    store: Client, actors: list[ListedActor], rows: Mapping[str, ActorTableRow | None]
+) -> Iterator[DurableState]:
+    """Describes one page of actors with two calls of the store, and one more for each 10,000 of their keys."""
+    manifests = [ActorManifest.decode(each.stored_manifest) for each in actors]
+    prefixes = [each.keys.prefix(manifest.fields_generation) for each, manifest in zip(actors, manifests, strict=True)]
+    indexes = store.get_many([prefix + INDEX for prefix in prefixes])
+    value_bytes, quota_bytes = _measure(store, [*prefixes, *(each.keys.data for each in actors)])
+    for actor, manifest, prefix in zip(actors, manifests, prefixes, strict=True):
+        head, index = actor.head, indexes.get(prefix + INDEX)
+        row = None if head is None else rows.get(head.actor)
+        status: Literal["running", "restarting", "dead", "unknown"] = "unknown"
+        if row is not None:
+            status = "dead" if row.state == "DEAD" else "restarting" if row.state == "RESTARTING" else "running"
+        elif head is not None and head.actor in rows and manifest.cluster is not None:
+            status = "dead"  # the actor was on an earlier cluster, or Ray has forgotten it
+        yield DurableState(
+            actor.key,
+            manifest.class_name,
+            manifest.version,
+            tuple(sorted(read_index(index)[0] if isinstance(index, bytes) else manifest.initial)),
+            status=status,
+            restarts=None if row is None else row.restarts,
+            size_bytes=value_bytes[prefix],
+            quota_bytes=quota_bytes[actor.keys.data],
+            last_commit=datetime.fromtimestamp(head.committed_s, UTC) if head and head.committed_s else None,
+            runs_other_release=head is not None and _runs_other_release(head, row),
+        )
 
 
-def _measure(store: Client, prefix: str) -> tuple[int, int]:
-    """Returns the bytes of the values under the prefix, and what the quota counts for them."""
-    pages = [store._calls.wait(store._requests.measure_page(prefix, None))]
-    while pages[-1].last is not None:
-        pages.append(store._calls.wait(store._requests.measure_page(prefix, pages[-1].last.decode())))
-    return sum(page.value_bytes for page in pages), sum(page.quota_bytes for page in pages)
+def _measure(store: Client, prefixes: list[str]) -> tuple[dict[str, int], dict[str, int]]:
+    """Returns, by prefix, the bytes of the values, and what the quota counts for them."""
+    value_bytes, quota_bytes, after = dict.fromkeys(prefixes, 0), dict.fromkeys(prefixes, 0), None
+    while True:
+        page = store._calls.wait(store._requests.measure_page(prefixes, after))
+        for prefix, (of_values, of_quota) in zip(prefixes, page.sizes, strict=False):
+            value_bytes[prefix] += of_values
+            quota_bytes[prefix] += of_quota
+        if page.last is None:
+            return value_bytes, quota_bytes
+        prefixes, after = prefixes[len(page.sizes) - 1 :], page.last.decode()

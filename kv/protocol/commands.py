@@ -377,10 +377,11 @@ def encode_scan(
     return _SCAN + pack(_encode_key_bound("prefix", prefix, limits), after, limit)
 
 
-def encode_measure(prefix: str, start_after: str | None, *, limits: Limits) -> bytes:
-    """The size of one page of a scan. Raises `InvalidArgument`."""
-    scan = encode_scan(prefix, start_after=start_after, limit=SCAN_LIMIT_MAX, limits=limits)
-    return bytes((Opcode.MEASURE,)) + scan[1:]
+def encode_measure(prefixes: Iterable[str], start_after: str | None, *, limits: Limits) -> bytes:
+    """The size of the keys under each prefix; under the first, only after `start_after`. Raises `InvalidArgument`."""
+    after = None if start_after is None else _encode_key_bound("start_after", start_after, limits)
+    bounds = (_encode_key_bound("prefix", prefix, limits) for prefix in prefixes)
+    return bytes((Opcode.MEASURE,)) + pack_many((after, *bounds))
 
 
 def _encode_key(key: str, limits: Limits) -> bytes:
@@ -588,6 +589,16 @@ def decode_get_many(query: bytes) -> list[bytes]:
         raise COMMAND_MALFORMED.of()
     require_count(len(keys))
     return keys
+
+
+def decode_measure(query: bytes) -> tuple[list[bytes], bytes | None]:
+    """Returns the arguments of `encode_measure`."""
+    match fields_of(query):
+        case [None | bytes() as after, *prefixes] if all(type(each) is bytes for each in prefixes):
+            require_count(len(prefixes))
+            return prefixes, after
+        case _:
+            raise COMMAND_MALFORMED.of()
 
 
 def decode_scan(query: bytes) -> tuple[bytes, bytes | None, int]:

@@ -257,8 +257,8 @@ class Requests:
         query = commands.encode_count(plain(prefix), limits=self.limits)
         return StoreRequest("count", query, results.decode_number, consistency, partial(dict, consistency=consistency))
 
-    def measure_page(self, prefix: str, start_after: str | None) -> StoreRequest[results.PageSize]:
-        query = commands.encode_measure(prefix, start_after, limits=self.limits)
+    def measure_page(self, prefixes: Sequence[str], start_after: str | None) -> StoreRequest[results.PageSize]:
+        query = commands.encode_measure(prefixes, start_after, limits=self.limits)
         return StoreRequest("measure", query, results.decode_page_size, self._consistency_or_default(None))
 
     def contains(self, key: str, consistency: Consistency | None) -> StoreRequest[bool]:

@@ -302,18 +302,18 @@ def decode_quota(result: bytes) -> Quota:
 
 
 class PageSize(NamedTuple):
-    """The size of some consecutive keys."""
+    """The size of the keys under the first prefixes of a query."""
 
-    value_bytes: int
-    quota_bytes: int
+    sizes: list[tuple[int, int]]
+    """For each prefix: the bytes of the values, and what the quota counts."""
     last: bytes | None
-    """The key after which the next page begins; None: this is the last page."""
+    """The key after which the last of these prefixes continues; None: all prefixes are measured."""
 
 
 def decode_page_size(result: bytes) -> PageSize:
     match fields_of(result):
-        case [int(value_bytes), int(quota_bytes), None | bytes() as last]:
-            return PageSize(value_bytes, quota_bytes, last)
+        case [None | bytes() as last, *sizes] if len(sizes) % 2 == 0 and all(type(each) is int for each in sizes):
+            return PageSize(list(zip(sizes[::2], sizes[1::2], strict=True)), last)
         case _:
             raise malformed()
 

@@ -494,11 +494,18 @@ class KVMachine:
         return results.encode_number(self._keys.count(prefix))
 
     def _measure(self, query: bytes) -> bytes:
-        prefix, after, limit = commands.decode_scan(query)
-        if prefix >= INTERNAL:
+        """Measures one prefix after the other, and stops at the most keys that a scan may visit."""
+        prefixes, after = commands.decode_measure(query)
+        if any(prefix >= INTERNAL for prefix in prefixes):
             raise COMMAND_MALFORMED.of()
-        keys = list(islice(self._keys.walk(prefix, after), limit))
-        return results.encode_fields((*self._keys.measure(keys), keys[-1] if len(keys) == limit else None))
+        sizes, keys_left = list[int](), commands.SCAN_LIMIT_MAX
+        for prefix in prefixes:
+            keys = list(islice(self._keys.walk(prefix, after), keys_left))
+            sizes += self._keys.measure(keys)
+            after, keys_left = None, keys_left - len(keys)
+            if not keys_left:
+                return results.encode_fields((keys[-1], *sizes))
+        return results.encode_fields((None, *sizes))
 
     def _compare(self, query: bytes) -> bytes:
         """Evaluates a commit's conditions, and changes nothing."""

@@ -18,7 +18,7 @@ import inspect
 import logging
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, partial, reduce
 from pathlib import Path
@@ -226,9 +226,10 @@ ACTOR_TABLE: Final = Ability(
     "ray._private.state:state._connect_and_get_accessor",
     "ray.core.generated.gcs_pb2:ActorTableData",
     "ray._raylet:GlobalStateAccessor.get_actor_info",
+    "ray._raylet:GlobalStateAccessor.get_actor_table",
     "ray.actor:ActorHandle._actor_id",
     *_fields("ActorTableData", "name", "ray_namespace", "state", "node_id", "address", "owner_address", "is_detached"),
-    *_fields("ActorTableData", "required_resources", "label_selector", "num_restarts", "max_restarts"),
+    *_fields("ActorTableData", "required_resources", "label_selector", "num_restarts", "max_restarts", "actor_id"),
     loss="the keeper cannot see that a member's actor crashes or waits for a lost node, and durable actors may fail",
 )
 EARLIER_PROCESSES: Final = Ability(
@@ -236,6 +237,7 @@ EARLIER_PROCESSES: Final = Ability(
     loss="it is unknown where a restarted actor ran before, and whether Ray's memory monitor killed it",
 )
 """Only the doctor reports this loss, because Ray 2.56 is supported and lacks the field."""
+ACTORS_ASKED_SINGLY_MAX: Final = 20
 
 
 class ActorTableRow(NamedTuple):
@@ -267,8 +269,23 @@ def actor_row(actor_id: str) -> ActorTableRow | None:
     tables, message, *_ = ACTOR_TABLE.require()
     if (data := ask_head(lambda: tables().get_actor_info(ray.ActorID.from_hex(actor_id)))) is None:
         return None
-    row = message.FromString(data)
-    state = message.ActorState.Name(row.state)
+    return _converted(message.FromString(data))
+
+
+def actor_rows(actor_ids: Collection[str]) -> dict[str, ActorTableRow | None]:
+    """Returns `actor_row` of each id. For many ids, one download of the whole table is quicker than a call for each."""
+    if len(actor_ids) <= ACTORS_ASKED_SINGLY_MAX:
+        return {actor_id: actor_row(actor_id) for actor_id in actor_ids}
+    tables, message, *_ = ACTOR_TABLE.require()
+    rows = dict[str, ActorTableRow | None].fromkeys(actor_ids)
+    for row in map(message.FromString, ask_head(lambda: tables().get_actor_table(None, None))):
+        if (actor_id := row.actor_id.hex()) in rows:
+            rows[actor_id] = _converted(row)
+    return rows
+
+
+def _converted(row: Any) -> ActorTableRow:
+    state = row.ActorState.Name(row.state)
     earlier = [] if EARLIER_PROCESSES.problem() else list(row.previous_incarnations)
     ended = earlier if state == "ALIVE" else [*earlier, row.address]
     return ActorTableRow(

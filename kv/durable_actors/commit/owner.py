@@ -32,7 +32,6 @@ The calls block, and one thread at a time makes them: the one that loads, and af
 from __future__ import annotations
 
 import logging
-import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
@@ -48,7 +47,7 @@ from raft_actors.errors import (
 from raft_actors.kv import discovery
 from raft_actors.kv.durable_actors.errors import ActorReplaced
 from raft_actors.kv.durable_actors.hosts.host import Host
-from raft_actors.kv.durable_actors.layout import SERIALS, ActorHead, ActorKeys
+from raft_actors.kv.durable_actors.layout import SERIALS, ActorHead, ActorKeys, new_instance_id
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.errors import AnswerMalformed, VersionMismatch
@@ -122,7 +121,7 @@ class CurrentInstance:
         it."""
         self._encoder = discovery.connect(settings.store, allow_pickle=settings.allow_pickle)
         """A second client, which only encodes queue items, and may pickle them if the class allows that."""
-        self.instance_id: Final = os.urandom(8).hex()
+        self.instance_id: Final = new_instance_id()
         self.committed_s = 0
         """The time of the last commit, in seconds since 1970. The next write of the head stores it for listings."""
         self._last_sent = ActorHead(self.instance_id, host.actor_id, began=0, serial=0)

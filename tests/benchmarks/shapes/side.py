@@ -28,6 +28,7 @@ import ray
 from raft_actors import kv
 from tests.benchmarks.durable.actors import SubjectActors, bytes_per_call
 from tests.benchmarks.durable.table import DurableShape
+from tests.benchmarks.shapes import listing
 from tests.benchmarks.shapes.callers import KEYS, Caller, first_contact, key_of
 from tests.benchmarks.shapes.candidates import TIMEOUT_S, Candidate, PlainActor, PlainDict, Store
 from tests.benchmarks.shapes.table import Load, Shape, StoreName
@@ -104,6 +105,8 @@ class Side:
                 return self._failover()
             case "start":
                 return self._new_store()
+            case "listing":
+                return listing.turn(str(self._name))
             case "restart":
                 return self._restart()
         if self._work.operation in ("get", "lease get") and candidate not in self._filled:
@@ -130,6 +133,8 @@ class Side:
             for first in range(0, keys, FILL_KEYS):
                 values = {f"bench/{number}": "x" * 100 for number in numbers[first : first + FILL_KEYS]}
                 store.put_many(values, timeout_s=TIMEOUT_S)
+        if name == "states":
+            listing.fill(name)
         if name == "slow":
             faults = self._with_store.enter_context(import_module("raft_actors.faults").connect(name))
             for source, destination in itertools.permutations(range(MEMBERS), 2):
@@ -138,7 +143,8 @@ class Side:
 
     def _start(self) -> kv.Client:
         name = str(self._name)
-        return kv.start(name, data_dir=str(self._directory), faults=name == "slow", start_timeout_s=START_TIMEOUT_S)
+        options: dict[str, Any] = {"members": 1 if name == "states" else MEMBERS, "faults": name == "slow"}
+        return kv.start(name, data_dir=str(self._directory), start_timeout_s=START_TIMEOUT_S, **options)
 
     def _has_lease_reads(self) -> bool:
         try:

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
 Operation: TypeAlias = Literal["put", "get", "lease get", "lock"]
-Event: TypeAlias = Literal["first contact", "idle", "failover", "start", "restart"]
-StoreName: TypeAlias = Literal["near", "far", "slow", "quiet", "large"]
+Event: TypeAlias = Literal["first contact", "idle", "failover", "start", "restart", "listing"]
+StoreName: TypeAlias = Literal["near", "far", "slow", "quiet", "large", "states"]
 """A shape's store. No caller reaches a server of `far` by its socket (far.py). Messages between the members of `slow`
-take 5 ms. `quiet` gets no lease reads, and `large` is filled first."""
+take 5 ms. `quiet` gets no lease reads, `large` is filled first, and `states`, with one member, holds durable actors."""
 
 NO_WORSE: Final = 0.9
 
@@ -83,6 +83,7 @@ SHAPES: Final = {
     "idle": Shape("quiet", "idle", (Target("core_percent", NO_WORSE),)),
     "failover": Shape("quiet", "failover", (Target("gap_ms", NO_WORSE),)),
     "start": Shape("quiet", "start", (Target("start_s", NO_WORSE),)),
+    "listing": Shape("states", "listing", (Target("list_ms", NO_WORSE), Target("doctor_ms"))),
     "restart": Shape(
         "large", "restart", (Target("restart_s", NO_WORSE), Target("member_mb", NO_WORSE), Target("shutdown_s"))
     ),

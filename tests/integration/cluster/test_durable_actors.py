@@ -24,7 +24,7 @@ from ray.exceptions import ActorDiedError
 from raft_actors import UnknownStore, kv
 from raft_actors.cluster import start_reports
 from raft_actors.kv.cli import doctor
-from raft_actors.kv.cli.actor_findings import logged_warnings, start_findings
+from raft_actors.kv.cli.actor_findings import start_findings, stored_findings
 from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.hosts import ray_host
 from tests.support import error_cases
@@ -360,14 +360,14 @@ def test_an_operator_sees_an_actor_that_is_busy_or_dead(
     factory: Any = Watched
     actor = factory.options(max_restarts=1).remote()
     actor.block.remote()
-    eventually(lambda: status() == [("running", 1)] and own(logged_warnings(STORE, PATIENCE_S)))
+    eventually(lambda: status() == [("running", 1)] and own(stored_findings(STORE, PATIENCE_S)[1]))
     found = doctor.examine(STORE, 4 * PATIENCE_S)
     assert "is in a crash loop" in own(found.problems)
     assert "remove max_restarts" in own(found.risks)
 
     ray.kill(actor)
     eventually(lambda: status() == [("dead", 1)])
-    assert [bool(own(each)) for each in (*start_findings(STORE, PATIENCE_S), logged_warnings(STORE, PATIENCE_S))] == [
+    assert [bool(own(each)) for each in (*start_findings(STORE, PATIENCE_S), stored_findings(STORE, PATIENCE_S)[1])] == [
         False,
         True,
         True,
@@ -375,7 +375,7 @@ def test_an_operator_sees_an_actor_that_is_busy_or_dead(
 
     cured = factory.remote()
     get(cured.__ray_ready__.remote())
-    assert (status(), own(logged_warnings(STORE, PATIENCE_S))) == ([("running", 0)], "")
+    assert (status(), own(stored_findings(STORE, PATIENCE_S)[1])) == ([("running", 0)], "")
 
     ray.kill(cured)
     unfit = ray.remote(**RESTARTING)(counter_class(key="watched", version=2, migrate=lambda *_: 1 / 0)).remote()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import sysconfig
@@ -17,10 +18,11 @@ from raft_actors.cluster.actors import from_fragments, packed
 from raft_actors.network.actors import in_fragments
 from tests.support.cluster.bare_nodes import PREAMBLE, bare_cluster, reported
 from tests.support.cluster.world import PATIENCE_S
+from tests.support.repository.blocks import DOCS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 
-COMMIT_OF_1_0_0 = "840eff2c"
+COMMITS = {"1.0.0": "840eff2c", "1.1.0": "85a771dd"}
 
 
 def test_an_actor_replaces_another_release_that_its_process_has_imported(ray_cluster: None, tmp_path: Path) -> None:
@@ -47,15 +49,20 @@ def test_an_actor_replaces_another_release_that_its_process_has_imported(ray_clu
 
 
 @pytest.fixture
-def old_python(tmp_path: Path, a_real_disk: None) -> Path:
-    """An environment like this one, but with release 1.0.0 from the repository's history."""
+def old_release() -> str:
+    return "1.0.0"
+
+
+@pytest.fixture
+def old_python(tmp_path: Path, a_real_disk: None, old_release: str) -> Path:
+    """An environment like this one, but with an earlier release from the repository's history."""
     venv.create(tmp_path / "old", symlinks=True)
     installed = Path(sysconfig.get_path("purelib"))
     packages = tmp_path / "old" / installed.relative_to(sys.prefix)
     for entry in installed.iterdir():
         if "raft_actors" not in entry.name:
             (packages / entry.name).symlink_to(entry)
-    command = ["git", "archive", COMMIT_OF_1_0_0, "raft_actors", "kv", "analysis"]
+    command = ["git", "archive", COMMITS[old_release], "raft_actors", "kv", "analysis"]
     subprocess.run(
         ["tar", "-x"], cwd=packages, input=subprocess.check_output(command, cwd=Path(__file__).parents[3]), check=True
     )
@@ -127,3 +134,70 @@ def test_the_errors_steps_upgrade_a_store_and_a_durable_actor_from_1_0_0(tmp_pat
         script = f"report(k=start({start}, must_exist=True).get('k', timeout_s=None), n=count(), v=versions())\n"
         script += "report(setting=kv.status('prod', timeout_s=60).settings['replace_after_s'])"
         assert cluster.run(DEFINITIONS + script) == {"k": 1, "n": 2, "v": [["127.0.0.10", __version__]], "setting": 77}
+
+
+UPGRADE_PAGE = (DOCS / "operations" / "upgrade.md").read_text("utf-8")
+ACTORS = """
+class Counter:
+    def __init__(self):
+        self.n = 0
+    def add(self):
+        self.n += 1
+        return self.n
+
+def counter(name, lifetime=None, **settings):
+    durable = kv.durable(store="prod", **settings)(type("Counter", (Counter,), {}))
+    actor_class = ray.remote(max_restarts=-1, max_task_retries=-1, num_cpus=0)(durable)
+    return actor_class.options(name=name, namespace="app", lifetime=lifetime).remote()
+
+def add(actor):
+    try:
+        return ray.get(actor.add.remote())
+    except Exception as error:
+        return str(error)
+"""
+BEFORE_THE_UPGRADE = """
+kv.start("prod", members=1, storage_path=ARCHIVE, start_timeout_s=None).put("orders/1", 1, timeout_s=None)
+actors = [counter("named"), counter(None, key="keyed"), counter("forgotten", "detached")]
+report(counts=[add(each) for each in actors])
+for each in actors[:2]:
+    ray.kill(each)
+"""
+AFTER_THE_UPGRADE = """
+forgotten = ray.get_actor("forgotten", namespace="app")
+report(forgotten=add(forgotten), unasked=add(counter("named")))
+ray.kill(forgotten)
+while ray.util.list_named_actors(all_namespaces=True).count({"name": "named", "namespace": "app"}):
+    pass
+actors = [counter("named", across_jobs=True), counter(None, key="keyed"), counter("forgotten", "detached")]
+report(counts=[add(each) for each in actors])
+"""
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.parametrize("old_release", COMMITS)
+def test_the_manuals_steps_upgrade_durable_actors_and_find_a_forgotten_one(tmp_path: Path, old_python: Path) -> None:
+    archive = str(tmp_path / "archive")
+
+    def shell(python: Path | str, commands: str) -> str:
+        function = f'raft-kv() {{ {python} -m raft_actors.kv --address {cluster.address} "$@"; }}'
+        return cluster.command("bash", "-ec", f"{function}\n{commands}".replace("s3://bucket/stores", archive))
+
+    def steps(*numbers: int) -> str:
+        sections = [UPGRADE_PAGE.partition(f"\n## {number}. ")[2].partition("\n## ")[0] for number in numbers]
+        return "".join(re.findall(r"```sh\n(.*?)```", "".join(sections), re.DOTALL))
+
+    with bare_cluster(tmp_path) as cluster:
+        cluster.add("head", old_python)
+        script = f"{PREAMBLE}ray.init({cluster.address!r})\nARCHIVE = {archive!r}{ACTORS}{BEFORE_THE_UPGRADE}"
+        assert reported(cluster.command(old_python, "-c", script)) == {"counts": [1, 1, 1]}
+        assert "Its data was kept" in shell(old_python, steps(1, 2))
+        output = shell(sys.executable, steps(4) + "raft-kv --name prod actors; ! raft-kv --name prod doctor")
+        assert output.count("may fail: 'app/forgotten'. End each with ray.kill") == 2, output
+
+        found = cluster.run(ACTORS + AFTER_THE_UPGRADE)
+        print(found)
+        assert "across_jobs=True" in found["unasked"]
+        assert found["counts"] == [2, 2, 2]
+        output = shell(sys.executable, steps(5))
+        assert ("No problems found." in output, "1" in output.splitlines()) == (True, True), output

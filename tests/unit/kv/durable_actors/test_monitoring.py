@@ -9,7 +9,10 @@ import json
 import threading
 import time
 from collections import Counter, deque
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime
+from itertools import repeat
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,6 +21,7 @@ from unittest import mock
 import numpy as np
 import pytest
 import ray.util.metrics
+from click.testing import CliRunner
 
 from raft_actors import kv
 from raft_actors.cluster import start_reports
@@ -25,8 +29,10 @@ from raft_actors.cluster.keeper.metrics import restart_samples
 from raft_actors.cluster.start_reports import StartReport, write_report
 from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.cli import actor_findings
-from raft_actors.kv.cli.actor_findings import logged_warnings, start_findings
-from raft_actors.kv.durable_actors import advice, listing
+from raft_actors.kv.cli.actor_findings import start_findings, stored_findings
+from raft_actors.kv.cli.main import cli
+from raft_actors.kv.cli.options import Common
+from raft_actors.kv.durable_actors import advice, layout, listing
 from raft_actors.kv.durable_actors.calls.crashes import CrashHistory
 from raft_actors.kv.durable_actors.inspection import read_with_sizes
 from raft_actors.kv.durable_actors.layout import SERIALS, ActorKeys
@@ -35,6 +41,7 @@ from raft_actors.kv.durable_actors.monitoring.metrics import ACTOR_METRICS, Acto
 from raft_actors.kv.durable_actors.monitoring.notes import NotesWriter
 from raft_actors.kv.protocol import commands
 from raft_actors.network import ray_internals
+from tests.support.kv.advised import durable
 from tests.support.kv.durable import DurableRig, PlayedHost, after, down, full, live
 from tests.support.kv.waiters import LONG_S
 
@@ -56,15 +63,28 @@ class Shelf:
         raise ValueError
 
 
+class Bare:
+    def set(self, **attributes: Any) -> None:
+        vars(self).update(attributes)
+
+
 def repeated() -> list[str]:
-    return [sentence.partition(" ago: ")[2] for sentence in logged_warnings("default", LONG_S)]
+    return [sentence.partition(" ago: ")[2] for sentence in stored_findings("default", LONG_S)[1]]
+
+
+@contextmanager
+def ray_answering(answer: object) -> Iterator[None]:
+    """Lets the listing ask Ray, although the store is in memory."""
+    with (
+        mock.patch.multiple(listing, connection=str, stand_ins=SimpleNamespace(find=lambda _: None)),
+        mock.patch.object(ray_internals, "actor_row", side_effect=repeat(answer)),
+    ):
+        yield
 
 
 class TestTheListing:
     @pytest.mark.long
-    def test_each_attribute_has_its_bytes_however_they_are_stored(
-        self, store: kv.Client, rig: DurableRig, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
+    def test_each_attribute_has_its_bytes_however_they_are_stored(self, store: kv.Client, rig: DurableRig) -> None:
         random = np.random.default_rng(0)
         Shelf().set(
             arrays=deque(random.random(1250) for _ in range(30)),
@@ -77,17 +97,25 @@ class TestTheListing:
         expected = {"arrays": 300_000, "flat": 540_000, "nested": 101_000, "table": 20_000, "count": 5}
         assert sizes == pytest.approx(expected, rel=0.1)
 
-        monkeypatch.setattr(commands, "SCAN_LIMIT_MAX", 3)
-        assert listing._measure(store, "")[1] == store.quota().state_bytes
-        monkeypatch.setattr(commands, "SCAN_LIMIT_MAX", 10_000)
-        rig.sent.clear()
         [state] = kv.list_durable(reader)
         assert state.quota_bytes > state.size_bytes == pytest.approx(sum(sizes.values()), rel=0.01)
-        assert [each.op for each in rig.sent if KEYS.data.encode() in each.data] == [
-            "get_many",
-            "get",
-            *["measure"] * 2,
-        ]
+
+    def test_a_page_of_actors_takes_four_calls(self, rig: DurableRig) -> None:
+        for count in range(7):
+            durable(Bare, key=f"a/{count}")().set(text="x" * 1000 * count)
+        rig.sent.clear()
+        with mock.patch.object(listing, "ACTORS_AT_ONCE", 4):
+            states = kv.list_durable(kv.connect(allow_pickle=False))
+        assert Counter(each.op for each in rig.sent) == {"scan": 2 + 1, "get_many": 2 * 2, "measure": 2}
+        assert [(each.fields, each.size_bytes // 1000) for each in states] == [(("text",), n) for n in range(7)]
+
+    @pytest.mark.parametrize("keys_at_once", [1, 2, 3, 10_000])
+    def test_a_measurement_continues_within_a_prefix(self, store: kv.Client, keys_at_once: int) -> None:
+        store.put_many({key: b"x" * 10**at for at, key in enumerate(["a1", "a2", "b1", "b2", "b3"])})
+        with mock.patch.object(commands, "SCAN_LIMIT_MAX", keys_at_once):
+            value_bytes, quota_bytes = listing._measure(store, ["b", "none", "a", ""])
+        assert value_bytes == {"b": 11_100, "none": 0, "a": 11, "": 11_111}
+        assert quota_bytes["a"] + quota_bytes["b"] == quota_bytes[""] == store.quota().state_bytes
 
     def test_only_a_committed_change_moves_the_last_commit(self, store: kv.Client, rig: DurableRig) -> None:
         shelf = Shelf()
@@ -123,9 +151,25 @@ class TestTheListing:
     def test_the_status_is_rays(self, store: kv.Client, answer: object, expected: object) -> None:
         with mock.patch.object(PlayedHost, "cluster", "earlier"):
             Shelf()
-        with mock.patch.object(ray_internals, "actor_row", side_effect=[answer]):
-            state = listing._describe(store, next(listing.listed_actors(store)), listing._ask_ray([f"{1:032x}"]))
+        with ray_answering(answer):
+            [state] = kv.list_durable(store)
         assert (state.status, state.restarts) == expected
+
+    @pytest.mark.parametrize(("tag", "state"), [("0a1b", "ALIVE"), ("v-1-", "RESTARTING"), ("0a1b", "DEAD")])
+    def test_a_running_actor_of_another_release_is_named_until_it_is_created_again(
+        self, rig: DurableRig, monkeypatch: pytest.MonkeyPatch, tag: str, state: str
+    ) -> None:
+        def named() -> list[bool]:
+            with ray_answering(SimpleNamespace(state=state, restarts=0)):
+                texts = str(stored_findings("default", LONG_S)[0]), CliRunner().invoke(cli, ["actors"]).stderr
+            return ["'it'. End each with ray.kill" in text.replace("\\", "") for text in texts]
+
+        monkeypatch.setattr(Common, "connected", lambda _: nullcontext())
+        with mock.patch.object(layout, "RELEASE_TAG", tag):
+            Shelf()
+        assert named() == [state != "DEAD"] * 2
+        Shelf()
+        assert named() == [False, False]
 
 
 class TestNotes:
@@ -187,10 +231,10 @@ class TestNotes:
         for key in "abcde":
             with mock.patch.object(PlayedHost, "default_key", return_value=key):
                 NotesWriter(()).update(live(Shelf()))
-        [sentence] = logged_warnings("default", LONG_S)
+        [sentence] = stored_findings("default", LONG_S)[1]
         assert sentence.startswith("durable actors 'a', 'b', 'c' and 2 more logged")
         rig.reads.append(down)
-        assert "could not be read" in logged_warnings("default", LONG_S)[0]
+        assert "could not be read" in stored_findings("default", LONG_S)[1][0]
 
     @pytest.mark.parametrize("value", [1, "abc", [f"{1:032x}", {}, {"a": 1}], [f"{1:032x}", {}, 1]])
     def test_damaged_notes_fail_no_start(self, store: kv.Client, value: object) -> None:

@@ -115,7 +115,7 @@ class Traffic:
             case Opcode.COUNT:
                 return commands.encode_count(key[0], limits=limits)
             case Opcode.MEASURE:
-                return commands.encode_measure(key[0], pick((None, key)), limits=limits)
+                return commands.encode_measure([key[0], key], pick((None, key)), limits=limits)
             case Opcode.QUOTA:
                 return commands.encode_quota(pick((1, self._machine.size_bytes + 500, 10**6, 10**6)))
             case Opcode.GET:
