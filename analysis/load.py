@@ -316,6 +316,7 @@ def _load_parquet(path: Path, frame: FrameSchema, meta: dict[str, Any]) -> pd.Da
         loaded = pd.read_parquet(path, columns=[name for name in frame.column_names if name in present])
     except (ValueError, OSError) as error:
         raise RunError(f"{path} cannot be read ({error}){DAMAGED}") from error
+    loaded = loaded.assign(**{each.name: None for each in frame.columns if each.since_format > meta["format"]})
     missing = [name for name in frame.column_names if name not in loaded.columns]
     if missing:
         raise RunError(f"{path} lacks the columns {missing}{DAMAGED}")

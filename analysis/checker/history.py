@@ -225,7 +225,7 @@ def calls_of(rows: Iterable[Mapping[str, Any]]) -> list[Call]:
     - Operations whose row names no keys are omitted too. `unnamed_writes` and `unnamed_reads` count them.
     """
     checkable = [row for row in rows if row.get("consistency") != "stale"]
-    single_keys = {row["key"] for row in checkable if row.get("key") is not None}
+    single_keys = {row["key"] for row in checkable if row.get("key") is not None and row["op"] in _OPS}
     key_groups = (row[column] for row in checkable for column in ("parts", "conditions") if row.get(column))
     keys = sorted(single_keys.union(*key_groups))
     gone = _gone_since(checkable)

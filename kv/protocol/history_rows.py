@@ -14,8 +14,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from raft_actors.kv.errors import OperationRejected
 from raft_actors.kv.protocol import results
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind, Versioned, int_value
+from raft_actors.kv.protocol.queues import decode_granted
 from raft_actors.kv.protocol.results import Added, Committed
 from raft_actors.protocol.client_messages import Consistency
 from raft_actors.recording.schema import DIGITS, UNKNOWN_VALUE, Fingerprint, Row
@@ -25,6 +27,13 @@ PARTS_MAX: Final = 1_000
 PARTS_KEY_CHARS_MAX: Final = 100_000
 """Limit on the total characters of those keys. A row beyond it also lists none."""
 _KIND_NAMES: Final = {int(kind): kind.name.lower() for kind in ValueKind}
+
+
+def no_columns(result: bytes) -> Row:
+    """Raises the rejection that the result holds, as every function for a result must: its row would say "ok"."""
+    if result and result[0] != results.OK:
+        raise results.rejection_in(result)
+    return {}
 
 
 # -- one key ----------------------------------------------------------------------------------------------------------
@@ -54,13 +63,8 @@ def version_columns(result: bytes) -> Row:
     return {"version": results.decode_version(result)}
 
 
-def position_columns(result: bytes) -> Row:
-    position = results.decode_entered(result)
-    return {} if position is None else {"version": position.lease_id}
-
-
 def removal_columns(result: bytes) -> Row:
-    """Columns of the result of a delete, or of the end of a lease."""
+    """Columns of the result of a delete."""
     version = results.decode_number(result)
     return {"found": True, "version": version} if version else {"found": False}
 
@@ -82,6 +86,49 @@ def value_columns(key: str, result: bytes) -> Row:
         if found is None
         else {"found": True, "version": found.version, **_size_and_fingerprint(key, found.value)}
     )
+
+
+# -- locks, semaphores, barriers, queues and rate limiters ------------------------------------------------------------
+
+
+def named(name: str | bytes | None) -> Row:
+    return {"key": name.decode() if isinstance(name, bytes) else name}
+
+
+def or_rejected(measure: Callable[[bytes], Row], result: bytes) -> Row:
+    """Gives a verdict to a rejection too, such as `RateExceeded`."""
+    try:
+        return measure(result)
+    except OperationRejected as rejection:
+        return {"status": rejection.outcome, "error": rejection.code, "verdict": "rejected"}
+
+
+def always(verdict: str, result: bytes) -> Row:
+    return no_columns(result) | {"verdict": verdict}
+
+
+def position_columns(result: bytes, otherwise: str = "waiting") -> Row:
+    """`otherwise`: the verdict for a contender that holds nothing."""
+    if (position := results.decode_entered(result)) is None:
+        return {"verdict": "rejected"}
+    return {"version": position.lease_id, "verdict": "granted" if position.holds else otherwise}
+
+
+def grant_columns(refusal: str, result: bytes) -> Row:
+    """Columns of a claim, or of a request for capacity. `refusal`: the verdict for a caller that does not wait."""
+    if (granted := decode_granted(result)) is None:
+        return {"verdict": refusal}
+    is_granted = granted.item_count or granted.has_reservation
+    return {"version": granted.lease_id, "verdict": "granted" if is_granted else "waiting"}
+
+
+def enqueue_columns(result: bytes) -> Row:
+    return {"verdict": "added" if results.decode_number(result) else "duplicate"}
+
+
+def release_columns(result: bytes) -> Row:
+    columns = removal_columns(result)
+    return columns | {"verdict": "released" if columns["found"] else "gone"}
 
 
 # -- several keys -----------------------------------------------------------------------------------------------------

@@ -100,7 +100,7 @@ class StoreRequest(Request[T]):
     row: Callable[..., Row] = dict
     """Builds, from `known`, the columns that are known when the request is sent."""
     known: tuple[Any, ...] = ()
-    measure: Callable[[bytes], Row] = lambda _: {}
+    measure: Callable[[bytes], Row] = rows.no_columns
     keys: Collection[str] = ()
     is_urgent: bool = False
     is_exempt: bool = False
@@ -111,6 +111,13 @@ class StoreRequest(Request[T]):
 
     def asked(self) -> Row:
         return self.row(*self.known)
+
+    def about(self, name: str | bytes | None, measure: Callable[[bytes], Row] | None = None) -> StoreRequest[T]:
+        """Makes this request's row name its lock, semaphore, barrier, queue or limiter, and returns the request.
+        `measure` gives the verdict."""
+        self.row, self.known = rows.named, (name,)
+        self.measure = partial(rows.or_rejected, measure or rows.no_columns)
+        return self
 
     def within(self, generation: SameGeneration) -> StoreRequest[T]:
         """Returns a copy for a call that needs several requests, such as a paged scan. The requests that share
@@ -419,18 +426,19 @@ class Requests:
 
     def take(self, name: str, count: int, declared: Declared) -> StoreRequest[int]:
         """Request for tokens; its result is the number that are left."""
-        return StoreRequest("take", encode_take(name, plain(count), declared), results.decode_number, is_exempt=True)
+        data, measure = encode_take(name, plain(count), declared), partial(rows.always, "granted")
+        return StoreRequest("take", data, results.decode_number, is_exempt=True).about(name, measure)
 
     def configure(self, kind: NameKind, name: str, changes: Settings) -> StoreRequest[int]:
         """Request to change the settings of a name. Its `count`, like that of `forget`, is the number of waiters that
         the change may admit."""
         data = names.encode_configure(kind, name, changes)
-        return StoreRequest("configure", data, results.decode_number, count=RESERVATIONS_MAX)
+        return StoreRequest("configure", data, results.decode_number, count=RESERVATIONS_MAX).about(name)
 
     def forget(self, kind: NameKind, name: str) -> StoreRequest[bool]:
         """Request to remove the settings of a name. Its result says whether there were any."""
         data = names.encode_forget(kind, name)
-        return StoreRequest("forget", data, results.decode_removed, is_exempt=True, count=RESERVATIONS_MAX)
+        return StoreRequest("forget", data, results.decode_removed, is_exempt=True, count=RESERVATIONS_MAX).about(name)
 
     def names(self, kind: NameKind, prefix: str, start_after: str, limit: int) -> StoreRequest[list[Named]]:
         query = names.encode_names_query(kind, plain(prefix), start_after, limit)
@@ -450,26 +458,31 @@ class Requests:
     def enter(self, entry: Enter) -> StoreRequest[WaitPosition | None]:
         """Request to join a wait queue. Its result is None if the entry would have to wait, and may not."""
         data = lease_commands.encode_enter(entry, limits=self.limits)
-        return StoreRequest("enter", data, results.decode_entered, is_urgent=True, measure=rows.position_columns)
+        return StoreRequest("enter", data, results.decode_entered, is_urgent=True).about(
+            entry.name, rows.position_columns
+        )
 
-    def withdraw(self, lease_id: int) -> StoreRequest[WaitPosition]:
+    def withdraw(self, lease_id: int, name: str) -> StoreRequest[WaitPosition]:
         """Request to end a contender's lease, unless its result says that the lease `holds`."""
         data = lease_commands.encode_for_lease(Opcode.WITHDRAW_V2, lease_id)
-        return StoreRequest("withdraw", data, results.decode_position, is_urgent=True)
+        measure = partial(rows.position_columns, otherwise="rejected")
+        return StoreRequest("withdraw", data, results.decode_position, is_urgent=True).about(name, measure)
 
     def wait_queue(self, entry: Enter) -> StoreRequest[WaitQueueState]:
         """Request for the state of the wait queue as this entry would find it. The entry does not join."""
         query = lease_commands.encode_enter(entry, limits=self.limits)
-        return StoreRequest("wait_queue", query, results.decode_wait_queue, "linearizable")
+        return StoreRequest("wait_queue", query, results.decode_wait_queue, "linearizable").about(entry.name)
 
-    def position(self, lease_id: int) -> StoreRequest[WaitPosition]:
+    def position(self, lease_id: int, name: str) -> StoreRequest[WaitPosition]:
         query = lease_commands.encode_for_lease(Opcode.STANDING, lease_id)
-        return StoreRequest("standing", query, results.decode_position, "linearizable")
+        return StoreRequest("standing", query, results.decode_position, "linearizable").about(
+            name, rows.position_columns
+        )
 
-    def confirm(self, lease_id: int) -> StoreRequest[WaitPosition]:
+    def confirm(self, lease_id: int, name: str) -> StoreRequest[WaitPosition]:
         """Request for a lease's position, as a write that also confirms that a party at a barrier is present."""
         data = lease_commands.encode_for_lease(Opcode.STANDING_V2, lease_id)
-        return StoreRequest("confirm", data, results.decode_position, is_urgent=True)
+        return StoreRequest("confirm", data, results.decode_position, is_urgent=True).about(name, rows.position_columns)
 
     def contenders(self, prefix: str, limit: int | None) -> StoreRequest[list[Contender]]:
         """The first `limit` contenders; with None all of them, or `SizeLimitExceeded`."""
@@ -507,10 +520,10 @@ class Requests:
             commit.data = bytes((Opcode.OVERDRAW,)) + commit.data
         return commit
 
-    def end_lease(self, lease_id: int) -> StoreRequest[bool]:
+    def end_lease(self, lease_id: int, name: str | bytes | None = None) -> StoreRequest[bool]:
         """Request to end a lease. Its result says whether the lease was still active."""
         data = lease_commands.encode_for_lease(Opcode.END_LEASE, LeaseToken(self.group, plain(lease_id)).id)
-        return StoreRequest("end_lease", data, results.decode_removed, is_urgent=True, measure=rows.removal_columns)
+        return StoreRequest("end_lease", data, results.decode_removed, is_urgent=True).about(name, rows.release_columns)
 
     def new_item(self, value: Any, key: str | None = None, delay_s: float = 0) -> NewItem:
         """An item for a queue. Raises `InvalidArgument`, and the errors of `encode`."""
@@ -540,28 +553,31 @@ class Requests:
         """Request to append items. Its result is the number that were added."""
         data, count = queue_commands.encode_enqueue(enqueue, limits=self.limits), len(enqueue.items)
         is_exempt = enqueue.is_forced or not count
-        return StoreRequest("enqueue", data, results.decode_number, is_exempt=is_exempt, count=count or 1)
+        request = StoreRequest("enqueue", data, results.decode_number, is_exempt=is_exempt, count=count or 1)
+        return request.about(enqueue.name, rows.enqueue_columns if count else None)
 
     def claim(self, claim: ClaimItems, acked_count: int) -> StoreRequest[Granted | None]:
         """`acked_count`: the number of items that it acknowledges."""
         data = queue_commands.encode_claim(claim, limits=self.limits)
         count = max(claim.most, acked_count)
-        return StoreRequest("claim", data, queue_commands.decode_granted, is_exempt=True, count=count)
+        request = StoreRequest("claim", data, queue_commands.decode_granted, is_exempt=True, count=count)
+        return request.about(claim.name, partial(rows.grant_columns, "empty"))
 
     def await_capacity(self, asked: AwaitCapacity) -> StoreRequest[Granted | None]:
         data = queue_commands.encode_await_capacity(asked)
-        return StoreRequest("await_room", data, queue_commands.decode_granted, is_exempt=True)
+        request = StoreRequest("await_room", data, queue_commands.decode_granted, is_exempt=True)
+        return request.about(asked.name, partial(rows.grant_columns, "rejected"))
 
-    def acknowledge(self, lease_id: int, count: int) -> StoreRequest[int]:
+    def acknowledge(self, lease_id: int, count: int, name: str | bytes | None) -> StoreRequest[int]:
         data = lease_commands.encode_for_lease(Opcode.ACKNOWLEDGE, lease_id)
-        return StoreRequest("ack", data, results.decode_number, is_exempt=True, count=count)
+        request = StoreRequest("ack", data, results.decode_number, is_exempt=True, count=count)
+        return request.about(name, partial(rows.always, "released"))
 
-    def release(self, lease_id: int, release: Release, count: int) -> StoreRequest[bool]:
+    def release(self, lease_id: int, release: Release, count: int, name: bytes) -> StoreRequest[bool]:
         """Request to end a claim on `count` items, or a queue's waiter. Its result: whether the lease was active."""
         data = queue_commands.encode_release(lease_id, release)
-        return StoreRequest(
-            "end_lease", data, results.decode_removed, is_urgent=True, measure=rows.removal_columns, count=count
-        )
+        request = StoreRequest("end_lease", data, results.decode_removed, is_urgent=True, count=count)
+        return request.about(name, rows.release_columns)
 
     def claimed(self, lease_id: int, start_after: int, count: int) -> StoreRequest[list[Item]]:
         query = queue_commands.encode_claimed_query(lease_id, start_after)
@@ -569,19 +585,23 @@ class Requests:
 
     def dead_letters(self, name: str, start_after: int, limit: int) -> StoreRequest[list[Item]]:
         query = queue_commands.encode_dead_query(commands.encode_name(name), start_after, limit)
-        return StoreRequest("dead_letters", query, queue_commands.decode_items, "linearizable", count=limit)
+        return StoreRequest("dead_letters", query, queue_commands.decode_items, "linearizable", count=limit).about(name)
 
     def peek(self, name: str, start_after: int, limit: int) -> StoreRequest[Peeked]:
         query = queue_commands.encode_peek(commands.encode_name(name), start_after, limit)
-        return StoreRequest("peek", query, queue_commands.decode_peeked, "linearizable", count=limit)
+        return StoreRequest("peek", query, queue_commands.decode_peeked, "linearizable", count=limit).about(name)
 
     def queue(self, name: str, items_max: int) -> StoreRequest[QueueState]:
         query = queue_commands.encode_queue_query(commands.encode_name(name), items_max)
-        return StoreRequest("queue", query, queue_commands.decode_queue, "linearizable", count=max(1, items_max))
+        return StoreRequest("queue", query, queue_commands.decode_queue, "linearizable", count=max(1, items_max)).about(
+            name
+        )
 
     def purge(self, purge: Purge) -> StoreRequest[Purged]:
         data, count = queue_commands.encode_purge(purge), min(purge.last - purge.first + 1, PURGED_MAX)
-        return StoreRequest("purge_queue", data, queue_commands.decode_purged, is_exempt=True, count=count)
+        return StoreRequest("purge_queue", data, queue_commands.decode_purged, is_exempt=True, count=count).about(
+            purge.name
+        )
 
     def lease_id(self, lease: LeaseToken) -> int:
         """Returns the id for a write. Raises `LeaseEnded`, and `InvalidArgument` unless it is this store's lease."""

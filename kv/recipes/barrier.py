@@ -112,7 +112,7 @@ class _Barrier(WaitQueue):
             failure.__notes__ = [MAY_HAVE_OPENED]
 
     def _position_request(self, lease_id: int) -> StoreRequest[WaitPosition]:
-        return self._requests.confirm(lease_id)
+        return self._requests.confirm(lease_id, self._name)
 
     def _notified_name(self, lease_id: int) -> bytes:
         return BARRIER + encode_name(self._name)

@@ -205,7 +205,7 @@ class HeldClaim(HeldLease):
     is_kept = False  # renewal stops at garbage collection, so that a forgotten claim does not keep its items forever
 
     def __init__(self, leases: Leases, ttl_s: float, queue: bytes) -> None:
-        super().__init__(leases, ttl_s)
+        super().__init__(leases, ttl_s, queue)
         self.items: Sequence[Item] = ()
         self.was_read = False
         """Whether the consumer has seen a value or a key, and so may have worked on the items."""
@@ -315,10 +315,10 @@ class HeldClaim(HeldLease):
         release = self._release
         if self._has_overrun and not self.is_released:
             release = Release(True, None, self._overrun_reason.encode())
-        return self.leases.requests.release(self.id, release, self.count)
+        return self.leases.requests.release(self.id, release, self.count, self._queue)
 
     def unused_command(self, lease_id: int) -> bytes:
-        return self.leases.requests.release(lease_id, self._release, self.count).data
+        return self.leases.requests.release(lease_id, self._release, self.count, self._queue).data
 
     # -- acknowledging ------------------------------------------------------------------------------------------------
 
@@ -326,7 +326,7 @@ class HeldClaim(HeldLease):
         """Acknowledges the items. The store decides if it is too late: a claim may outlive its TTL in an outage."""
         if not self.should_renew():
             raise self.ended_error()
-        request = self.leases.requests.acknowledge(self.id, self.count)
+        request = self.leases.requests.acknowledge(self.id, self.count, self.name)
         with self.acknowledging():
             try:
                 self._ack = waiter.submit(request, timeout_s)

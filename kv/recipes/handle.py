@@ -105,7 +105,7 @@ class NamedHandle(Handle):
 
     async def _stored_settings(self, timeout_s: float | UseDefault | None) -> dict[str, Any]:
         encode_name(self._name)  # rejects an empty name, which the listing below would accept as a prefix
-        page = await self._waiter.call(self._requests.names(self._kind, self._name, "", 1), timeout_s)
+        page = await self._waiter.call(self._requests.names(self._kind, self._name, "", 1).about(self._name), timeout_s)
         return next((named.settings for named in page if named.name == self._name), {})
 
     def __repr__(self) -> str:

@@ -267,8 +267,12 @@ class HeldLease:
     is_kept = True
     """Whether renewal continues when nothing refers to this object any more."""
 
-    def __init__(self, leases: Leases, ttl_s: float, *, expires_locally: bool = True) -> None:
+    def __init__(
+        self, leases: Leases, ttl_s: float, name: str | bytes | None = None, *, expires_locally: bool = True
+    ) -> None:
         self.leases: Final = leases
+        self.name: Final = name
+        """Its lock, semaphore, barrier or queue, for a recorded run. None for a plain lease."""
         self.shared = leases.calls.shared
         self.renewer: Final = leases.renewer()
         self.ttl_s: float = plain(ttl_s)
@@ -517,7 +521,7 @@ class HeldLease:
 
     def end_request(self) -> StoreRequest[bool]:
         """Returns the request that ends the granted lease."""
-        return self.leases.requests.end_lease(self.id)
+        return self.leases.requests.end_lease(self.id, self.name)
 
     def _send_end(self, command: bytes) -> None:
         if self._is_cut_off:

@@ -251,7 +251,7 @@ class QueueCalls(NamedHandle):
         """Reads the items that were too large for the result of their claim."""
         items: list[Item] = []
         while len(items) < held.count:
-            request = self._requests.claimed(held.id, items[-1].number if items else 0, held.count)
+            request = self._requests.claimed(held.id, items[-1].number if items else 0, held.count).about(self._name)
             page = await self._waiter.call(request, self._answer_s(until_s))
             items += page
         return items

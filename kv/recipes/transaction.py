@@ -361,7 +361,7 @@ class _Transaction:
         for held in self._acks:
             if not held.should_renew():
                 raise held.ended_error()
-        acks = [self._requests.acknowledge(held.id, held.count) for held in self._acks]
+        acks = [self._requests.acknowledge(held.id, held.count, held.name) for held in self._acks]
         enqueues = [self._requests.enqueue(queue._enqueue(items)) for queue, items in self._enqueues]
         return self._requests.transact(commit, self._adds, acks, enqueues, self._dequeues)
 

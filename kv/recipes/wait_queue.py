@@ -232,7 +232,7 @@ class WaitQueue(NamedHandle):
     async def _give_up(self, attempt: Acquisition) -> WaitPosition | None:
         """Withdraws the contender, unless it was granted meanwhile. Raises `Late` if the store cannot be asked."""
         try:
-            withdrawing = attempt.track(self._waiter.submit(self._requests.withdraw(attempt.lease.id)))
+            withdrawing = attempt.track(self._waiter.submit(self._requests.withdraw(attempt.lease.id, self._name)))
             position = await self._waiter.result(withdrawing, check=partial(self._check, attempt))
         except ServiceUnavailable:
             raise Late from None
@@ -325,7 +325,7 @@ class WaitQueue(NamedHandle):
     def _new_contender(self) -> HeldLease:
         """Returns a lease that the local clock does not end. A waiter excludes no other caller yet, so a local expiry
         would only cost it its position."""
-        return HeldLease(self._leases, self._ttl_s, expires_locally=False)
+        return HeldLease(self._leases, self._ttl_s, self._name, expires_locally=False)
 
     def _answer_by_s(self, attempt: Acquisition) -> float:
         """Returns the deadline for the store's answer: the attempt's deadline, but at least `grace_s` from now."""
@@ -345,7 +345,7 @@ class WaitQueue(NamedHandle):
     # -- what a barrier does differently ------------------------------------------------------------------------------
 
     def _position_request(self, lease_id: int) -> StoreRequest[WaitPosition]:
-        return self._requests.position(lease_id)
+        return self._requests.position(lease_id, self._name)
 
     def _notified_name(self, lease_id: int) -> bytes:
         return admission_name(lease_id)

@@ -19,7 +19,7 @@ from typing import Any, Final, Self, TypeAlias
 
 Row: TypeAlias = dict[str, Any]
 
-RUN_FORMAT: Final = 11
+RUN_FORMAT: Final = 12
 """Format of a run directory. Any change to a column raises it."""
 RUN_FORMAT_MIN: Final = 10
 """The format of release 1.0.0, and the lowest that `analysis` reads."""
@@ -71,6 +71,8 @@ class Column:
     """Whether it names members alone: its dtype in a loaded frame is Int64."""
     row_name: str = ""
     """The name in a row, where it differs from the name in the frame."""
+    since_format: int = RUN_FORMAT_MIN
+    """A run of an earlier format lacks the column, and loads with nulls in it."""
 
     @property
     def key(self) -> str:
@@ -120,7 +122,7 @@ OPS: Final = FrameSchema(
             "of a state machine",
             required=True,
         ),
-        Column("key", "the key, null where the operation has none or many"),
+        Column("key", "the key, or the name of a lock, semaphore, barrier, queue or limiter; null for none or many"),
         Column("status", "how it ended", required=True, values=("ok", "not_done", "unknown")),
         _time_or_null("t_intended", "when an open loop wanted to invoke it; null in a closed loop"),
         _time("t_invoke", "when the client began, before its first attempt"),
@@ -164,6 +166,12 @@ OPS: Final = FrameSchema(
             "scanned",
             "where a scan looked: `prefix`, `start_after`, and whether there was `more` after its last key;"
             " of a step of delete_prefix, `until` is its last key",
+        ),
+        Column(
+            "verdict",
+            "what a lock, semaphore, barrier, queue or limiter has answered",
+            values=("granted", "waiting", "rejected", "empty", "added", "duplicate", "released", "gone"),
+            since_format=12,
         ),
     ),
 )

@@ -234,7 +234,7 @@ class TestABarrier:
             waiting = threads.submit(store.barrier("x", parties=2).wait, timeout_s=3 * LONG_S)
             until(lambda: self.confirmed_beside_a_slow_party(servers))
             clocks.pass_time(3, awake=False)
-            store._calls.wait(store._requests.confirm(slow.lease_id))
+            store._calls.wait(store._requests.confirm(slow.lease_id, "b"))
             assert waiting.result(LONG_S) == 1
 
     def test_a_party_that_waits_for_a_slow_one_stays_counted(
@@ -245,7 +245,7 @@ class TestABarrier:
             waiting = threads.submit(store.barrier("x", parties=2).wait, timeout_s=3 * LONG_S)
             until(lambda: self.confirmed_beside_a_slow_party(servers))
             clocks.pass_time(3)
-            assert store._calls.wait(store._requests.confirm(slow.lease_id)).holds
+            assert store._calls.wait(store._requests.confirm(slow.lease_id, "b")).holds
             assert waiting.result(LONG_S) == 1
 
     @pytest.mark.long
@@ -267,7 +267,7 @@ class TestABarrier:
             checks: list[object] = []
             monkeypatch.setattr(kv.types.Barrier, "_report", lambda *_: checks.append(None))
             until(lambda: len(checks) > 1 or waiting.done())  # it has consulted the clock in between
-            passed = store._calls.wait(store._requests.confirm(other.lease_id))
+            passed = store._calls.wait(store._requests.confirm(other.lease_id, "b"))
             assert passed.holds
             servers.silence()
             assert waiting.result(LONG_S).number == passed.cohort
