@@ -260,6 +260,8 @@ def _render_verdict(output: str, verdict: analysis.RunVerdict) -> str:
             lines.append(f"{count} keys were checked only individually, not for their order relative to other keys")
         if verdict.actors_left_out:
             lines.append(wording.left_out(verdict.actors_left_out))
+        if verdict.checked_from_ns is not None:
+            lines.append(f"The check begins at {verdict.checked_from_ns / 1e9:,.1f} s: the older rows were deleted.")
         shows_rows = document["judgement"] == "illegal"
         return "\n".join([*lines, "", rows.to_string(index=False)] if shows_rows else lines)
     texts = {name: "string" for name, kind in rows.dtypes.items() if kind == "object"}

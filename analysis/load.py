@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
@@ -31,6 +32,7 @@ from raft_actors.recording.schema import (
     FrameSchema,
     Row,
 )
+from raft_actors.recording.spool import segment_files
 
 try:
     from pyarrow.parquet import read_schema
@@ -47,6 +49,7 @@ META_TYPES: Final = (
     ("t_end", int, False),
     ("rows", dict, False),
     ("dropped", dict, False),
+    ("trimmed", dict, False),
     ("malformed", dict, False),
     ("other_clocks", list, False),
     ("clock_bounds_ns", dict, False),
@@ -74,6 +77,8 @@ HAS_PARQUET: Final = read_schema is not None
 
 def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
     """Loads a recorded run. An incomplete line, as a crash leaves it, is skipped and counted in the run's `meta`.
+
+    A run that has reached its size limit lacks its oldest rows. `Run.gaps` says how many, and until when.
 
     Args:
         path: The run's directory.
@@ -111,7 +116,7 @@ def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
         frames["calls"] = frames["calls"][~is_outdated].reset_index(drop=True)
         # Lower the count of written rows too, or the dropped rows would look lost.
         meta["rows"] = written and written | {"calls": written.get("calls", 0) - int(is_outdated.sum())}
-    meta |= {"complete": complete, "lines_unreadable": unreadable}
+    meta |= {"complete": complete and not meta.get("trimmed"), "lines_unreadable": unreadable}
     return Run(path=directory, meta=meta, _draw=_draw_overview, **frames)
 
 
@@ -166,8 +171,7 @@ def close_run(path: str | Path) -> bool:
     if not HAS_PARQUET:
         return False
     for name, frame in FRAMES.items():
-        spool = directory / f"{name}.jsonl"
-        if not spool.exists():
+        if not (segments := segment_files(directory, name)):
             continue
         loaded, unreadable_count = _load_frame(directory, frame, meta)
         if unreadable_count:
@@ -177,8 +181,9 @@ def close_run(path: str | Path) -> bool:
         loaded.to_parquet(temporary, index=False)
         # The rename is atomic. After a crash past this point, the JSON lines are redundant.
         temporary.rename(directory / f"{name}.parquet")
-        spool.unlink()
-    return not any((directory / f"{name}.jsonl").exists() for name in FRAMES)
+        for segment in segments:
+            segment.unlink()
+    return not any(segment_files(directory, name) for name in FRAMES)
 
 
 def frame_from_rows(name: str, rows: Iterable[Row], *, utc_start_ns: int = 0) -> pd.DataFrame:
@@ -242,10 +247,9 @@ def _read_meta(directory: Path) -> dict[str, Any]:
 
 def _load_frame(directory: Path, frame: FrameSchema, meta: dict[str, Any]) -> tuple[pd.DataFrame, int]:
     """The frame, and how many of its lines could not be read."""
-    parquet, spool = directory / f"{frame.name}.parquet", directory / f"{frame.name}.jsonl"
-    if parquet.exists():
+    if (parquet := directory / f"{frame.name}.parquet").exists():
         return _load_parquet(parquet, frame, meta), 0
-    columns, row_count, unreadable_count = _read_lines(spool, frame) if spool.exists() else ({}, 0, 0)
+    columns, row_count, unreadable_count = _read_lines(segment_files(directory, frame.name), frame)
     loaded = _frame_of(frame, columns, row_count, meta["utc_start_ns"])
     if frame.name == "calls" and row_count:
         _join_commits(loaded, _load_frame(directory, FRAMES["commits"], meta)[0])
@@ -283,28 +287,34 @@ def _join_commits(calls: pd.DataFrame, commits: pd.DataFrame) -> None:
     calls["attribute"] = names.astype("category")
 
 
-def _read_lines(path: Path, frame: FrameSchema) -> tuple[Columns, int, int]:
-    """Returns the columns of a JSON lines file, its row count, and the number of damaged or truncated lines."""
+def _lines_in(paths: Iterable[Path]) -> Iterator[tuple[Path, int, bytes]]:
+    """Yields each line with its file and number. A run that is still being written may delete a file meanwhile."""
+    for path in paths:
+        with suppress(FileNotFoundError), path.open("rb") as file:
+            yield from ((path, number, line) for number, line in enumerate(file, start=1))
+
+
+def _read_lines(paths: Iterable[Path], frame: FrameSchema) -> tuple[Columns, int, int]:
+    """Returns the columns of JSON lines files, their row count, and the number of damaged or truncated lines."""
     columns: Columns = {}
     wanted = {column.key for column in frame.columns}
     row_count = unreadable_count = 0
-    with path.open("rb") as file:
-        for number, line in enumerate(file, start=1):
-            try:
-                parsed = json.loads(line)
-            except (ValueError, RecursionError):
-                unreadable_count += 1
-                continue
-            try:
-                line_columns = columns_in(FRAMES[frame.name], parsed)
-            except ValueError as fault:
-                raise RunError(f"{path}, line {number}: {fault}{DAMAGED}") from None
-            # One line may hold several rows, and lack some columns. None pads all columns to the same length.
-            for name in (line_columns.keys() & wanted) - columns.keys():
-                columns[name] = [None] * row_count
-            row_count += len(next(iter(line_columns.values())))
-            for name, values in columns.items():
-                values += line_columns[name] if name in line_columns else [None] * (row_count - len(values))
+    for path, number, line in _lines_in(paths):
+        try:
+            parsed = json.loads(line)
+        except (ValueError, RecursionError):
+            unreadable_count += 1
+            continue
+        try:
+            line_columns = columns_in(FRAMES[frame.name], parsed)
+        except ValueError as fault:
+            raise RunError(f"{path}, line {number}: {fault}{DAMAGED}") from None
+        # One line may hold several rows, and lack some columns. None pads all columns to the same length.
+        for name in (line_columns.keys() & wanted) - columns.keys():
+            columns[name] = [None] * row_count
+        row_count += len(next(iter(line_columns.values())))
+        for name, values in columns.items():
+            values += line_columns[name] if name in line_columns else [None] * (row_count - len(values))
     return columns, row_count, unreadable_count
 
 

@@ -57,7 +57,7 @@ class Run:
     calls: pd.DataFrame
     commits: pd.DataFrame
     meta: dict[str, Any]
-    """The contents of meta.json, with two more entries. `complete` says whether the run was closed and every written
+    """The contents of meta.json, with two more entries. `complete` says whether the run was closed and every recorded
     row was loaded. `lines_unreadable` counts the skipped lines of each frame."""
     _draw: Callable[[Run], Figure] | None = field(default=None, compare=False)
     """`load_run` passes this in: the figures import this file, so this file cannot import the figures."""
@@ -77,6 +77,7 @@ class Run:
     def _headline(self) -> str:
         end = self.meta.get("t_end")
         lasted = "cut off, or still being written" if end is None else f"{end / 1e9:,.1f} s"
+        lasted += ", without its oldest rows (see .gaps)" if self.meta.get("trimmed") else ""
         return f"{self.meta.get('name', self.path.name)}: {self.meta.get('cluster_size', '?')} members, {lasted}"
 
     def _contents(self) -> Iterator[tuple[str, int, str]]:
@@ -105,7 +106,7 @@ class Run:
     @property
     def gaps(self) -> list[str]:
         """The reasons why the run is incomplete or proves nothing, one sentence each; empty if there are none."""
-        return [*gaps_of(self, FRAMES), *_actor_gaps(self), *void(self)]
+        return [*trimming(self), *gaps_of(self, FRAMES), *_actor_gaps(self), *void(self)]
 
     @property
     def ineffective(self) -> list[str]:
@@ -114,6 +115,19 @@ class Run:
         return [
             str(fault_id) for fault_id, each in zip(self.faults["fault_id"], took_effect, strict=True) if each is False
         ]
+
+
+def trimmed_until_ns(run: Run, frame: str) -> int | None:
+    """Returns the time until which the run's size limit has deleted rows of the frame; None if it has deleted none."""
+    until_ns: int | None = run.meta.get("trimmed", {}).get(frame, {}).get("until_ns")
+    return until_ns
+
+
+def trimming(run: Run) -> Iterator[str]:
+    """Says which rows the run's size limit has deleted, if any."""
+    if trimmed := run.meta.get("trimmed"):
+        lost = ", ".join(f"{x['rows']:,} of {name} until {x['until_ns'] / 1e9:,.1f} s" for name, x in trimmed.items())
+        yield f"the run has reached record_bytes_max, so its oldest rows were deleted: {lost}"
 
 
 def gaps_of(run: Run, names: Iterable[str]) -> Iterator[str]:

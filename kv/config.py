@@ -16,7 +16,7 @@ from raft_actors._version import __version__
 from raft_actors.application import settings as application_settings
 from raft_actors.application.settings import ApplicationSettings, SessionLimits
 from raft_actors.client.limits import BATCH_FRAMING_BYTES, require_capacity_for_batches
-from raft_actors.config import MIB, RaftConfig, require_positive
+from raft_actors.config import MIB, RECORD_BYTES_MAX, RaftConfig, check_record_bytes_max, require_positive
 from raft_actors.errors import MIGRATION, ConfigError, IncompatibleVersion
 from raft_actors.kv.errors import (
     BATCH_TOO_LARGE,
@@ -250,9 +250,11 @@ class Config:
             the store is created, and cannot be changed. Default: `SessionLimits()`.
         allow_unsafe_data_dir: Whether `data_dir` may be on tmpfs, on a network file system or below a world-writable
             directory, and whether `data_dir` and `storage_path` may be in Ray's session folder. Default: False.
+        record_bytes_max: Maximum size of the run in `record_dir`, at least 1 MiB. A run of that size loses its oldest
+            rows. Default: 2 GiB.
 
     Raises:
-        ConfigError: The largest batch does not fit in `raft.proposal_bytes_max`.
+        ConfigError: The largest batch does not fit in `raft.proposal_bytes_max`, or `record_bytes_max` is invalid.
 
     Example:
         config = kv.Config(raft=raft_actors.RaftConfig(heartbeat_interval_ms=100))
@@ -263,8 +265,10 @@ class Config:
     limits: Limits = field(default_factory=Limits)
     sessions: SessionLimits = field(default_factory=SessionLimits)
     allow_unsafe_data_dir: bool = False
+    record_bytes_max: int = RECORD_BYTES_MAX
 
     def __post_init__(self) -> None:
+        check_record_bytes_max("record_bytes_max", self.record_bytes_max)
         if self.limits.batch_bytes_max + BATCH_FRAMING_BYTES > self.raft.proposal_bytes_max:
             raise ConfigError(
                 f"raft.proposal_bytes_max={self.raft.proposal_bytes_max} must be at least {BATCH_FRAMING_BYTES} above "

@@ -26,7 +26,7 @@ from raft_actors.cluster.caller.membership import Members
 from raft_actors.cluster.caller.old_arguments import accepts_old_arguments
 from raft_actors.cluster.caller.shutdown import stop_group
 from raft_actors.cluster.caller.start_configs import ArchiveConfig, RestoreConfig
-from raft_actors.cluster.caller.status import MemberStatus, archive_problem, status_and_phase
+from raft_actors.cluster.caller.status import MemberStatus, archive_problem, group_report
 from raft_actors.cluster.deadline import start_limit_s
 from raft_actors.cluster.options import DYNAMIC_SETTINGS, GroupOptions
 from raft_actors.config import ARCHIVE_SETTINGS
@@ -60,6 +60,7 @@ def store_options(name: str, config: Config, **arguments: Any) -> GroupOptions:
         group=name,
         config=config.raft,
         allow_unsafe_data_dir=config.allow_unsafe_data_dir,
+        record_bytes_max=config.record_bytes_max,
         settings=config.settings(),
     )
 
@@ -167,6 +168,7 @@ def start(
         "config": config,
         "settings": None if config is None or config.settings() == Config().settings() else config,
         "allow_unsafe_data_dir": config,
+        "record_bytes_max": config if record_dir else None,
     }
     with head_timeout(start_limit_s(start_timeout_s)):
         began = start_and_write(options, passed, start_timeout_s, on_progress)
@@ -202,6 +204,9 @@ class Status:
     """What the keeper (the actor that starts and replaces members) is doing: "starting the keeper", "checking the
     archive", "restoring from the archive", "starting members", "supervising", "waiting for lost nodes", "recovering
     from a lost majority" or "stopped". None if the keeper does not answer."""
+    recording: str | None = None
+    """A sentence on the recorded run: its directory, its size and limit, and what the limit has deleted. None if the
+    store is not being recorded."""
 
     @property
     def leader(self) -> int | None:
@@ -268,7 +273,8 @@ class Status:
     def _table(self) -> StatusTable:
         quorum = f"member {self.leader} leads a quorum" if self.has_quorum else "NO QUORUM"
         headline = f"Store {self.name!r}: {quorum}. Keeper: {self.keeper_phase or 'no answer'}."
-        notes = self.keeper_failure, self.advice, self.demand, self.archive_problem
+        recording = self.recording and f"Recording: {self.recording}."
+        notes = self.keeper_failure, self.advice, self.demand, self.archive_problem, recording
         return StatusTable(headline, self.members, notes)
 
 
@@ -288,8 +294,8 @@ def status(name: str = "default", *, timeout_s: float | None = ASK_TIMEOUT_S) ->
         UnsupportedEnvironment: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
     """
-    members, keeper_phase = status_and_phase(stand_ins.resolve(name), finite_s(limit_s(timeout_s)))
-    return Status(name=name, members=members, keeper_phase=keeper_phase)
+    members, keeper_phase, recording = group_report(stand_ins.resolve(name), finite_s(limit_s(timeout_s)))
+    return Status(name=name, members=members, keeper_phase=keeper_phase, recording=recording)
 
 
 def membership(name: str = "default") -> Members:

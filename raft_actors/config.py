@@ -33,6 +33,7 @@ UPLOAD_EVERY_S = 5.0
 RETAIN_S = 24 * 3600.0
 RETAIN_S_MAX = 366 * RETAIN_S
 RETAIN_BYTES_MAX = 10 * 1024 * MIB
+RECORD_BYTES_MAX = 2048 * MIB
 UNNAMED_STARTS = ""
 """A placeholder for a start id. A data directory lists the starts that ran on it in its file STARTS
 (storage/starts.py). This id stands for all starts from before that file was created, or before the file was lost."""
@@ -238,6 +239,12 @@ class ArchiveOptions:
     def uri(self, group: str) -> str:
         """The path of this group's archive."""
         return f"{self.storage_path}/{group}"
+
+
+def check_record_bytes_max(name: str, value: object) -> None:
+    """Raises `ConfigError`."""
+    if type(value) is not int or value < MIB:
+        raise ConfigError(f"{name}={value!r} must be a whole number of bytes, at least {MIB} (1 MiB)")
 
 
 def check_archive_settings(values: Mapping[str, Any]) -> None:

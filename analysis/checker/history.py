@@ -229,9 +229,7 @@ def calls_of(rows: Iterable[Mapping[str, Any]]) -> list[Call]:
     key_groups = (row[column] for row in checkable for column in ("parts", "conditions") if row.get(column))
     keys = sorted(single_keys.union(*key_groups))
     gone = _gone_since(checkable)
-    # The keys that may have been appended or added to. Such a write may keep the key's lease or expiry.
-    updated = {key for row in checkable for key in _updated(row)}
-    updated.update(key for row in checkable if row["op"] == _COMMIT for key in _perhaps_added(row))
+    updated = updated_keys(checkable)
     calls = []
     for row in checkable:
         for call in _calls(row, keys, gone):
@@ -239,6 +237,12 @@ def calls_of(rows: Iterable[Mapping[str, Any]]) -> list[Call]:
             if row.get("leased") or row.get("expires"):
                 calls += _expiry(call, is_inherited=call.key in updated)
     return calls
+
+
+def updated_keys(rows: Sequence[Mapping[str, Any]]) -> set[str]:
+    """Returns the keys that may have been appended or added to. Such a write may keep the key's lease or expiry."""
+    updated = {key for row in rows for key in _updated(row)}
+    return updated | {key for row in rows if row["op"] == _COMMIT for key in _perhaps_added(row)}
 
 
 def _perhaps_added(row: Mapping[str, Any]) -> Iterator[str]:

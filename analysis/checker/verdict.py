@@ -13,6 +13,7 @@ keys), a read may have seen an unrecorded write, so the verdict is `UNKNOWN` wha
 several machines stamped the rows, their measured clock skew limits what can be decided.
 
 A killed durable actor loses rows too. But its keys are known, so the check leaves them out and decides the others.
+If the run's size limit has deleted the oldest rows, the check judges the remaining ones (trimmed.py).
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import chain
 from typing import Any, Final
 from urllib.parse import unquote
 
@@ -34,8 +36,9 @@ from raft_actors.analysis.checker.by_version import OrderVerdict, judge_by_versi
 from raft_actors.analysis.checker.by_version_fast import plain_calls
 from raft_actors.analysis.checker.history import Call, Outcome, Written, by_key, calls_of, unnamed_reads, unnamed_writes
 from raft_actors.analysis.checker.search import MEMORY_BUDGET_MB, STATE_BYTES, Judgement, Spent, Verdict, judge_key
-from raft_actors.analysis.run import Run, gaps_of, processes_with_gaps, void
-from raft_actors.recording.schema import OPS, ColumnType
+from raft_actors.analysis.checker.trimmed import earlier_expiries, rows_after
+from raft_actors.analysis.run import Run, gaps_of, processes_with_gaps, trimmed_until_ns, void
+from raft_actors.recording.schema import OPS, UNKNOWN_WRITE, ColumnType
 
 TIME_BUDGET_S: Final = 60.0
 """Seconds of the search, for all keys together."""
@@ -61,6 +64,8 @@ class RunVerdict:
     """Whether the store was created with the run: the run's meta says so, or write number 1 was acknowledged."""
     actors_left_out: tuple[str, ...] = ()
     """The keys of durable actors whose state was not checked, because a kill has lost their last rows."""
+    checked_from_ns: int | None = None
+    """If the run's size limit has deleted operations: the time since the run's start from which the verdict holds."""
 
     @property
     def call_count(self) -> int:
@@ -88,6 +93,7 @@ class RunVerdict:
             "begins_empty": self.begins_empty,
             "keys_judged_alone": len(self.judged_alone),
             "actors_left_out": list(self.actors_left_out),
+            "checked_from_ns": self.checked_from_ns,
             "illegal_keys": [verdict.key for verdict in self.illegal],
         }
 
@@ -153,12 +159,12 @@ def _check_with_one_clock(run: Run, *, time_budget_s: float, states_max: int, pr
         if progress is not None:
             progress(len(counts), len(counts))
         return _in_order(run, counts, gaps)
-    rows = list(_rows(run.ops))
-    calls, unnamed_write_count, unnamed_read_count = calls_of(rows), unnamed_writes(rows), unnamed_reads(rows)
+    rows, calls = _history(run)
+    unnamed_write_count, unnamed_read_count = unnamed_writes(rows), unnamed_reads(rows)
     del rows  # the rows take as much memory as the rest of the check
     if killed := processes_with_gaps(run):
         calls = [call for call in calls if _actor_of(call.key) not in killed]
-    begins_empty = run.meta.get("began") == "created" or any(call.result == Written(version=1) for call in calls)
+    begins_empty = _was_created(run) or any(call.result == Written(version=1) for call in calls)
     order = judge_by_version(calls, begins_empty=begins_empty)
     # Search only the keys that the write numbers left undecided. After a violation, search all keys (None).
     only_keys = None if order.judgement is Judgement.ILLEGAL else frozenset(order.undecided_keys)
@@ -177,6 +183,10 @@ def _check_with_one_clock(run: Run, *, time_budget_s: float, states_max: int, pr
     # The unrecorded last operations of a killed client matter only if they may explain a violation.
     if violations and (count := run.meta.get("clients_cut_off")):
         gaps.append(f"{count} client processes were killed, or still at work at the end: what they did last has no row")
+    if violations and {"events"} & {*run.meta.get("trimmed", ()), *run.meta.get("dropped", ())}:
+        gaps.append(
+            "events are missing, which may have shown a killed durable actor or an old write of unknown outcome"
+        )
     if gaps and violations:
         violations = [f"that may be why {len(violations)} things look wrong, the first of them: {violations[0]}"]
     doubts = [f"key {v.key!r:.80}: no checker reached a verdict, {_advice(v, states_max)}" for v in undecided]
@@ -198,7 +208,24 @@ def _check_with_one_clock(run: Run, *, time_budget_s: float, states_max: int, pr
         judged_alone=_judged_alone(calls, order),
         begins_empty=begins_empty,
         actors_left_out=tuple(killed),
+        checked_from_ns=trimmed_until_ns(run, "ops"),
     )
+
+
+def _history(run: Run) -> tuple[list[dict[str, Any]], list[Call]]:
+    """Returns the rows that can be judged, and their calls."""
+    if (cut_ns := trimmed_until_ns(run, "ops")) is None:
+        return (rows := list(_rows(run.ops))), calls_of(rows)
+    kept = run.events.loc[run.events["kind"] == UNKNOWN_WRITE, "details"]
+    # Such a write began before the cut, although another machine's clock may say otherwise.
+    unknown = (dict.fromkeys(_COLUMNS) | json.loads(details) | {"t_invoke": cut_ns} for details in kept)
+    calls = calls_of(rows := list(rows_after(chain(unknown, _rows(run.ops)), cut_ns)))
+    return rows, [*calls, *(earlier_expiries(rows, calls, cut_ns) if run.meta.get("has_expiring_keys") else ())]
+
+
+def _was_created(run: Run) -> bool:
+    """Whether the run's operations begin with the creation of the store."""
+    return run.meta.get("began") == "created" and trimmed_until_ns(run, "ops") is None
 
 
 def _actor_of(key: str) -> str | None:
@@ -226,8 +253,8 @@ def _in_order(run: Run, counts: pd.Series[int], gaps: list[str]) -> RunVerdict:
         keys=tuple(keys),
         order=order,
         judged_alone=(),
-        begins_empty=run.meta.get("began") == "created"
-        or bool(((run.ops["op"] == "put") & (run.ops["version"] == 1)).any()),
+        checked_from_ns=trimmed_until_ns(run, "ops"),
+        begins_empty=_was_created(run) or bool(((run.ops["op"] == "put") & (run.ops["version"] == 1)).any()),
     )
 
 
@@ -243,7 +270,8 @@ def run_calls(run: Run | pd.DataFrame) -> list[Call]:
     Raises:
         ConfigError: The data is neither a run nor a frame.
     """
-    return calls_of(_rows(frame_of(run, "ops", *_COLUMNS)))
+    ops = frame_of(run, "ops", *_COLUMNS)
+    return _history(run)[1] if isinstance(run, Run) else calls_of(_rows(ops))
 
 
 def _advice(undecided: Verdict, states_max: int) -> str:
@@ -298,12 +326,17 @@ def _gaps(run: Run) -> Iterator[str]:
         yield "ops were stamped by the clocks of other machines: run all clients on the one that starts the store"
     yield from void(run)
     # Each client numbers its operations from 1. A client with the numbers 1, 2 and 5 has lost two rows. Rows that were
-    # lost after a client's highest number cannot be noticed here.
+    # lost after a client's highest number cannot be noticed here. In a trimmed run, the count begins with the client's
+    # first operation that is surely later than all deleted ones.
+    cut_ns, skew_ns = trimmed_until_ns(run, "ops"), run.meta.get("clock_bounds_ns", {}).get("ops", 0)
     numbers: dict[str, set[int]] = defaultdict(set)
-    for op_id in run.ops["op_id"]:
+    firsts: dict[str, int] = {}
+    for op_id, invoked_ns in zip(run.ops["op_id"], run.ops["t_invoke"], strict=True):
         if named := _NUMBERED.fullmatch(op_id):
-            numbers[named[1]].add(int(named[2]))
-    if count := sum(max(seen) - len(seen) for seen in numbers.values()):
+            numbers[named[1]].add(number := int(named[2]))
+            if cut_ns is None or invoked_ns > cut_ns + 2 * skew_ns:
+                firsts.setdefault(named[1], 1 if cut_ns is None else number)
+    if count := sum(max(numbers[x]) + 1 - first - sum(n >= first for n in numbers[x]) for x, first in firsts.items()):
         yield f"{count} operations have no row, of clients that recorded later ones"
 
 

@@ -26,7 +26,7 @@ import pandas as pd
 
 from raft_actors.analysis.arguments import clock_bound, frame_of, reject_several_runs, require_run
 from raft_actors.analysis.frames import detail
-from raft_actors.analysis.run import Run
+from raft_actors.analysis.run import Run, trimmed_until_ns
 from raft_actors.analysis.stats.replication import CANDIDATES
 from raft_actors.analysis.stats.summary import end_of, run_end
 from raft_actors.errors import RunError
@@ -137,7 +137,7 @@ def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataF
                 **gaps.longest(start + 1, period_end),  # a gap that ended with the fault's start is not its gap
             }
         )
-    return _table(rows, OF_FAULT)
+    return _table([row for row in rows if _has_operations(run, row["t_start"])], OF_FAULT)
 
 
 def leader_gaps(
@@ -171,6 +171,7 @@ def leader_gaps(
             runs (`concat`).
         RunError: A `leader` event has no member or term.
     """
+    run = ops if isinstance(ops, Run) else None
     if isinstance(ops, Run):
         t_end = ops.meta.get("t_end") if t_end is None else t_end
         events = ops.events if events is None else events
@@ -191,13 +192,18 @@ def leader_gaps(
         }
         rows.append(who | gap | costs | {"recovered": change.t_answered < INT64_MAX})
         previous_leader = change.leader
-    return _table(rows, OF_CHANGE)
+    return _table([row for row in rows if run is None or _has_operations(run, row["t_leader"])], OF_CHANGE)
 
 
 def longest_gap(run: Run) -> dict[str, Any]:
     """Returns the columns of `GAP` for the whole run: a store may be silent without a fault, too."""
     end = run_end(run.ops, run.events, run.meta.get("t_end"))
     return _Gaps(run.ops, WRITE_OPS, end, clock_bound(run, "ops")).longest(INT64_MIN, INT64_MAX)
+
+
+def _has_operations(run: Run, at_ns: int) -> bool:
+    """Whether the run's size limit has spared the operations of that time. Without them, no gap can be measured."""
+    return (until_ns := trimmed_until_ns(run, "ops")) is None or at_ns > until_ns
 
 
 def _table(rows: list[dict[str, Any]], dtypes: dict[str, str]) -> pd.DataFrame:

@@ -281,6 +281,8 @@ def status(common: Common) -> None:
     with preserve_exit_code(0 if found.has_quorum and not superseded else NO):
         common.show(found.rows(), STATUS_COLUMNS)
         say(f"Keeper: {found.keeper_phase or 'no answer'}.")
+        if found.recording:
+            say(f"Recording: {found.recording}.")
         if found.keeper_failure:
             say(found.keeper_failure)
         warnings = (member.warning for member in found.members)

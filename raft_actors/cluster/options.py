@@ -26,7 +26,7 @@ from raft_actors._version import __version__
 from raft_actors.application.machine import MachineSource
 from raft_actors.client.discovery import RunningOptions
 from raft_actors.client.limits import require_capacity_for_batches
-from raft_actors.config import ARCHIVE_SETTINGS, ArchiveOptions, RaftConfig
+from raft_actors.config import ARCHIVE_SETTINGS, RECORD_BYTES_MAX, ArchiveOptions, RaftConfig, check_record_bytes_max
 from raft_actors.errors import ConfigError, RaftActorsError
 from raft_actors.storage.interface import OpenStorage
 from raft_actors.storage.wal import FileStorage
@@ -186,6 +186,9 @@ class GroupOptions:
     placement: tuple[Mapping[str, str], ...] | None = _option(None, Lifetime.UNTIL_SHUTDOWN, _check_labels)
     """One label selector for each member; None: spread over the nodes, pinned by address."""
     record_dir: str | None = _option(None, Lifetime.UNTIL_SHUTDOWN)
+    record_bytes_max: int = field(
+        default=RECORD_BYTES_MAX, metadata={"lifetime": Lifetime.UNTIL_SHUTDOWN, "check": check_record_bytes_max}
+    )
     faults: bool = _option(False, Lifetime.UNTIL_SHUTDOWN)
     """Whether a fault injector may intercept the group's calls."""
     runtime_env: dict[str, Any] | None = _option(None, Lifetime.UNTIL_SHUTDOWN, _check_runtime_env)

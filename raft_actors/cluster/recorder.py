@@ -34,6 +34,7 @@ from raft_actors.client.remote_recorder import (
 from raft_actors.cluster.actors import peers_of
 from raft_actors.cluster.nodes import pin_here
 from raft_actors.cluster.packages import supply, with_packages
+from raft_actors.config import RECORD_BYTES_MAX
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RecorderUnreachable
 from raft_actors.network.actors import (
@@ -82,7 +83,15 @@ class _MemberClock(NamedTuple):
 class RunRecorder:
     """The actor that writes a group's run: the rows that clients send, and the members' events and gauges."""
 
-    def __init__(self, group: str, began: str, members: int, record_dir: str, config: dict[str, Any]) -> None:
+    def __init__(
+        self,
+        group: str,
+        began: str,
+        members: int,
+        record_dir: str,
+        config: dict[str, Any],
+        bytes_max: int = RECORD_BYTES_MAX,
+    ) -> None:
         facts = RunFacts(
             cluster_size=members,
             began=began,
@@ -92,7 +101,7 @@ class RunRecorder:
             versions={"ray": ray.__version__, "python": platform.python_version()},
         )
         self._group = group
-        self._writer = RunWriter(new_run_directory(Path(record_dir), group), facts)
+        self._writer = RunWriter(new_run_directory(Path(record_dir), group), facts, bytes_max=bytes_max)
         self._newest_event: dict[MemberId, tuple[int, int]] = {}
         """By member: (id of its process, number of the newest event fetched from that process)."""
         self._newest_batch: dict[MemberId, tuple[int, int]] = {}
@@ -122,6 +131,9 @@ class RunRecorder:
     def directory(self) -> str:
         """Returns the run's directory, which is on this actor's node."""
         return str(self._writer.directory)
+
+    def describe(self) -> str:
+        return self._writer.describe()
 
     def count_injector(self) -> int:
         """Returns the caller's number among this run's fault injectors, starting at 1."""
@@ -311,7 +323,9 @@ def recorder_options(group: str) -> dict[str, Any]:
     return detached(recorder_name(group), max_restarts=0) | {"max_concurrency": 4}  # a restart would begin another run
 
 
-def start_recorder(group: str, began: str, members: int, record_dir: str, config: dict[str, Any]) -> None:
+def start_recorder(
+    group: str, began: str, members: int, record_dir: str, config: dict[str, Any], bytes_max: int = RECORD_BYTES_MAX
+) -> None:
     """Starts the recorder on this driver's node, where the user will look for the run, and waits until it is recording.
 
     `began` is the result of `start_group`. Raises `RecorderUnreachable`.
@@ -319,7 +333,7 @@ def start_recorder(group: str, began: str, members: int, record_dir: str, config
     supply([this_node_id()], START_TIMEOUT_S)  # the driver may run in another environment than its node's workers
     actor_class = ray.remote(RunRecorder).options(**with_packages(recorder_options(group)), **pin_here())
     actor, was_made = create_or_find(
-        recorder_name(group), lambda: actor_class.remote(group, began, members, record_dir, config)
+        recorder_name(group), lambda: actor_class.remote(group, began, members, record_dir, config, bytes_max)
     )
     if not was_made:
         return

@@ -29,6 +29,8 @@ INT64_MAX: Final = 2**63 - 1
 
 UNKNOWN_VALUE: Final = "?"
 """Stands in `parts` for the fingerprint of a sum that the client has not learned."""
+UNKNOWN_WRITE: Final = "unknown_write"
+"""The kind of an event whose details are a deleted row of `ops`: a write that may still take effect."""
 WRITE_OPS: Final = frozenset(
     {
         *("put", "append", "delete", "put_many", "commit", "add", "take", "submit"),

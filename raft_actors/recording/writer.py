@@ -2,41 +2,44 @@
 
 The recorder actor (cluster/recorder.py) owns one `RunWriter`. A *frame* is one table of the run (schema.py).
 
-Each frame is a file of JSON lines; meta.json is written at the run's start and end. A row is *spooled* (appended to its
-file) within about `flush_interval_s`, so a SIGKILL loses that interval's rows and may tear the last line. Rows are not
+Each frame is a series of files of JSON lines, of which the oldest are deleted at the run's size limit (spool.py).
+meta.json is written at the run's start and end, and before each deletion. A row is *spooled* (appended to its file)
+within about `flush_interval_s`, so a SIGKILL loses that interval's rows and may tear the last line. Rows are not
 synced: a run is a measurement, and an fsync competing with the log's would distort it.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
-import os
 import platform
 import re
 import socket
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, BinaryIO, Final, Self
+from typing import Any, Final, Self
 
 from raft_actors._version import __version__
+from raft_actors.config import MIB, RECORD_BYTES_MAX
 from raft_actors.errors import ConfigError, DaemonFailed, RunError
-from raft_actors.recording.columns import Lines
+from raft_actors.recording.columns import Lines, lines_of
 from raft_actors.recording.recorder import RowBuffer, RunClock
-from raft_actors.recording.schema import RUN_FORMAT, Row
+from raft_actors.recording.schema import RUN_FORMAT, UNKNOWN_WRITE, WRITE_OPS, Row
+from raft_actors.recording.spool import Segment, Spool, private_opener
 from raft_actors.system import cpu_count, sync
 
 META_FILE: Final = "meta.json"
-SPOOL_SUFFIX: Final = ".jsonl"
 RUN_NAME = re.compile(r"(?!\.)[A-Za-z0-9_.-]{1,64}")
 
 BUFFER_ROWS_MAX: Final = 100_000
 """The most rows that wait for the disk: several seconds of the busiest run seen."""
-SPOOL_BYTES_MAX: Final = 8 * 1024 * 1024 * 1024
-"""The most bytes in a run's files, some 25 million operations. A forgotten run must not fill the logs' disk."""
+CONTEXT_FRAMES: Final = ("events", "faults")
+"""These frames are small, and their old rows explain later ones: who leads, and which actor was killed. So they have a
+spool of their own, with an eighth of the limit."""
 FLUSH_INTERVAL_S: Final = 0.5
 
 
@@ -75,7 +78,7 @@ class RunWriter:
         facts: RunFacts,
         *,
         buffer_rows_max: int = BUFFER_ROWS_MAX,
-        spool_bytes_max: int = SPOOL_BYTES_MAX,
+        bytes_max: int = RECORD_BYTES_MAX,
         flush_interval_s: float = FLUSH_INTERVAL_S,
     ) -> None:
         """Make the directory (0700), write `meta.json`, start the thread.
@@ -89,12 +92,14 @@ class RunWriter:
         self._meta = _opening_meta(directory.name, facts, self.clock)
         _write_meta(directory, self._meta)
         self._buffer = RowBuffer(buffer_rows_max)
-        self._spool_bytes_left = spool_bytes_max
+        self._bytes_max = bytes_max
+        self._context = Spool(directory, bytes_max // 8, self._note_deletion)
+        self._traffic = Spool(directory, bytes_max - bytes_max // 8, self._note_deletion)
         self._flush_interval_s = flush_interval_s
-        self._files: dict[str, BinaryIO] = {}
         self._written: Counter[str] = Counter()
+        """By frame: the rows that the files hold."""
         self._over_limit: Counter[str] = Counter()
-        """By frame: the rows that were dropped because the run had reached `spool_bytes_max`."""
+        """By frame: the rows that were dropped because they came in a batch above the spool's whole limit."""
         self._malformed: Counter[str] = Counter()
         self._first_malformed: str | None = None
         self._clock_bounds: defaultdict[str, int] = defaultdict(int)
@@ -165,8 +170,17 @@ class RunWriter:
         _write_meta(self.directory, self._meta)
 
     def dropped(self) -> dict[str, int]:
-        """Rows dropped so far because the buffer was full or the run had reached its size limit, by frame."""
+        """Rows dropped so far because the buffer was full or a batch was too large, by frame."""
         return dict(Counter(self._buffer.dropped()) + self._over_limit)
+
+    def describe(self) -> str:
+        """Returns a sentence on the recording, for the store's status."""
+        if self._failure is not None:
+            return f"the recording in {self.directory} has failed ({self._failure}): check that disk, and record again"
+        size_mib = (self._context.size_bytes + self._traffic.size_bytes) / MIB
+        sentence = f"the run in {self.directory} has {size_mib:,.1f} of at most {self._bytes_max / MIB:,.0f} MiB"
+        until_ns = max((each["until_ns"] for each in self._meta["trimmed"].values()), default=None)
+        return sentence if until_ns is None else f"{sentence}; rows of its first {until_ns / 1e9:,.0f} s were deleted"
 
     def __enter__(self) -> Self:
         return self
@@ -185,38 +199,41 @@ class RunWriter:
         except BaseException as failure:  # kept for close(): a full disk must not end what is being measured
             self._failure = failure
             self._buffer.shut()
-        finally:
-            for file in self._files.values():
-                file.close()
 
     def _spool(self, written: list[tuple[str, Lines]]) -> None:
         for frame, lines in written:
             if lines.malformed_count:
                 self._malformed[frame] += lines.malformed_count
                 self._first_malformed = self._first_malformed or lines.first_malformed
-            if len(lines.data) > self._spool_bytes_left:
+            spool = self._context if frame in CONTEXT_FRAMES else self._traffic
+            if len(lines.data) > spool.bytes_max:
                 self._over_limit[frame] += lines.row_count
             elif lines.data:
-                self._spool_bytes_left -= len(lines.data)
-                _write_all(self._file(frame), lines.data)
+                if frame == "ops" and (b'"leased":[' in lines.data or b'"expires":[' in lines.data):
+                    self._meta["has_expiring_keys"] = True
+                spool.append(frame, lines, self.now_ns())
                 self._written[frame] += lines.row_count
 
-    def _file(self, frame: str) -> BinaryIO:
-        if frame not in self._files:
-            path = self.directory / f"{frame}{SPOOL_SUFFIX}"
-            self._files[frame] = open(path, "xb", buffering=0, opener=_private_opener)  # noqa: SIM115 - closed by _run
-        return self._files[frame]
+    def _note_deletion(self, segment: Segment) -> None:
+        """Notes in `meta.json` what the run is about to lose. A write of unknown outcome may still take effect, so the
+        linearizability check needs its row, which therefore continues as an event."""
+        for rows in _unknown_writes(segment.path("ops")) if "ops" in segment.rows else ():
+            events = [{"time": segment.until_ns, "kind": UNKNOWN_WRITE, "details": row} for row in rows]
+            self._spool([("events", lines_of("events", events))])
+        trimmed = dict(self._meta["trimmed"])  # a copy, because `describe` reads it in another thread
+        for frame, row_count in segment.rows.items():
+            self._written[frame] -= row_count
+            trimmed[frame] = {"rows": trimmed.get(frame, {}).get("rows", 0) + row_count, "until_ns": segment.until_ns}
+        self._meta["trimmed"] = trimmed
+        _write_meta(self.directory, self._meta)
 
 
-def _write_all(file: BinaryIO, data: bytes) -> None:
-    """Writes all of `data`. A short write means that the disk is full, and the next write raises."""
-    left = memoryview(data)
-    while left:
-        left = left[file.write(left) :]
-
-
-def _private_opener(path: str, flags: int) -> int:
-    return os.open(path, flags | os.O_CLOEXEC, 0o600)
+def _unknown_writes(path: Path) -> Iterator[list[Row]]:
+    """Yields the writes of unknown outcome in a file of `ops`, line by line. Few lines have any, and need parsing."""
+    with contextlib.suppress(FileNotFoundError), path.open("rb") as file:  # a user may have deleted an old file
+        for columns in (json.loads(line) for line in file if b'"unknown"' in line):
+            rows = (dict(zip(columns, values, strict=True)) for values in zip(*columns.values(), strict=True))
+            yield [row for row in rows if row["status"] == "unknown" and row["op"] in WRITE_OPS]
 
 
 def _make_private_directory(directory: Path) -> None:
@@ -236,6 +253,7 @@ def _opening_meta(name: str, facts: RunFacts, clock: RunClock) -> dict[str, Any]
         "format": RUN_FORMAT,
         "name": name,
         "closed": False,
+        "trimmed": {},
         **described,
         "cpu_count": cpu_count(),
         "host": socket.gethostname(),
@@ -246,7 +264,7 @@ def _opening_meta(name: str, facts: RunFacts, clock: RunClock) -> dict[str, Any]
 def _write_meta(directory: Path, meta: Mapping[str, Any]) -> None:
     """Writes `meta.json` atomically: a directory without it is not a run."""
     temporary = directory / f"{META_FILE}.new"
-    with open(temporary, "w", encoding="utf-8", opener=_private_opener) as file:
+    with open(temporary, "w", encoding="utf-8", opener=private_opener) as file:
         json.dump(meta, file, indent=2, allow_nan=False)
         file.write("\n")
         file.flush()

@@ -40,12 +40,12 @@ from raft_actors.kv.durable_actors.state.entries import Comparison, TableEntries
 from raft_actors.kv.durable_actors.state.in_place import InPlaceLoad
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.losses import LossCheck, warn_of_losses
-from raft_actors.kv.durable_actors.state.secret_attributes import warn_of_secrets
 from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec
 from raft_actors.kv.durable_actors.state.pieces import Pieces, same_bytes, size_of
 from raft_actors.kv.durable_actors.state.primitives import Author
 from raft_actors.kv.durable_actors.state.references import SavedReference
 from raft_actors.kv.durable_actors.state.resources import holds_only_resources
+from raft_actors.kv.durable_actors.state.secret_attributes import warn_of_secrets
 from raft_actors.kv.durable_actors.state.unsaveable import Unsaveable, cannot_be_saved
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.protocol.pickles import Finder

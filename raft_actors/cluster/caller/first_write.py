@@ -98,7 +98,8 @@ def start_and_write(
         change_archive_settings(options.group, of_archive, deadline.at_s)
     _warn(options, how)
     if options.record_dir is not None:
-        start_recorder(options.group, how, options.members, options.record_dir, options.config.to_dict())
+        config = options.config.to_dict()
+        start_recorder(options.group, how, options.members, options.record_dir, config, options.record_bytes_max)
     LOG.info("store=%s %s: %s members, log at index %s", options.group, rebuilt_as or how, options.members, index)
     return how
 

@@ -75,6 +75,7 @@ def start(
     storage: OpenStorage = FileStorage.open,
     allow_unsafe_data_dir: bool = False,
     record_dir: str | None = None,
+    record_bytes_max: int | None = None,
     replace_after_s: float | None = None,
     recover_after_s: float | None = None,
     faults: bool = False,
@@ -108,6 +109,7 @@ def start(
         allow_unsafe_data_dir: Whether `data_dir` may be on tmpfs, on a network file system or below a world-writable
             directory, and whether `data_dir` and `storage_path` may be in Ray's session folder.
         record_dir: Directory in which to record the run, for `analysis`. By default nothing is recorded.
+        record_bytes_max: Maximum size of that run, which then loses its oldest rows. The default is 2 GiB.
         replace_after_s: Seconds (at least 5) after which a member that does not answer is replaced, on its own machine
             or on a free one; `math.inf` means never. By default a member is replaced only if its node is gone, after
             30 s, and only without a `placement`. The value is stored in the log, and a later start can change it.
@@ -160,6 +162,7 @@ def start(
         open_storage=storage,
         config=config or RaftConfig(),
         allow_unsafe_data_dir=allow_unsafe_data_dir,
+        record_bytes_max=record_bytes_max,
         settings=encode_settings(ApplicationSettings(sessions=sessions or SessionLimits(), machine=b"")),
     )
     passed = {
@@ -167,6 +170,7 @@ def start(
         "config": config,
         "settings": sessions,
         "allow_unsafe_data_dir": allow_unsafe_data_dir or None,
+        "record_bytes_max": record_bytes_max,
     }
     with head_timeout(start_limit_s(start_timeout_s)):
         began = start_and_write(options, passed, start_timeout_s, on_progress)

@@ -48,7 +48,7 @@ from raft_actors.network.actors import (
     head_timeout,
     require_ray,
 )
-from raft_actors.network.names import check_group, keeper_name, peer_name, server_name
+from raft_actors.network.names import check_group, keeper_name, peer_name, recorder_name, server_name
 
 UNREACHABLE: Final = "unreachable"
 """The state shown for a member that reports no state."""
@@ -173,18 +173,26 @@ def group_status(name: str, timeout_s: float = ASK_TIMEOUT_S) -> tuple[MemberSta
 
     Raises `UnknownStore` and `UnsupportedEnvironment`.
     """
-    return status_and_phase(name, timeout_s)[0]
+    return group_report(name, timeout_s)[0]
 
 
 @head_timeout()
-def status_and_phase(name: str, timeout_s: float = ASK_TIMEOUT_S) -> tuple[tuple[MemberStatus, ...], str | None]:
-    """Returns the result of `group_status`, and the keeper's phase, which is None if the keeper does not answer."""
+def group_report(
+    name: str, timeout_s: float = ASK_TIMEOUT_S
+) -> tuple[tuple[MemberStatus, ...], str | None, str | None]:
+    """Returns the result of `group_status`; the keeper's phase, or None if the keeper does not answer; and a sentence
+    on the recording, or None if there is no recorder."""
     require_ray()
     deadline_s = time.monotonic() + timeout_s
     asked = begin_named(keeper_name(check_group(name)), "progress")
+    described = begin_named(recorder_name(name), "describe")
     answers = member_rows(name, timeout_s)
-    progress: StartProgress | None = answer_of(asked, min(KEEPER_TIMEOUT_S, max(0.0, deadline_s - time.monotonic())))
-    return _with_memory_kills(name, _status_rows(answers, progress)), None if progress is None else progress["phase"]
+    deadline_s = min(deadline_s, time.monotonic() + KEEPER_TIMEOUT_S)
+    progress: StartProgress | None = answer_of(asked, max(0.0, deadline_s - time.monotonic()))
+    silent = None if described is None else "the recorder does not answer"
+    recording = answer_of(described, max(0.0, deadline_s - time.monotonic()), silent)
+    phase = None if progress is None else progress["phase"]
+    return _with_memory_kills(name, _status_rows(answers, progress)), phase, recording
 
 
 def _with_memory_kills(group: str, rows: Sequence[MemberStatus]) -> tuple[MemberStatus, ...]:

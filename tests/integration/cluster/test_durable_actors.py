@@ -270,8 +270,8 @@ def test_an_actor_asks_before_it_continues_from_the_state_of_another_job(store: 
     ray.kill(continued)
     same_job = create("progress", {}, lifetime="detached")  # but in an anonymous namespace
     assert get(same_job.add.remote()) == 12
-    eventually(lambda: "will not start while another job" in " ".join(logged_warnings(STORE, PATIENCE_S)))
-    assert "app/service" not in " ".join(logged_warnings(STORE, PATIENCE_S))
+    eventually(lambda: "will not start while another job" in " ".join(stored_findings(STORE, PATIENCE_S)[1]))
+    assert "app/service" not in " ".join(stored_findings(STORE, PATIENCE_S)[1])
     ray.kill(same_job)
 
 
@@ -367,7 +367,9 @@ def test_an_operator_sees_an_actor_that_is_busy_or_dead(
 
     ray.kill(actor)
     eventually(lambda: status() == [("dead", 1)])
-    assert [bool(own(each)) for each in (*start_findings(STORE, PATIENCE_S), stored_findings(STORE, PATIENCE_S)[1])] == [
+    assert [
+        bool(own(each)) for each in (*start_findings(STORE, PATIENCE_S), stored_findings(STORE, PATIENCE_S)[1])
+    ] == [
         False,
         True,
         True,

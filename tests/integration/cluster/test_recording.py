@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 import ray
+from click.testing import CliRunner
 
 import raft_actors
 import raft_actors.kv.discovery
@@ -21,6 +22,7 @@ from raft_actors.client import remote_recorder
 from raft_actors.cluster import recorder
 from raft_actors.cluster.caller import first_write
 from raft_actors.errors import RecorderUnreachable
+from raft_actors.kv.cli.main import cli
 from raft_actors.network.actors import answer_of, find_actor
 from raft_actors.network.names import NAMESPACE, faults_name, recorder_name
 from raft_actors.recording import recorder as recording
@@ -97,6 +99,7 @@ class TestARun:
         with kv.start(group_name, members=1, data_dir=data_dir, config=config, record_dir=str(runs)) as store:
             record_some(store)
             ray.get(write_from_a_task.remote(store))
+            eventually(lambda: "of at most 2,048 MiB" in str(kv.status(group_name).recording))
             kv.shutdown(group_name)
         (directory,) = recorded(runs)
         run = analysis.load_run(directory)
@@ -114,6 +117,27 @@ class TestARun:
         assert set(run.events["member"]) == {0}
         assert len(run.samples) > 0
         assert actors_of(group_name) == []
+
+    @pytest.mark.slow_cluster
+    def test_all_clients_share_the_size_limit(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
+        @ray.remote(num_cpus=0)
+        def work(store: kv.Client, key: str) -> None:
+            for _ in range(100):
+                store.put(key, (store.get(key, 0) + 1))
+
+        runs, config = tmp_path / "runs", kv.Config(raft=FAST, record_bytes_max=2**20)
+        with kv.start(group_name, members=1, data_dir=data_dir, config=config, record_dir=str(runs)) as store:
+            while "were deleted" not in str(kv.status(group_name).recording):
+                ray.get([work.remote(store, key * 200) for key in "ab"])
+            ray.get(work.remote(store, "a" * 200))
+            assert "Recording: the run in" in CliRunner().invoke(cli, ["--name", group_name, "status"]).stderr
+            kv.shutdown(group_name)
+        (directory,) = recorded(runs)
+        assert 2**19 < sum(path.stat().st_size for path in directory.glob("*.jsonl")) <= 2**20
+        verdict = analysis.check_run(run := analysis.load_run(directory))
+        assert (verdict.judgement, verdict.checked_from_ns is not None) == (Judgement.OK, True), verdict.reasons
+        analysis.write_report(run, verdict, tmp_path / "report.html")
+        assert "oldest rows were deleted" in (tmp_path / "report.html").read_text()
 
     @pytest.mark.slow_cluster
     def test_a_driver_flushes_its_rows_when_it_exits(self, group_name: str, data_dir: str, tmp_path: Path) -> None:

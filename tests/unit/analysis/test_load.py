@@ -206,7 +206,7 @@ class TestARunThatWasCutOffStillLoads:
         data = spool.read_bytes()
         for length in range(len(data)):
             spool.write_bytes(data[:length])
-            _, row_count, unreadable_count = load_module._read_lines(spool, FRAMES["ops"])
+            _, row_count, unreadable_count = load_module._read_lines([spool], FRAMES["ops"])
             assert row_count == 2 * data[: length + 1].count(b"\n")
             assert unreadable_count <= 1
 
@@ -244,6 +244,20 @@ class TestARunThatWasCutOffStillLoads:
         assert len(load_run(run_path).ops) == 3
         assert close_run(run_path) is True
         assert load_run(run_path).meta["complete"] is True
+
+    @pytest.mark.long
+    @pytest.mark.parametrize("is_parquet", [False, True])
+    def test_a_run_of_release_1_1_0_loads_without_verdicts(self, tmp_path: Path, is_parquet: bool) -> None:
+        run_path = write(tmp_path / "run")
+        expected = load_run(run_path).ops
+        meta = json.loads((run_path / "meta.json").read_text())
+        del meta["trimmed"]
+        (run_path / "meta.json").write_text(json.dumps(meta | {"format": 11}))
+        if is_parquet:
+            close_run(run_path)
+            pd.read_parquet(run_path / "ops.parquet").drop(columns="verdict").to_parquet(run_path / "ops.parquet")
+        pd.testing.assert_frame_equal(load_run(run_path).ops, expected)
+        assert load_run(run_path).meta["complete"]
 
     def test_without_pyarrow_the_json_lines_are_kept(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         run_path = write(tmp_path / "run")

@@ -12,18 +12,18 @@ import random
 import threading
 import time
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 import pytest
 
 from raft_actors.errors import DaemonFailed, RunError
-from raft_actors.recording import writer as run_writer_module
+from raft_actors.recording.columns import lines_of
 from raft_actors.recording.recorder import NullRecorder, Recorder, RunClock, compare
 from raft_actors.recording.schema import Row
+from raft_actors.recording.spool import Spool, segment_files
 from raft_actors.recording.writer import RunFacts, RunWriter, new_run_directory
 from raft_actors.system import boot_id
 from tests.support import error_cases
-from tests.support.kv.waiters import until
 
 FACTS = RunFacts(cluster_size=3, nodes=("a", "b"), versions={"ray": "2.60.0"})
 EVENT: Row = {"time": 1, "member": 0, "kind": "leader", "details": {"term": 1}}
@@ -134,15 +134,23 @@ class TestRecordingNeverDisturbsTheProgram:
         assert found["rows"]["events"] + found["dropped"]["events"] == 100
         assert 1 <= found["rows"]["events"] <= 4
 
-    def test_rows_beyond_the_disk_limit_are_dropped_and_counted(self, tmp_path: Path) -> None:
-        with RunWriter(tmp_path / "run", FACTS, spool_bytes_max=200, flush_interval_s=0.001) as writer:
-            for _ in range(10):
-                writer.record("events", EVENT)
-                until((tmp_path / "run" / "events.jsonl").exists)
-                time.sleep(0.005)
-        assert 0 < (tmp_path / "run" / "events.jsonl").stat().st_size <= 200
-        found = meta(tmp_path / "run")
-        assert found["rows"]["events"] + found["dropped"]["events"] == 10
+    def test_all_frames_share_the_size_limit_and_lose_their_oldest_rows(self, tmp_path: Path) -> None:
+        with RunWriter(run := tmp_path / "run", FACTS, bytes_max=8000) as writer:
+            writer._spool([("events", lines_of("events", [EVENT]))])
+            assert "deleted" not in writer.describe()
+            for at in range(200):
+                rpc = {"method": "m", "src": "c", "dst": "0", "t_sent": at, "outcome": "ok"}
+                batches = {"rpcs": [rpc], "samples": [{"time": at, "member": 0}]}
+                writer._spool([(frame, lines_of(frame, rows)) for frame, rows in batches.items()])
+                assert sum(path.stat().st_size for path in run.glob("*.jsonl")) <= 8000
+            assert "were deleted" in writer.describe()
+            assert meta(run)["trimmed"].keys() == {"rpcs", "samples"}, "a killed recorder must leave this behind"
+            writer._spool([("events", lines_of("events", [EVENT] * 100))])
+        found = meta(run)
+        kept = [row["t_sent"] for path in segment_files(run, "rpcs") for row in rows_in(path)]
+        assert kept == list(range(found["trimmed"]["rpcs"]["rows"], 200))
+        assert len(kept) == found["rows"]["rpcs"] > 50
+        assert (found["rows"]["events"], found["dropped"]) == (1, {"events": 100})
 
     def test_rows_after_close_are_dropped_silently(self, tmp_path: Path) -> None:
         writer = RunWriter(tmp_path / "run", FACTS)
@@ -155,10 +163,10 @@ class TestRecordingNeverDisturbsTheProgram:
     def test_a_failing_disk_is_reported_at_the_end_and_only_there(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        def full(file: BinaryIO, data: bytes) -> None:
+        def full(*_: object) -> None:
             raise OSError(28, "No space left on device")
 
-        monkeypatch.setattr(run_writer_module, "_write_all", full)
+        monkeypatch.setattr(Spool, "append", full)
         writer = RunWriter(tmp_path / "run", FACTS)
         writer.record("events", EVENT)
         for _ in range(2):
@@ -166,10 +174,11 @@ class TestRecordingNeverDisturbsTheProgram:
                 writer.close()
         writer.record("events", EVENT)
         assert meta(tmp_path / "run")["closed"] is False
+        assert "has failed ([Errno 28] No space left" in writer.describe()
 
     def test_a_thread_that_does_not_end_in_time_is_named(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         disk = threading.Event()
-        monkeypatch.setattr(run_writer_module, "_write_all", lambda file, data: disk.wait(10))
+        monkeypatch.setattr(Spool, "append", lambda *_: disk.wait(10))
         writer = RunWriter(tmp_path / "run", FACTS)
         writer.record("events", EVENT)
         with pytest.raises(DaemonFailed, match="run-writer:run did not end within"):
