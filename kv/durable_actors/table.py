@@ -46,7 +46,8 @@ class Table(MutableMapping[K, V]):
 
     - It is not a subclass of `dict`. `dict(table)` makes one, for example for `json.dumps`.
     - A key is a str, an int or a tuple of them.
-    - Each entry is pickled alone, so an object that is in two entries is two objects after a restart.
+    - Each entry is pickled alone, so an object that is in two entries is two objects after a restart. If that object
+      is a whole entry and can change, the call raises `TypeMismatch`.
     - Another attribute may hold a whole entry, as after `self.current = self.tasks[key]`. If it holds only a mutable
       part of an entry, the call raises `TypeMismatch`.
 

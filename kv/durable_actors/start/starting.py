@@ -235,7 +235,7 @@ class ObjectBuilder:
                 saved = readable_attributes(snapshots, allow_pickle=allow_pickle)
             else:
                 snapshots.load(saved, in_place=installer.in_place)
-            attributes = fit(saved, installer.created, manifest, self._settings)
+            attributes = fit(saved, installer.created, manifest, self._settings, live.actor)
             if migrates:
                 live.codec.dump(attributes.values(), lambda _: 0)  # only to raise if the result cannot be saved
         except OUTAGES:

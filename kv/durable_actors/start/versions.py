@@ -18,6 +18,7 @@ from raft_actors.kv.durable_actors.errors import MigrationFailed, StateRejected
 from raft_actors.kv.durable_actors.layout import ActorManifest
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.state.fingerprints import differ, fingerprint
+from raft_actors.kv.durable_actors.state.parts import saved_among
 from raft_actors.kv.durable_actors.state.resources import holds_only_resources
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.protocol.conditions import MISSING
@@ -80,10 +81,10 @@ def _fingerprint(value: Any) -> str:
 
 
 def fit(
-    saved: dict[str, Any], created: CreatedState, manifest: ActorManifest, settings: DurableSettings
+    saved: dict[str, Any], created: CreatedState, manifest: ActorManifest, settings: DurableSettings, actor: object
 ) -> dict[str, Any]:
     """Returns the attributes with which the object continues. The saved ones win. An attribute of `__init__` that is
-    not saved is new, unless a method has deleted it. Raises whatever `migrate` raises."""
+    not saved is new, unless a method has deleted it. Raises `MigrationFailed`, and whatever `migrate` raises."""
     saved = {name: value for name, value in saved.items() if name not in settings.transient}
     deleted = manifest.initial.keys() - saved.keys()
     if has_to_migrate(manifest, settings):
@@ -91,8 +92,9 @@ def fit(
     for name in created.made_again:
         if holds_only_resources(saved.get(name)):  # release 1.0.0 saved metrics
             del saved[name]
-    for name in saved.keys() & created.attributes.keys():
-        saved[name] = _converted(name, saved[name], created.attributes[name], manifest)
+    for name, value in created.attributes.items():
+        if type(value) is Table and isinstance(saved.get(name), dict) and manifest.initial.get(name) != A_TABLE:
+            saved[name] = _as_table(name, saved, actor)
     return saved | {name: x for name, x in created.attributes.items() if name not in saved and name not in deleted}
 
 
@@ -120,8 +122,13 @@ def _migrated(
     return {name: value for name, value in migrated.items() if value is not MISSING and name not in settings.transient}
 
 
-def _converted(name: str, saved: Any, created: Any, manifest: ActorManifest) -> Any:
-    """A dict becomes a table when `__init__` begins to create one."""
-    if type(created) is Table and isinstance(saved, dict) and manifest.initial.get(name) != A_TABLE:
-        return Table(saved)
-    return saved
+def _as_table(name: str, saved: dict[str, Any], actor: object) -> Table[Any, Any]:
+    """Converts a saved dict, because `__init__` has begun to create a table. Raises `MigrationFailed` if anything else
+    holds the dict, even one of its own values: that holder would keep the dict, and the two would diverge."""
+    for holder, value in (saved | {name: list(saved[name].values())}).items():
+        if saved_among({id(saved[name])}, [value], skipped=[actor], separate_tables=()):
+            raise MigrationFailed(
+                f"the dict {name} cannot become a kv.Table by itself, because something in {holder} refers to that "
+                "dict too; let a migrate= function create the table, and replace or remove the other reference"
+            )
+    return Table(saved[name])

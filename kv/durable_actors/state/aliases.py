@@ -1,12 +1,14 @@
-"""Finds the objects that the attributes share with the entries of tables.
+"""Finds the objects that the entries of tables share with the attributes, or with each other.
 
-Each entry is pickled alone, so a restart would turn a shared object into two. There are two cases:
+Each entry is pickled alone, so a restart would turn a shared object into two. There are four cases:
 
     self.current = self.jobs["a"]  # an *alias*: the snapshot records it, and a load makes the two one object again
     self.tags = self.jobs["a"].tags  # a mutable part of an entry: the snapshot raises `TypeMismatch`
+    self.jobs["b"].after = self.jobs["a"]  # a whole entry in another one: the same, unless both are aliases
+    self.jobs["b"].tags = self.jobs["a"].tags  # a part of two entries: a warning, because shared options are common
 
-A restart must not fail on a state that was committed. So if `__setstate__` or a migration shares a part, that entry
-is treated as an alias, which is correct but costs time at every snapshot.
+A restart must not fail on a state that was committed. So where `__setstate__` or a migration would cause the error, the
+entries are treated as aliases, which is correct but costs time at every snapshot.
 
 Code has to use an entry in order to share anything with that entry. So only the entries that the snapshot compares
 anyway are examined, and no table is scanned.
@@ -16,19 +18,26 @@ A *snapshot* pickles the actor's state to find what has changed; it is unrelated
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from types import CellType
-from typing import Any
+from typing import Any, Final
 
 from raft_actors.kv import cpython
-from raft_actors.kv.durable_actors.state.entries import TableEntries
+from raft_actors.kv.durable_actors.advice import warn_once
+from raft_actors.kv.durable_actors.state.entries import Comparison, TableEntries
 from raft_actors.kv.durable_actors.state.kinds import FROZEN, TypeKind, is_constant, is_read_only, kind_of
 from raft_actors.kv.durable_actors.state.parts import NO_STATE, saved_among, saved_parts
 from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec
 from raft_actors.kv.durable_actors.state.views import same_memory
 from raft_actors.kv.errors import TypeMismatch
+
+_SHARED_PART: Final = (
+    "a restart of %s gives %s and %s separate copies of a %s that they now share, so a later change reaches only one: "
+    "keep what is shared in an attribute and let the entries hold its key, or give each entry a copy.deepcopy"
+)
 
 
 @dataclass(slots=True)
@@ -39,19 +48,31 @@ class UsedEntry:
     key: Any
     value: Any
     shares_a_part: bool = False
-    """Whether an attribute holds a mutable part of the entry."""
+    """Whether the entry is treated as an alias, although no attribute holds the whole entry."""
+
+    def __str__(self) -> str:
+        return self.entries.describe(self.key)
+
+
+def repeated_parts(compared: Iterable[tuple[TableEntries, Comparison]]) -> set[int]:
+    """Returns the ids of the mutable objects that are in the pickles of several compared entries."""
+    if not (parts := [part for _, comparison in compared for part in comparison.parts]):
+        return set()
+    by_id = dict(zip(ids := list(map(id, parts)), parts, strict=True))
+    return {key for key, count in Counter(ids).items() if count > 1 and _can_change(by_id[key])}
 
 
 def find_aliases(
     attributes: Mapping[str, Any],
     pickled: Pickled,
     tables: Mapping[int, TableEntries],
+    repeated: set[int],
     codec: StateCodec,
     *,
     is_restart: bool,
 ) -> list[UsedEntry]:
     """Returns the entries that have to be pickled with the attributes. Raises `TypeMismatch` if an attribute has begun
-    to hold a mutable part of an entry, other than through a whole entry.
+    to hold a mutable part of an entry, other than through a whole entry, or an entry has begun to hold another entry.
 
     For example, `self.current` holds the entry `job`, and both `job` and `job.tags` are in the attributes' pickle:
 
@@ -60,8 +81,8 @@ def find_aliases(
     3. The other mutable objects are suspects: `job.tags`. Search the attributes again, without entering the aliases.
        Only a suspect that is still found, as after `self.tags = job.tags`, is a shared part.
 
-    `pickled`: the dump of the attributes. `tables`: the tables in the attributes, by id. `is_restart`: whether the
-    attributes have just been loaded from the store."""
+    `pickled`: the dump of the attributes. `tables`: the tables in the attributes, by id. `repeated`: the result of
+    `repeated_parts`. `is_restart`: whether the attributes have just been loaded from the store."""
     if not (used := _used_entries(tables)):
         return []
     parts_of = partial(saved_parts, skipped=[codec.actor], separate_tables=tables)
@@ -85,8 +106,46 @@ def find_aliases(
                 name = next((name for name, value in attributes.items() if id(part) in held_by([value])), "")
                 raise _shared_part_error(f"{type(codec.actor).__name__}.{name}", part, entry)
             entry.shares_a_part = True
+    if repeated and not all(id(entry.value) in whole_entries for entry in used):
+        _check_among_entries(used, repeated, parts_of, whole_entries, codec, is_restart=is_restart)
     aliases = [entry for entry in used if entry.shares_a_part or id(entry.value) in whole_entries]
     return _without_repeated_constants(aliases)
+
+
+def _check_among_entries(
+    used: list[UsedEntry],
+    repeated: set[int],
+    parts_of: Callable[[list[Any]], dict[int, Any]],
+    aliases: Mapping[int, Any],
+    codec: StateCodec,
+    *,
+    is_restart: bool,
+) -> None:
+    """Raises `TypeMismatch` if entries share a whole entry, and warns if they share a part. Aliases are pickled
+    together, so they may share anything."""
+    whole = {id(x.value): x for x in used if not (is_constant(x.value) or is_read_only(x.value))}
+    holders, objects = defaultdict[int, list[UsedEntry]](list), dict[int, Any]()
+    for entry in used:
+        for key, part in parts_of([entry.value]).items():
+            if key in whole or key in repeated:
+                holders[key].append(entry)
+                objects[key] = part
+    for key in sorted(holders, key=lambda each: each not in whole):  # the whole entries first
+        apart = [x for x in holders[key] if not (x.shares_a_part or id(x.value) in aliases)]
+        if len(holders[key]) < 2 or not apart or codec.is_saved_by_name(objects[key]):
+            continue
+        if key not in whole:
+            warn_once(
+                _SHARED_PART, type(codec.actor).__name__, *map(str, holders[key][:2]), type(objects[key]).__name__
+            )
+            return
+        if not (is_restart or all(x.entries.aliased.get(x.key) for x in apart)):
+            raise TypeMismatch(
+                f"{next(x for x in holders[key] if x is not whole[key])} holds the same object as {whole[key]}, and a "
+                "restart would make two objects of it: store that entry's key instead, or a copy.deepcopy"
+            )
+        for entry in apart:
+            entry.shares_a_part = True
 
 
 def _used_entries(tables: Mapping[int, TableEntries]) -> list[UsedEntry]:
@@ -108,7 +167,7 @@ def _without_repeated_constants(aliases: list[UsedEntry]) -> list[UsedEntry]:
 
 def _shared_part_error(attribute: str, part: object, entry: UsedEntry) -> TypeMismatch:
     return TypeMismatch(
-        f"the attribute {attribute} shares a {type(part).__name__} with {entry.entries.describe(entry.key)}, and a "
+        f"the attribute {attribute} shares a {type(part).__name__} with {entry}, and a "
         "restart would make two objects of it: let the attribute hold the whole entry or its key, or give one side a "
         "copy.deepcopy"
     )

@@ -35,6 +35,7 @@ from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.layout import Changes
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, is_constant, kind_of
+from raft_actors.kv.durable_actors.state.load_hooks import is_built_by_user
 from raft_actors.kv.durable_actors.state.losses import ENTRIES_MAX, LossCheck, warn_of_losses
 from raft_actors.kv.durable_actors.state.pages import BULK_ENTRIES_MIN, EntryKeys
 from raft_actors.kv.durable_actors.state.parts import saved_parts
@@ -79,6 +80,8 @@ class Comparison:
     """The keys of the mutable entries to which something outside the table refers."""
     references: dict[Any, list[SavedReference]] = field(default_factory=dict)
     """The `ObjectRef`s in each compared entry that has any, or had any."""
+    parts: list[Any] = field(default_factory=list)
+    """The objects in the pickles of the compared entries, once for each entry. Scalars are left out."""
 
 
 class TableEntries:
@@ -157,8 +160,12 @@ class TableEntries:
         saved = self._saved[key]
         try:
             value, is_outdated = self._codec.decode_entry(b"".join(saved.pieces))
-            if not is_outdated:  # an outdated entry counts as changed, so the call that takes it writes it again
-                saved.pieces = self._codec.encode_pieces(value, saved.pieces)  # this process may reorder a set
+            # The call that takes the entry commits what differs from the stored bytes, such as an id that
+            # `__setstate__` has given. Without such code only the form can differ, such as the order of a set, and a
+            # read need not write.
+            pieces = self._codec.encode_pieces(value, saved.pieces, parts := list[Any]())
+            if not (is_outdated or any(map(is_built_by_user, set(map(type, parts))))):
+                saved.pieces = pieces
         except PickleForbidden:
             raise
         except Exception as failure:  # a pickle runs its writer's code, which may raise anything
@@ -210,7 +217,7 @@ class TableEntries:
             saved = None if key in self._uses.removed else self._saved.get(key)
             old, met_before = None if saved is None else saved.pieces, len(met)
             try:
-                if not same_bytes(pieces := self._codec.encode_pieces(value, old), old):
+                if not same_bytes(pieces := self._codec.encode_pieces(value, old, comparison.parts), old):
                     comparison.changed[key] = pieces
             except Unsaveable as failure:
                 raise cannot_be_saved({self.describe(key): failure}) from None

@@ -2,7 +2,8 @@
 
 Most values follow Python's own rules. `StateCodec._reduce_first` has the exceptions: for example, a `kv.Table` is saved
 as its number, and an `ObjectRef` as its value. A pickle with a new class is also loaded once *on trial*, so that a
-value which no restart could load fails the call that made it.
+value which no restart could load fails the call that made it. So is a changed pickle whose loading runs the user's code
+(load_hooks.py).
 
 There are two ways in. `dump` and `load` handle several values with one pickler, such as all attributes. `encode` and
 `decode` handle one value on its own, such as a table's entry or a result. A pickler asks `_reduce` about each object
@@ -15,11 +16,10 @@ from __future__ import annotations
 import contextlib
 import pickle
 import sys
+import traceback
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from enum import Enum
-from types import FunctionType
 from typing import Any, Final
 
 from raft_actors.kv import cpython
@@ -28,6 +28,7 @@ from raft_actors.kv.durable_actors.state.attributes import all_attributes
 from raft_actors.kv.durable_actors.state.finalizers import has_finalizer, is_due_to_placeholder, reduce_to_placeholder
 from raft_actors.kv.durable_actors.state.in_place import InPlaceLoad, InPlaceReducer
 from raft_actors.kv.durable_actors.state.kinds import RESOURCES, SCALARS, TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.load_hooks import hashes_any, is_always_tried, is_built_by_user
 from raft_actors.kv.durable_actors.state.losses import CLASSES_MAX
 from raft_actors.kv.durable_actors.state.pieces import PieceFile, Pieces, same_bytes
 from raft_actors.kv.durable_actors.state.primitives import PrimitiveReducer
@@ -56,6 +57,7 @@ _OF_THE_PROCESS: Final = (
     TypeKind.REFERENCE,
     TypeKind.HANDLE,
 )
+_HASH_ADVICE: Final = "a set or dict may hash an object before it is loaded, so link such objects in lists, or by ids"
 
 
 @dataclass(slots=True)
@@ -68,6 +70,8 @@ class Pickled:
     """The pieces of each value's pickle."""
     classes: set[type] = field(default_factory=set)
     """The classes of the objects that were pickled by Python's own rules."""
+    classes_by_value: list[set[type]] = field(default_factory=list)
+    """The same for each value. An object that two values share counts for the first."""
     initial_memo: Sequence[Any] = ()
     """The objects that the pickler has treated as already written (diffs/tracking.py)."""
 
@@ -85,6 +89,8 @@ class _Writing:
     """False for a result, which is stored without references, threads and tasks."""
     has_placeholders: bool
     """Whether a placeholder takes the place of each object with a `__del__` (finalizers.py)."""
+    classes: set[type] = field(default_factory=set)
+    """The ordinary classes in the value that is being pickled."""
     in_place: InPlaceReducer | None = None
     """Is created at the first lock, event or queue in the attributes."""
     array_class: type | None = None
@@ -116,7 +122,7 @@ class StateCodec:
         self._tried_classes: set[type] = set()
         """The classes that have had a trial, passed or not."""
         self._loadable_classes: set[type] = set()
-        """The classes that have passed a trial, and need no further trial."""
+        """The classes that have passed a trial, except those that are always tried."""
 
     @property
     def class_count(self) -> int:
@@ -148,12 +154,15 @@ class StateCodec:
         if initial_memo:
             cpython.skip_objects(pickled.pickler, initial_memo)
             pickled.initial_memo = initial_memo
-        token = _WRITING.set(_Writing(self, pickled, number_of, is_state, has_placeholders))
+        token = _WRITING.set(writing := _Writing(self, pickled, number_of, is_state, has_placeholders))
         try:
             for each in objects:
                 pickled.pickler.dump(each)
                 pickled.values.append(pickled.file.copy())
                 pickled.file.clear()
+                pickled.classes |= writing.classes
+                pickled.classes_by_value.append(writing.classes)
+                writing.classes = set()
         except Exception as failure:  # an object's own methods may raise anything
             raise Unsaveable(len(pickled.values), failure) from failure
         finally:
@@ -162,7 +171,7 @@ class StateCodec:
 
     def _reduce_first(self, obj: Any, writing: _Writing) -> Any:
         """Returns the reduction of an object that needs a rule of this codec, or else `NotImplemented`. An ordinary
-        class is noted in `pickled.classes`, so only its first object comes here."""
+        class is noted in `writing.classes`, so only its first object in each value comes here."""
         cls, kind = type(obj), kind_of(obj)
         if kind is TypeKind.TABLE:
             if writing.number_of is not None:
@@ -188,7 +197,7 @@ class StateCodec:
             case _ if writing.has_placeholders and has_finalizer(cls):
                 return reduce_to_placeholder(obj, is_state=writing.is_state)
             case _:
-                writing.pickled.classes.add(cls)
+                writing.classes.add(cls)
                 return NotImplemented
 
     def _reduce_primitive(self, obj: Any, writing: _Writing) -> Any:
@@ -238,13 +247,21 @@ class StateCodec:
         except Exception:  # an object's own methods may raise anything
             return False
 
-    def require_loadable(self, pickled: Pickled, objects: Iterable[Any], *, is_whole: bool) -> None:
-        """Loads the pickles on trial if they hold a new class, or one whose loading depends on the data. Otherwise a
-        call could succeed and every later start fail. Raises `Unsaveable`.
+    def require_loadable(
+        self, pickled: Pickled, objects: Iterable[Any], *, is_whole: bool, changed: Iterable[int] = (0,)
+    ) -> None:
+        """Loads the pickles on trial if they hold a new class, or if loading a changed one runs the user's code.
+        Otherwise a call could succeed and every later start fail. Raises `Unsaveable`.
 
-        `objects`: those that were pickled. `is_whole`: whether tables were pickled with their entries."""
+        `objects`: those that were pickled. `is_whole`: whether tables were pickled with their entries. `changed`: the
+        positions of the pickles that have changed."""
+        if not pickled.classes:
+            return
         untried = pickled.classes - self._loadable_classes
-        if not untried:
+        classes = set[type]().union(*map(pickled.classes_by_value.__getitem__, changed))
+        if not (
+            untried or any(map(is_built_by_user, classes)) or hashes_any(classes, pickled.pickler, pickled.initial_memo)
+        ):
             return
         if len(self._tried_classes) < CLASSES_MAX:
             self._tried_classes |= untried
@@ -255,7 +272,7 @@ class StateCodec:
             untried &= finalized | passed
         else:
             self._try_load(pickled)
-        self._loadable_classes |= {each for each in untried if not _depends_on_data(each)}
+        self._loadable_classes |= {each for each in untried if not is_always_tried(each)}
 
     def _try_with_placeholders(self, objects: list[Any], *, is_whole: bool) -> set[type]:
         """Runs the trial with a placeholder for each object with a `__del__`, and returns the classes that have passed.
@@ -283,20 +300,27 @@ class StateCodec:
                 initial_memo=lambda: [each.copy() for each in pickled.initial_memo],
             )
         except Exception as failure:  # an object's own methods may raise anything
-            reason = Rejected(f"its pickle cannot be loaded again, {type(failure).__name__}: {failure!s:.200}")
-            raise Unsaveable(len(loaded), reason) from failure
+            reason = f"its pickle cannot be loaded again, {type(failure).__name__}: {failure!s:.200}"
+            in_hash = any(frame.f_code.co_name == "__hash__" for frame, _ in traceback.walk_tb(failure.__traceback__))
+            raise Unsaveable(len(loaded), Rejected(reason, _HASH_ADVICE if in_hash else None)) from failure
 
     def encode(self, value: Any, *, is_state: bool = True) -> bytes:
         """Encodes a value on its own, such as a call's result. Raises `Unsaveable`."""
         return b"".join(self.encode_pieces(value, is_state=is_state))
 
-    def encode_pieces(self, value: Any, earlier: Pieces | None = None, *, is_state: bool = True) -> Pieces:
+    def encode_pieces(
+        self, value: Any, earlier: Pieces | None = None, parts: list[Any] | None = None, *, is_state: bool = True
+    ) -> Pieces:
         """Encodes a value on its own, and leaves the bytes in pieces. `earlier`: the last encoding of a table's entry.
-        If the bytes are unchanged, they need no second trial. Raises `Unsaveable`."""
+        If the bytes are unchanged, they need no second trial. `parts`: gets the objects in the pickle, except scalars.
+        Raises `Unsaveable`."""
         kind = type(value)
         if kind in SCALARS and (kind is not str or value.isascii()) and (kind is not int or _is_int64(value)):
             return [values.encode(value, value_bytes_max=sys.maxsize).data]
         pickled = self.dump([value], is_state=is_state, earlier=[earlier or []])
+        if parts is not None:
+            own = pickled.pickler.dispatch_table  # all picklers share it
+            parts += [x for x in cpython.written_by(pickled.pickler) if type(x) not in SCALARS and x is not own]
         first, *others = pickled.values[0]
         if not same_bytes(pieces := [_OPAQUE + first, *others], earlier):
             self.require_loadable(pickled, [value], is_whole=True)
@@ -340,15 +364,6 @@ class StateCodec:
         return loaded[0], any(outdated)
 
 
-def _depends_on_data(kind: type) -> bool:
-    """Whether one object of the class may fail to load although another has loaded. An exception is rebuilt from its
-    arguments. An object in a cycle may be hashed before it has its attributes."""
-    is_settled = kind.__module__.partition(".")[0] in sys.stdlib_module_names or issubclass(kind, Enum)
-    is_frozen = getattr(getattr(kind, "__dataclass_params__", None), "frozen", False)
-    has_own_hash = isinstance(kind.__hash__, FunctionType) and not (is_settled or is_frozen)
-    return issubclass(kind, BaseException) or has_own_hash
-
-
 def _is_int64(number: int) -> bool:
     return INT64_MIN <= number <= INT64_MAX
 
@@ -357,7 +372,7 @@ def _reduce(obj: Any) -> Any:
     writing = _WRITING.get()
     if writing.codec._not_copied and id(obj) in writing.codec._not_copied:
         return _shared_object, (id(obj),)
-    if (cls := type(obj)) in writing.pickled.classes:
+    if (cls := type(obj)) in writing.classes:
         return NotImplemented
     return _reduce_array(obj, writing) if cls is writing.array_class else writing.codec._reduce_first(obj, writing)
 

@@ -31,7 +31,7 @@ from typing import Any, Final, TypeAlias
 
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.layout import ALIASES, ATTRIBUTES, INDEX, TABLES, Changes, attribute_of, damaged
-from raft_actors.kv.durable_actors.state.aliases import find_aliases
+from raft_actors.kv.durable_actors.state.aliases import find_aliases, repeated_parts
 from raft_actors.kv.durable_actors.state.attributes import WHOLE
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues, sizes_by_path
 from raft_actors.kv.durable_actors.state.diffs.numbers import NUMBERS
@@ -194,14 +194,16 @@ class ObjectSnapshots:
         self.growth_bytes = 0
         if (numbers := self._replaced_numbers(attributes)) is not None:
             compared = _compare_entries(self._tables)
-            if not self._codec.has_nested_tables:  # or else an attribute's table may be an entry too
+            # With nested tables, an attribute's table may be an entry too.
+            if not (self._codec.has_nested_tables or repeated_parts(compared)):
                 return self._take_numbers(attributes, numbers, compared, authors)
         met = self._codec.references.met  # grows by each `ObjectRef` that is pickled
         met_before = len(met)
         pickled, pickles, tables = self._pickle_attributes(attributes, may_search=not (is_trial or self._is_restart))
         references = met[met_before:]
         compared = _compare_entries(tables)
-        if aliases := find_aliases(attributes, pickled, tables, self._codec, is_restart=self._is_restart):
+        repeated = repeated_parts(compared)
+        if aliases := find_aliases(attributes, pickled, tables, repeated, self._codec, is_restart=self._is_restart):
             rows = [(each.entries.number, each.entries.key_text(each.key), each.value) for each in aliases]
             # The same pickler continues, so the rows refer to the very objects in the attributes' pickles.
             with_aliases = self._codec.dump([rows], lambda table: tables[id(table)].number, after=pickled)
@@ -330,8 +332,9 @@ class ObjectSnapshots:
             raise self._error(attributes, order[failure.position], failure) from None
 
     def _require_loadable(self, pickled: Pickled, attributes: Mapping[str, Any], order: list[str]) -> None:
+        changed = (at for at, name in enumerate(order) if pickled.values[at] != self._pickles.get(name))
         try:
-            self._codec.require_loadable(pickled, map(attributes.get, order), is_whole=False)
+            self._codec.require_loadable(pickled, map(attributes.get, order), is_whole=False, changed=changed)
         except Unsaveable as failure:
             raise self._error(attributes, order[failure.position], failure) from None
 

@@ -170,11 +170,78 @@ class TestAttributeHoldsAWholeEntry:
         jobs = kv.read_durable(kv.connect(allow_pickle=False), "it")["jobs"]
         assert (type(jobs["a"]), jobs["b"]) == (kv.types.Encoded, 1)
 
-    def test_a_part_that_two_entries_share_is_no_error(self) -> None:
-        board = Board()
-        board.begin(lambda: Job(part=[]))
-        board.run(lambda self: self.jobs.update(b=Job("b", self.current.part)))
-        assert Board().run(lambda self: list(self.jobs)) == ["a", "b"]
+
+@kv.durable
+class Bank:
+    """Has only tables, so its snapshots take the shortcut."""
+
+    def __init__(self) -> None:
+        self.accounts, self.index = kv.Table({"a": Job("a"), "b": Job("b")}), kv.Table()
+
+    def run(self, function: Callable[[Any], Any]) -> Any:
+        return function(self)
+
+
+SHARINGS = [
+    lambda self, value: setattr(self.accounts["b"], "part", {"deep": [value]}),
+    lambda self, value: self.accounts.update(c=value),
+    lambda self, value: self.index.update(a=value),
+]
+
+
+class TestEntriesShare:
+    @pytest.mark.parametrize("share", SHARINGS)
+    @pytest.mark.parametrize("make", [Job, dict, lambda: ([],), lambda: np.zeros(1)])
+    def test_a_whole_entry_is_rejected_and_each_cure_works(self, share: Any, make: Any) -> None:
+        (bank := Bank()).run(lambda self: self.accounts.update(a=make()))
+        with pytest.raises(kv.errors.TypeMismatch, match=r"entry '.' of .* holds the same object as the entry '.' of"):
+            bank.run(lambda self: share(self, self.accounts["a"]))
+        assert bank.run(lambda self: (len(self.accounts), len(self.index), self.accounts["b"].part)) == (2, 0, None)
+        bank.run(lambda self: share(self, "a"))
+        bank.run(lambda self: share(self, copy.deepcopy(self.accounts["a"])))
+
+    def test_the_two_may_be_touched_by_different_calls(self) -> None:
+        bank, job = Bank(), Job()
+        bank.run(lambda self: self.accounts.update(a=job))
+        with pytest.raises(kv.errors.TypeMismatch, match="holds the same object"):
+            bank.run(lambda self: self.index.update(a=job))
+
+    def test_what_a_restart_keeps_is_neither_an_error_nor_a_warning(self, caplog: pytest.LogCaptureFixture) -> None:
+        bank, local = Bank(), type("Local", (), {})
+        for number, value in enumerate([*CONSTANTS, logging.getLogger("jobs"), np.frombuffer(bytes(8)), pd.NA]):
+            bank.run(lambda self, n=number, x=value: self.index.update({(n, 0): x, (n, 1): x, (n, 2): [x, local()]}))
+        frame = pd.DataFrame({"a": ["x"]})
+        bank.run(lambda self: self.index.update(one=frame, other=frame.copy(), moved=self.accounts.pop("a")))
+        bank.run(lambda self: setattr(self.accounts["b"], "unsaved", self.index["moved"]))
+        assert "separate copies" not in caplog.text
+
+    def test_an_attribute_keeps_them_one_object_until_it_lets_go(self) -> None:
+        def share(self: Any) -> None:
+            self.current = self.index["a"] = self.accounts["a"]
+
+        Bank().run(share)
+        assert Bank().run(lambda self: self.index["a"] is self.accounts["a"])
+        with pytest.raises(kv.errors.TypeMismatch, match="holds the same object"):
+            Bank().run(lambda self: delattr(self, "current"))
+
+    def test_what_a_restart_shares_is_saved_instead_of_failing_every_start(self) -> None:
+        Bank()
+        migrate = lambda saved, _: saved | {"index": saved["accounts"].copy()}  # noqa: E731
+        newer = kv.durable(version=2, migrate=migrate)(type("Newer", (Bank,), {}))
+        for bank in (newer() for _ in range(2)):
+            for _ in range(2):
+                bank.run(lambda self: self.index["a"].step())
+        assert newer().run(lambda self: self.accounts["a"].steps) == 4
+
+    @pytest.mark.parametrize("give", [lambda options: options, copy.deepcopy, lambda _: "the key of the options"])
+    def test_a_part_gets_one_warning_unless_its_advice_is_followed(
+        self, give: Any, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        bank, options = Bank(), {"tries": 3}
+        for names in ("xyz", "uvw"):
+            bank.run(lambda self, names=names: self.index.update({x: {"options": give(options)} for x in names}))
+        assert caplog.text.count("separate copies of a dict") == (give(options) is options)
+        assert Bank().run(lambda self: len(self.index)) == 6
 
 
 class TestAttributeHoldsAPartOfAnEntry:

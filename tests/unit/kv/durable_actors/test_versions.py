@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import json
 import sys
+import threading
 from collections.abc import Callable
 from datetime import date
 from decimal import Decimal
 from fractions import Fraction
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 from uuid import UUID
@@ -83,6 +85,54 @@ def test_a_migration_that_dies_at_any_write_happens_once(
     second()
     assert kv.read_durable(store, "it") == {"names": {"x": 1, "y": 1, "z": 1}, "added": 7}
     assert store.count(".durable/data/") == 3 + 2 + 1  # entries, attributes and the index
+
+
+class TestADictBecomesATable:
+    @staticmethod
+    def release(container: Any, **settings: Any) -> Any:
+        @kv.durable(**settings)
+        class Registry:
+            def __init__(self) -> None:
+                self.items, self.other, self.cache = container(), None, threading.local()
+
+            def run(self, function: Callable[[Any], Any]) -> Any:
+                return function(self)
+
+        return Registry()
+
+    @pytest.mark.parametrize(
+        ("hold", "holder"),
+        [
+            (lambda self: setattr(self, "other", self.items), "other"),
+            (lambda self: setattr(self, "other", [SimpleNamespace(items=self.items)]), "other"),
+            (lambda self: setattr(self, "other", self.items.keys()), "other"),
+            (lambda self: setattr(self, "other", kv.Table({1: self.items})), "other"),
+            (lambda self: self.items.update(child={"parent": self.items}), "items"),
+        ],
+    )
+    def test_not_while_something_else_refers_to_the_dict(self, hold: Any, holder: str, rig: DurableRig) -> None:
+        (old := self.release(dict)).run(hold)
+        rig.actor += 1
+        with pytest.raises(MigrationFailed, match=rf"the dict items .* in {holder} refers .* migrate="):
+            self.release(kv.Table).run(id)
+        old.run(lambda self: self.items.update(a=1))
+
+    def test_a_migration_gives_the_table_to_both(self) -> None:
+        self.release(dict).run(lambda self: setattr(self, "other", self.items))
+        table = kv.Table[str, int]
+        self.release(table, version=2, migrate=lambda saved, _: dict.fromkeys(saved, table(saved["items"])))
+        self.release(table, version=2).run(lambda self: self.other.update(a=1))
+        assert self.release(table, version=2).run(lambda self: dict(self.items)) == {"a": 1}
+
+    def test_the_values_may_be_shared_and_refer_to_the_actor(self) -> None:
+        def fill(self: Any) -> None:
+            self.other = self.items["current"] = [self]
+            self.items.update(dict.fromkeys("ab", []))  # noqa: RUF024 - one list under two keys
+
+        self.release(dict).run(fill)
+        self.release(kv.Table)
+        found = self.release(kv.Table).run(lambda x: (x.other is x.items["current"], x.items["a"] is x.items["b"]))
+        assert found == (True, True)
 
 
 def test_a_release_whose_constructor_fails_replaces_nothing(rig: DurableRig, store: kv.Client) -> None:
