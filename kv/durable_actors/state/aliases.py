@@ -56,10 +56,11 @@ class UsedEntry:
 
 def repeated_parts(compared: Iterable[tuple[TableEntries, Comparison]]) -> set[int]:
     """Returns the ids of the mutable objects that are in the pickles of several compared entries."""
-    if not (parts := [part for _, comparison in compared for part in comparison.parts]):
+    parts = [part for _, comparison in compared for part in comparison.parts]
+    if len(set(map(id, parts))) == len(parts):
         return set()
-    by_id = dict(zip(ids := list(map(id, parts)), parts, strict=True))
-    return {key for key, count in Counter(ids).items() if count > 1 and _can_change(by_id[key])}
+    counts = Counter(map(id, parts))
+    return {id(part) for part in parts if counts[id(part)] > 1 and _can_change(part)}
 
 
 def find_aliases(

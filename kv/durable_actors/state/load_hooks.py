@@ -49,21 +49,29 @@ def is_built_by_user(cls: type) -> bool:
     return has_rule or bool(_hooks_of(cls) - {"__hash__"}) or _is_users(copyreg.dispatch_table.get(cls))
 
 
+def has_hooks(cls: type) -> bool:
+    return bool(_hooks_of(cls)) or is_built_by_user(cls)
+
+
 def is_always_tried(cls: type) -> bool:
     """Whether any change of a state with such an object needs a trial. An exception is rebuilt from its arguments. A
     hand-written `__hash__` may fail in any attribute that refers to the object, also in one that does not pickle it."""
     return issubclass(cls, BaseException) or ("__hash__" in _hooks_of(cls) and not _is_frozen(cls))
 
 
-def hashes_any(classes: Collection[type], pickler: Pickler, skipped: Iterable[Any]) -> bool:
-    """Whether a load may call the `__hash__` hook of one of these classes. Most frozen dataclasses are never hashed.
+def runs_hooks(classes: Collection[type], pickler: Pickler, skipped: Iterable[Any]) -> bool:
+    """Whether a load may call a hook of one of these classes. For `__hash__`, that needs an object in a set or among
+    the keys of a dict: most frozen dataclasses are never hashed.
 
     `pickler`: has written the pickle. `skipped`: the containers that are stored apart."""
+    if any(map(is_built_by_user, classes)):
+        return True
     if not (hashed := {cls for cls in classes if "__hash__" in _hooks_of(cls)}):
         return False
     # The garbage collector ignores a dict of scalars, such as the attributes of most records.
-    written = filter(gc.is_tracked, cpython.written_by(pickler))
-    containers = {id(x): x for x in written if isinstance(x, (dict, set, frozenset))}
+    written = list(filter(gc.is_tracked, cpython.written_by(pickler)))
+    hashing = {cls for cls in set(map(type, written)) if issubclass(cls, dict | set | frozenset)}
+    containers = {id(each): each for each in written if type(each) in hashing}
     keys = list(chain.from_iterable(map(containers.__getitem__, containers.keys() - map(id, skipped))))
     while keys and hashed.isdisjoint(map(type, keys)):  # a tuple hashes its items
         keys = [item for key in filter(gc.is_tracked, keys) if isinstance(key, tuple) for item in key]

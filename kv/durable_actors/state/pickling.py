@@ -20,6 +20,7 @@ import traceback
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from types import MethodType
 from typing import Any, Final
 
 from raft_actors.kv import cpython
@@ -28,7 +29,7 @@ from raft_actors.kv.durable_actors.state.attributes import all_attributes
 from raft_actors.kv.durable_actors.state.finalizers import has_finalizer, is_due_to_placeholder, reduce_to_placeholder
 from raft_actors.kv.durable_actors.state.in_place import InPlaceLoad, InPlaceReducer
 from raft_actors.kv.durable_actors.state.kinds import RESOURCES, SCALARS, TypeKind, kind_of
-from raft_actors.kv.durable_actors.state.load_hooks import hashes_any, is_always_tried, is_built_by_user
+from raft_actors.kv.durable_actors.state.load_hooks import has_hooks, is_always_tried, runs_hooks
 from raft_actors.kv.durable_actors.state.losses import CLASSES_MAX
 from raft_actors.kv.durable_actors.state.pieces import PieceFile, Pieces, same_bytes
 from raft_actors.kv.durable_actors.state.primitives import PrimitiveReducer
@@ -57,6 +58,8 @@ _OF_THE_PROCESS: Final = (
     TypeKind.REFERENCE,
     TypeKind.HANDLE,
 )
+_NO_PARTS: Final = SCALARS | {type, MethodType}
+"""These objects hold no state of their own, and most picklers refer to some."""
 _HASH_ADVICE: Final = "a set or dict may hash an object before it is loaded, so link such objects in lists, or by ids"
 
 
@@ -123,6 +126,8 @@ class StateCodec:
         """The classes that have had a trial, passed or not."""
         self._loadable_classes: set[type] = set()
         """The classes that have passed a trial, except those that are always tried."""
+        self._plain_classes: set[type] = set()
+        """Those of them whose loading never runs the user's code."""
 
     @property
     def class_count(self) -> int:
@@ -255,13 +260,11 @@ class StateCodec:
 
         `objects`: those that were pickled. `is_whole`: whether tables were pickled with their entries. `changed`: the
         positions of the pickles that have changed."""
-        if not pickled.classes:
+        if pickled.classes <= self._plain_classes:
             return
         untried = pickled.classes - self._loadable_classes
-        classes = set[type]().union(*map(pickled.classes_by_value.__getitem__, changed))
-        if not (
-            untried or any(map(is_built_by_user, classes)) or hashes_any(classes, pickled.pickler, pickled.initial_memo)
-        ):
+        classes = {cls for position in changed for cls in pickled.classes_by_value[position]}
+        if not (untried or runs_hooks(classes, pickled.pickler, pickled.initial_memo)):
             return
         if len(self._tried_classes) < CLASSES_MAX:
             self._tried_classes |= untried
@@ -273,6 +276,7 @@ class StateCodec:
         else:
             self._try_load(pickled)
         self._loadable_classes |= {each for each in untried if not is_always_tried(each)}
+        self._plain_classes |= {each for each in untried & self._loadable_classes if not has_hooks(each)}
 
     def _try_with_placeholders(self, objects: list[Any], *, is_whole: bool) -> set[type]:
         """Runs the trial with a placeholder for each object with a `__del__`, and returns the classes that have passed.
@@ -312,7 +316,7 @@ class StateCodec:
         self, value: Any, earlier: Pieces | None = None, parts: list[Any] | None = None, *, is_state: bool = True
     ) -> Pieces:
         """Encodes a value on its own, and leaves the bytes in pieces. `earlier`: the last encoding of a table's entry.
-        If the bytes are unchanged, they need no second trial. `parts`: gets the objects in the pickle, except scalars.
+        If the bytes are unchanged, they need no second trial. `parts`: gets the pickled objects, except `_NO_PARTS`.
         Raises `Unsaveable`."""
         kind = type(value)
         if kind in SCALARS and (kind is not str or value.isascii()) and (kind is not int or _is_int64(value)):
@@ -320,7 +324,7 @@ class StateCodec:
         pickled = self.dump([value], is_state=is_state, earlier=[earlier or []])
         if parts is not None:
             own = pickled.pickler.dispatch_table  # all picklers share it
-            parts += [x for x in cpython.written_by(pickled.pickler) if type(x) not in SCALARS and x is not own]
+            parts += [x for x in cpython.written_by(pickled.pickler) if type(x) not in _NO_PARTS and x is not own]
         first, *others = pickled.values[0]
         if not same_bytes(pieces := [_OPAQUE + first, *others], earlier):
             self.require_loadable(pickled, [value], is_whole=True)
