@@ -22,6 +22,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from types import CellType
 from typing import Any, Final
 
@@ -56,7 +57,7 @@ class UsedEntry:
 
 def repeated_parts(compared: Iterable[tuple[TableEntries, Comparison]]) -> set[int]:
     """Returns the ids of the mutable objects that are in the pickles of several compared entries."""
-    parts = [part for _, comparison in compared for part in comparison.parts]
+    parts = list(chain.from_iterable(comparison.parts for _, comparison in compared))
     if len(set(map(id, parts))) == len(parts):
         return set()
     counts = Counter(map(id, parts))

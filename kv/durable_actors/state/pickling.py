@@ -323,8 +323,8 @@ class StateCodec:
             return [values.encode(value, value_bytes_max=sys.maxsize).data]
         pickled = self.dump([value], is_state=is_state, earlier=[earlier or []])
         if parts is not None:
-            own = pickled.pickler.dispatch_table  # all picklers share it
-            parts += [x for x in cpython.written_by(pickled.pickler) if type(x) not in _NO_PARTS and x is not own]
+            own = id(pickled.pickler.dispatch_table), id(vars(pickled.pickler))
+            parts += [x for x in cpython.written_by(pickled.pickler) if type(x) not in _NO_PARTS and id(x) not in own]
         first, *others = pickled.values[0]
         if not same_bytes(pieces := [_OPAQUE + first, *others], earlier):
             self.require_loadable(pickled, [value], is_whole=True)
