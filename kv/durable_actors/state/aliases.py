@@ -125,21 +125,21 @@ def _check_among_entries(
 ) -> None:
     """Raises `TypeMismatch` if entries share a whole entry, and warns if they share a part. Aliases are pickled
     together, so they may share anything."""
-    whole = {id(x.value): x for x in used if not (is_constant(x.value) or is_read_only(x.value))}
+    whole = {id(entry.value): entry for entry in used}
     holders, objects = defaultdict[int, list[UsedEntry]](list), dict[int, Any]()
     for entry in used:
-        for key, part in parts_of([entry.value]).items():
-            if key in whole or key in repeated:
-                holders[key].append(entry)
-                objects[key] = part
-    for key in sorted(holders, key=lambda each: each not in whole):  # the whole entries first
+        objects |= (parts := parts_of([entry.value]))
+        for key in (key for key in parts if key in whole or key in repeated):
+            holders[key].append(entry)
+    for key in sorted((key for key in holders if len(holders[key]) > 1), key=lambda key: key not in whole):
         apart = [x for x in holders[key] if not (x.shares_a_part or id(x.value) in aliases)]
-        if len(holders[key]) < 2 or not apart or codec.is_saved_by_name(objects[key]):
+        # Two copies do no harm unless something in them can change. A tuple of constants and the actor cannot.
+        inside = parts_of([objects[key]]).items() if apart else ()
+        if all(each not in repeated or codec.is_saved_by_name(part) for each, part in inside):
             continue
-        if key not in whole:
-            warn_once(
-                _SHARED_PART, type(codec.actor).__name__, *map(str, holders[key][:2]), type(objects[key]).__name__
-            )
+        if key not in whole:  # the whole entries came first, so only further parts remain
+            names = type(codec.actor).__name__, *map(str, holders[key][:2]), type(objects[key]).__name__
+            warn_once(_SHARED_PART, *names)
             return
         if not (is_restart or all(x.entries.aliased.get(x.key) for x in apart)):
             raise TypeMismatch(
@@ -169,9 +169,8 @@ def _without_repeated_constants(aliases: list[UsedEntry]) -> list[UsedEntry]:
 
 def _shared_part_error(attribute: str, part: object, entry: UsedEntry) -> TypeMismatch:
     return TypeMismatch(
-        f"the attribute {attribute} shares a {type(part).__name__} with {entry}, and a "
-        "restart would make two objects of it: let the attribute hold the whole entry or its key, or give one side a "
-        "copy.deepcopy"
+        f"the attribute {attribute} shares a {type(part).__name__} with {entry}, and a restart would make two objects "
+        "of it: let the attribute hold the whole entry or its key, or give one side a copy.deepcopy"
     )
 
 

@@ -56,7 +56,7 @@ def has_hooks(cls: type) -> bool:
 def is_always_tried(cls: type) -> bool:
     """Whether any change of a state with such an object needs a trial. An exception is rebuilt from its arguments. A
     hand-written `__hash__` may fail in any attribute that refers to the object, also in one that does not pickle it."""
-    return issubclass(cls, BaseException) or ("__hash__" in _hooks_of(cls) and not _is_frozen(cls))
+    return ("__hash__" in _hooks_of(cls) and not _is_frozen(cls)) or issubclass(cls, BaseException)
 
 
 def runs_hooks(classes: Collection[type], pickler: Pickler, skipped: Iterable[Any]) -> bool:

@@ -323,7 +323,7 @@ class StateCodec:
             return [values.encode(value, value_bytes_max=sys.maxsize).data]
         pickled = self.dump([value], is_state=is_state, earlier=[earlier or []])
         if parts is not None:
-            own = id(pickled.pickler.dispatch_table), id(vars(pickled.pickler))
+            own = id(pickled.pickler.dispatch_table), id(vars(pickled.pickler)), id(self.actor)
             parts += [x for x in cpython.written_by(pickled.pickler) if type(x) not in _NO_PARTS and id(x) not in own]
         first, *others = pickled.values[0]
         if not same_bytes(pieces := [_OPAQUE + first, *others], earlier):

@@ -210,6 +210,7 @@ class TestEntriesShare:
         bank, local = Bank(), type("Local", (), {})
         for number, value in enumerate([*CONSTANTS, logging.getLogger("jobs"), np.frombuffer(bytes(8)), pd.NA]):
             bank.run(lambda self, n=number, x=value: self.index.update({(n, 0): x, (n, 1): x, (n, 2): [x, local()]}))
+        bank.run(lambda self: self.index.update(dict.fromkeys("mn", self.run) | dict.fromkeys("op", (self, pd.NA))))
         frame = pd.DataFrame({"a": ["x"]})
         bank.run(lambda self: self.index.update(one=frame, other=frame.copy(), moved=self.accounts.pop("a")))
         bank.run(lambda self: setattr(self.accounts["b"], "unsaved", self.index["moved"]))

@@ -91,7 +91,7 @@ def test_containers_that_are_saved_as_diffs_give_the_plain_results(name: str, mo
 @pytest.mark.parametrize("fault", FAULTS if LONG_RUN else ["crash after"])
 def test_a_fault_at_each_write_of_a_staged_compaction(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     subject, saved = SUBJECTS["Window"], diffs.lower_limits(monkeypatch, items_min=20)
-    monkeypatch.setattr(staging, "COMMIT_KEYS_MAX", 3)
+    monkeypatch.setattr(staging, "COMMIT_KEYS_MAX", 2)
     monkeypatch.setattr(staging, "KEYS_AT_ONCE", 2)
     before, compacting = [Send("push", (n,)) for n in range(diffs.SHIFTS_MAX // 2)], Send("push", ("last",))
     for script, compactions in ((before, 0), ([*before, compacting], 1)):
