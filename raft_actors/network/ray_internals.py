@@ -237,7 +237,7 @@ EARLIER_PROCESSES: Final = Ability(
     loss="it is unknown where a restarted actor ran before, and whether Ray's memory monitor killed it",
 )
 """Only the doctor reports this loss, because Ray 2.56 is supported and lacks the field."""
-ACTORS_ASKED_SINGLY_MAX: Final = 20
+ACTORS_ASKED_SINGLY_MAX: Final = 100
 
 
 class ActorTableRow(NamedTuple):

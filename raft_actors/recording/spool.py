@@ -20,7 +20,7 @@ SEGMENTS: Final = 32
 
 
 @dataclass(slots=True)
-class Segment:
+class SpoolSegment:
     """The rows of one period, in one file for each frame."""
 
     directory: Path
@@ -46,9 +46,9 @@ class Spool:
 
     directory: Path
     bytes_max: int
-    before_deleting: Callable[[Segment], None]
+    before_deleting: Callable[[SpoolSegment], None]
     size_bytes: int = 0
-    _segments: deque[Segment] = field(default_factory=deque)
+    _segments: deque[SpoolSegment] = field(default_factory=deque)
     _segment_count: int = 0
 
     def append(self, frame: str, lines: Lines, now_ns: int) -> None:
@@ -59,7 +59,7 @@ class Spool:
                 oldest.path(name).unlink(missing_ok=True)
             self.size_bytes -= oldest.size_bytes
         if not self._segments or self._segments[-1].size_bytes >= self.bytes_max / SEGMENTS:
-            self._segments.append(Segment(self.directory, self._segment_count))
+            self._segments.append(SpoolSegment(self.directory, self._segment_count))
             self._segment_count += 1
         newest = self._segments[-1]
         with open(newest.path(frame), "ab", opener=private_opener) as file:

@@ -29,7 +29,7 @@ from raft_actors.errors import ConfigError, DaemonFailed, RunError
 from raft_actors.recording.columns import Lines, lines_of
 from raft_actors.recording.recorder import RowBuffer, RunClock
 from raft_actors.recording.schema import RUN_FORMAT, UNKNOWN_WRITE, WRITE_OPS, Row
-from raft_actors.recording.spool import Segment, Spool, private_opener
+from raft_actors.recording.spool import Spool, SpoolSegment, private_opener
 from raft_actors.system import cpu_count, sync
 
 META_FILE: Final = "meta.json"
@@ -214,7 +214,7 @@ class RunWriter:
                 spool.append(frame, lines, self.now_ns())
                 self._written[frame] += lines.row_count
 
-    def _note_deletion(self, segment: Segment) -> None:
+    def _note_deletion(self, segment: SpoolSegment) -> None:
         """Notes in `meta.json` what the run is about to lose. A write of unknown outcome may still take effect, so the
         linearizability check needs its row, which therefore continues as an event."""
         for rows in _unknown_writes(segment.path("ops")) if "ops" in segment.rows else ():
