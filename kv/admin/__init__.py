@@ -4,6 +4,7 @@
 - Recover a store that has permanently lost most of its members: `plan_recovery` and `recover` use one member's data,
   and `recover_from_archive` uses the store's archive.
 - Examine or delete a store's archive, without Ray: `inspect_archive`, `verify_archive`, `delete_archive`.
+- Copy the state of one durable actor, to roll the actor back: `copy_durable`.
 
 Example:
     from raft_actors import kv
@@ -32,5 +33,6 @@ if TYPE_CHECKING:
     from raft_actors.kv.admin.backup import recover_from_archive as recover_from_archive
     from raft_actors.kv.admin.backup import restore_snapshot as restore_snapshot
     from raft_actors.kv.admin.backup import save_snapshot as save_snapshot
+    from raft_actors.kv.durable_actors.copying import copy_durable as copy_durable
 else:
     __getattr__, __dir__, __all__ = lazy_exports(globals())

@@ -1,8 +1,8 @@
-"""The `raft-kv` commands that show and delete the stored state of durable actors."""
+"""The `raft-kv` commands that show, copy and delete the stored state of durable actors."""
 
 from __future__ import annotations
 
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, Final
 
 import click
@@ -105,4 +105,20 @@ def _description(store: kv.Client, key: str, output: str) -> str:
     return "\n\n".join([*tables, *(f"Logged {ago(each.time_s)}: {cell(each.text)}" for each in warnings)])
 
 
-COMMANDS: Final = (actors, actor)
+@click.command("copy-actor", cls=DataCommand)
+@command_options
+@click.argument("source")
+@click.argument("target")
+@click.option("--from-store", metavar="NAME", help="Read SOURCE from this store, such as one restored from an archive.")
+def copy_actor(common: Common, source: str, target: str, from_store: str | None) -> None:
+    """Copy the stored state of a durable actor to another key, or from another store.
+
+    SOURCE and TARGET are keys, as listed by `raft-kv actors`. The copy includes the remembered calls, and replaces the
+    state of TARGET, all or nothing. Both actors may be running, unless SOURCE has a lower version than TARGET.
+    """
+    with common.store() as store, replace(common, name=from_store or common.name).store() as origin:
+        kv.admin.copy_durable(store, source, target, from_store=origin)
+    say(f"Copied the state of durable actor {source!r} to {target!r}.")
+
+
+COMMANDS: Final = (actors, actor, copy_actor)

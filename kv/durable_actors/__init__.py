@@ -9,6 +9,7 @@ The files at the top are what users or stored data depend on:
 - confirmation.py: `committed`, with which a caller waits for the commit of write-behind calls.
 - table.py: `Table`. errors.py: the errors.
 - listing.py: the list of a store's actors. inspection.py: reading and deleting a state from outside.
+- copying.py: copying a state.
 - layout.py: an actor's keys in the store. stored_names.py: the functions that stored pickles call.
 - probing.py: the hook of `kv.testing.assert_survives_crashes`.
 - advice.py: the warnings about a class, each logged once.

@@ -50,19 +50,26 @@ def read_with_sizes(store: Client, key: str) -> tuple[dict[str, Any], dict[str, 
 
 def _read(store: Client, key: str) -> tuple[dict[str, Any], ObjectSnapshots, dict[str, Any]]:
     """Returns the attributes, the snapshot that has loaded them, and its stored keys by path."""
-    keys, allow_pickle = ActorKeys(checked_key(key)), store._requests.allow_pickle
+    (manifest, stored), allow_pickle = read_state(store, key), store._requests.allow_pickle
+    snapshots = ObjectSnapshots(manifest.class_name, StateCodec(None, allow_pickle=allow_pickle, timeout_s=0), stored)
+    return readable_attributes(snapshots, allow_pickle=allow_pickle), snapshots, stored
+
+
+def read_state(store: Client, key: str, *, with_records: bool = False) -> tuple[ActorManifest, dict[str, Any]]:
+    """Returns the manifest, and the result of `read_generation` that belongs to it. Raises `NotFound`."""
+    keys = ActorKeys(checked_key(key))
     while (manifest := _read_manifest(store, keys)) is not None:
-        if (stored := read_generation(store, keys, manifest)) is not None:
-            codec = StateCodec(None, allow_pickle=allow_pickle, timeout_s=0)
-            snapshots = ObjectSnapshots(manifest.class_name, codec, stored)
-            return readable_attributes(snapshots, allow_pickle=allow_pickle), snapshots, stored
+        if (stored := read_generation(store, keys, manifest, with_records=with_records)) is not None:
+            return manifest, stored
     raise NotFound(f"the store has no durable actor {key!r:.80}: `raft-kv actors` and kv.list_durable show the keys")
 
 
-def read_generation(store: Client, keys: ActorKeys, manifest: ActorManifest) -> dict[str, Any] | None:
+def read_generation(
+    store: Client, keys: ActorKeys, manifest: ActorManifest, *, with_records: bool = False
+) -> dict[str, Any] | None:
     """Returns the attributes' generation by path, all from one moment, even while an instance writes. Returns None if
-    the manifest has changed meanwhile."""
-    prefix, stored = keys.prefix(manifest.fields_generation), {}
+    the manifest has changed meanwhile. `with_records`: returns all generations, by "generation/path"."""
+    prefix, stored = keys.data if with_records else keys.prefix(manifest.fields_generation), {}
     with store.watch(prefix) as watch:  # a watch reads all keys at one moment, which a scan does not
         while not watch.synced:
             change = next(watch)
@@ -94,10 +101,11 @@ def delete_durable(store: Client, key: str) -> bool:
     """
     keys = ActorKeys(checked_key(key))
     existed = bool(store.commit(then={keys.manifest: MISSING, keys.head: MISSING}).versions[keys.manifest])
+    is_unused = [version_of(keys.head) == 0, version_of(keys.manifest) == 0]
     with discovery.connect_again(store, allow_pickle=False) as reader:  # the values' classes need not be here
         while page := [each for each, _ in islice(reader.scan_iter(keys.data, limit=KEYS_AT_ONCE), KEYS_AT_ONCE)]:
-            if not store.commit(compare=version_of(keys.head) == 0, then=dict.fromkeys(page, MISSING)).held:
-                break  # an instance has started, and removes the rest itself
+            if not store.commit(compare=is_unused, then=dict.fromkeys([*page, keys.guard], MISSING)).held:
+                break  # an instance has started or a copy has taken effect, and removes the rest itself
     return existed
 
 

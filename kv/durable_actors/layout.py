@@ -7,6 +7,7 @@ For example, the actor "jobs/counter" has these keys. docs/internals/formats.md#
       heads/jobs/counter        the *head*: names the one process (*instance*) that may write the state
       data/jobs%2Fcounter/
         notes                   the actor's warnings, for the command line
+        guard                   exists while a copy writes new generations (copying.py)
         5f0c1d2e3a4b/           the attributes' generation
           index                   the names and the order of the attributes
           a/count                 the pickle of `self.count`
@@ -56,6 +57,8 @@ REPLACED_MAX: Final = 32
 """The number of replaced actors that a manifest lists."""
 _NO_ACTOR: Final = "-" * 32
 """Releases 1.x padded the manifest's list of replaced actors with this."""
+FROM_OUTSIDE: Final = "outside"
+"""The word that a copy adds to the head."""
 SERIALS: Final = 2**32
 """The number of values that fit into 8 hex digits. The head's serial number and its time wrap around here."""
 RELEASE_TAG: Final = f"v{zlib.crc32(__version__.encode()) % 16**3:03x}"
@@ -92,6 +95,7 @@ class ActorKeys:
         self.data: Final = f".durable/data/{quote(key, safe='', errors='surrogatepass')}/"
         """The prefix of all generations. The quoting keeps the keys of actor "a/b" out of the prefix of actor "a"."""
         self.notes: Final = self.data + "notes"
+        self.guard: Final = self.data + "guard"
 
     def prefix(self, generation: str) -> str:
         return f"{self.data}{generation}/"

@@ -125,6 +125,8 @@ class Opcode(IntEnum):
     NAMES = 78
     MEASURE = 79
     """Only a query. It has the fields of a scan, and returns the page's size instead of the page."""
+    EXPIRIES = 80
+    """Only a query. It has the fields of a scan, and returns each key's remaining time instead of its value."""
 
 
 class ConditionKind(IntEnum):
@@ -382,6 +384,11 @@ def encode_measure(prefixes: Iterable[str], start_after: str | None, *, limits: 
     after = None if start_after is None else _encode_key_bound("start_after", start_after, limits)
     bounds = (_encode_key_bound("prefix", prefix, limits) for prefix in prefixes)
     return bytes((Opcode.MEASURE,)) + pack_many((after, *bounds))
+
+
+def encode_expiries(prefix: str, start_after: str | None, *, limits: Limits) -> bytes:
+    """The remaining times of one page of a scan. Raises `InvalidArgument`."""
+    return bytes((Opcode.EXPIRIES,)) + encode_scan(prefix, start_after=start_after, limits=limits)[1:]
 
 
 def _encode_key(key: str, limits: Limits) -> bytes:

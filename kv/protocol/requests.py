@@ -268,6 +268,10 @@ class Requests:
         query = commands.encode_measure(prefixes, start_after, limits=self.limits)
         return StoreRequest("measure", query, results.decode_page_size, self._consistency_or_default(None))
 
+    def expiries_page(self, prefix: str, start_after: str | None) -> StoreRequest[dict[str, int]]:
+        query = commands.encode_expiries(prefix, start_after, limits=self.limits)
+        return StoreRequest("expiries", query, results.decode_expiries, "linearizable")
+
     def contains(self, key: str, consistency: Consistency | None) -> StoreRequest[bool]:
         """Request to compare the key's version with 0, so that its value does not travel."""
         ask = self.commit_encoded([(ConditionKind.VERSION_IS, plain(key), 0)], {}, {}, {}, {})

@@ -318,6 +318,15 @@ def decode_page_size(result: bytes) -> PageSize:
             raise malformed()
 
 
+def decode_expiries(result: bytes) -> dict[str, int]:
+    """Returns the milliseconds until each key expires; 0: never."""
+    try:
+        fields = iter(fields_of(result))
+        return {key.decode(): int(left_ms) for key, left_ms in zip(fields, fields, strict=True)}
+    except (AttributeError, TypeError, ValueError):
+        raise malformed() from None
+
+
 def decode_prefix_deleted(result: bytes) -> PrefixDeleted:
     match fields_of(result):
         case [int(removed_count), int(newest), None | bytes() as last]:

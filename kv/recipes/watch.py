@@ -33,7 +33,7 @@ from raft_actors.kv.protocol.commands import SCAN_LIMIT_DEFAULT
 from raft_actors.kv.protocol.encoded import Encoded, Versioned
 from raft_actors.kv.protocol.requests import Requests
 from raft_actors.kv.protocol.values import opened, plain
-from raft_actors.kv.protocol.watch import Kind
+from raft_actors.kv.protocol.watch import Kind, News
 from raft_actors.kv.recipes.subscription import Subscription
 
 PAUSE_S: Final = 0.05
@@ -360,13 +360,14 @@ class _ChangeTracker:
 
         The pages are read at different times. The first `until_fresh` makes sure that the subscription delivers every
         change from before the first page on. The second collects the changes up to a write after the last page.
-        Applying those changes to the pages gives the state at that one write.
+        Applying those changes to the pages gives the state at that one write. A full inbox is emptied between the pages
+        too: otherwise many writes during a long scan would cause a gap in every attempt.
         """
         if await self._subscription.until_fresh() is None:
             return None
         prefix = self._inbox.prefix.decode()
         state: dict[str, Versioned[Encoded]] = {}
-        start_after, more = None, True
+        start_after, more, news = None, True, list[News]()
         while more:
             try:
                 page = await self._subscription.call(self._requests.page(prefix, start_after, SCAN_LIMIT_DEFAULT))
@@ -374,9 +375,10 @@ class _ChangeTracker:
                 return None
             state.update(page.items)
             start_after, more = next(reversed(state), None), page.more
-        news = await self._subscription.until_fresh()
-        if news is None:
-            return None
+            if not more or self._inbox.is_full:
+                if (fresh := await self._subscription.until_fresh()) is None:
+                    return None
+                news += fresh
         until = 0
         for each in news:
             until = each.until

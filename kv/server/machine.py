@@ -68,6 +68,7 @@ from raft_actors.kv.protocol.queues import (
 from raft_actors.kv.protocol.rate_limits import decode_take
 from raft_actors.kv.protocol.watch import Kind
 from raft_actors.kv.server.change_log import Watched
+from raft_actors.kv.server.key_records import read_numbers
 from raft_actors.kv.server.keyspace import Keyspace, counted_bytes
 from raft_actors.kv.server.leases import LEASE_KEYS_MAX, EndedLease, LeaseRow, LeaseTable
 from raft_actors.kv.server.names import NamedTable, NameTable
@@ -507,6 +508,14 @@ class KVMachine:
                 return results.encode_fields((keys[-1], *sizes))
         return results.encode_fields((None, *sizes))
 
+    def _expiries(self, query: bytes) -> bytes:
+        """A key whose time is over exists until a log entry removes it, and has 1 ms left."""
+        prefix, after, limit = commands.decode_scan(query)
+        if prefix >= INTERNAL:
+            raise COMMAND_MALFORMED.of()
+        times = ((x, read_numbers(self._keys.records[x])[2]) for x in islice(self._keys.walk(prefix, after), limit))
+        return results.encode_fields(x for key, at_ms in times for x in (key, at_ms and max(1, at_ms - self.now_ms)))
+
     def _compare(self, query: bytes) -> bytes:
         """Evaluates a commit's conditions, and changes nothing."""
         conditions, _, _ = commands.decode_commit(query)
@@ -839,6 +848,7 @@ _DISPATCH: Final[dict[Opcode, tuple[_Handler, _Handler]]] = {
     Opcode.DELETE_PREFIX: (KVMachine._delete_prefix, _reject),
     Opcode.COUNT: (_reject, KVMachine._count),
     Opcode.MEASURE: (_reject, KVMachine._measure),
+    Opcode.EXPIRIES: (_reject, KVMachine._expiries),
     Opcode.QUOTA: (KVMachine._set_quota, KVMachine._quota),
     Opcode.GET: (_reject, KVMachine._get),
     Opcode.GET_MANY: (_reject, KVMachine._get_many),

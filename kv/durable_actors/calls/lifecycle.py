@@ -257,8 +257,8 @@ class ObjectLifecycle:
         has_gone_back, self.live.current.has_gone_back = self.live.current.has_gone_back, False
         if old is not None and (old.committer.has_head_changed or has_gone_back):
             warn_of_event(
-                "the state %r was restored or deleted under the running %s, which has run __init__ again and continues "
-                "from what the store holds now",
+                "the state %r was restored or deleted, or replaced by a copy, under the running %s, which has run "
+                "__init__ again and continues from what the store holds now",
                 self.live.current.key,
                 self._class_name,
             )

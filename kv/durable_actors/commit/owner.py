@@ -22,7 +22,7 @@ For example, instance A stalls, and Ray starts instance B:
 A now tries to load the state again, and first reads the head (`require_latest`). `began` is the version of an
 instance's first write of the head. The store's versions only grow, so `began` orders the instances without a clock. B
 began later than A, so A ends (`yield_to`). If the head were missing, or named A or an earlier instance, the cause would
-be a deletion or a restore of the store. Then A would take the head again (`take`).
+be a deletion, a copy or a restore. Then A would take the head again (`take`).
 
 So a new instance replaces the running one, but a running instance never replaces a later one.
 
@@ -57,6 +57,7 @@ from raft_actors.kv.protocol.requests import NOTHING
 from raft_actors.retry import Backoff
 
 if TYPE_CHECKING:
+    from raft_actors.kv.recipes import Transaction
     from raft_actors.kv.recipes.queue import AsyncQueue, Queue
 
 LOG: Final = logging.getLogger("raft_actors.kv")
@@ -89,6 +90,16 @@ class Expiring(NamedTuple):
 
     value: bytes
     ttl_s: float
+
+
+def add_changes(transaction: Transaction, changes: Mapping[str, Any]) -> None:
+    for key, value in changes.items():
+        if value is MISSING:
+            transaction.delete(key)
+        elif type(value) is Expiring:
+            transaction.put(key, value.value, ttl_s=value.ttl_s)
+        else:
+            transaction.put(key, value)
 
 
 class OutageWait:
@@ -340,13 +351,7 @@ class CurrentInstance:
             with self.store.transaction() as transaction:
                 transaction._may_overdraw = may_overdraw
                 transaction.put(self.keys.head, head, if_version=self._last_applied.version)
-                for key, value in changes.items():
-                    if value is MISSING:
-                        transaction.delete(key)
-                    elif type(value) is Expiring:
-                        transaction.put(key, value.value, ttl_s=value.ttl_s)
-                    else:
-                        transaction.put(key, value)
+                add_changes(transaction, changes)
                 for queue, value, item_key, delay_s in items:
                     handle = self.store.queue(queue) if isinstance(queue, str) else queue
                     transaction.enqueue(handle, value, key=item_key, delay_s=delay_s)

@@ -57,6 +57,11 @@ def _actor_row(actor_id: str) -> ray_internals.ActorTableRow | None:
         return ray_internals.actor_row(actor_id)
 
 
+def is_running(actor_id: str) -> bool:
+    """Whether Ray knows this actor, and has not ended it. Raises `HeadUnreachable`."""
+    return connection() is not None and (row := _actor_row(actor_id)) is not None and row.state != "DEAD"
+
+
 class StreamFailed(BaseException):
     """Ray turns a generator's `Exception` into the next item, which it may drop in a retry. Any other exception fails
     the whole task, and reaches the caller after the last item. This one is unpickled as the error that it wraps."""

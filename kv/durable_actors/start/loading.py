@@ -204,6 +204,6 @@ class Loader:
             # Any other key is removed, except for notes that this Ray actor has written and that are not empty.
             elif key != keys.notes or not any(ActorNotes.of_actor(self.host.actor_id, value)):
                 leftovers.append((key, MISSING))
-        for step in in_steps(leftovers):
-            self.current.write(step)
+        for step in in_steps(leftovers):  # they may be an unfinished copy, which must then fail (copying.py)
+            self.current.write(step | {keys.guard: MISSING})
         return state

@@ -37,7 +37,8 @@ def require_compatible(manifest: ActorManifest, settings: DurableSettings, class
     if manifest.version > settings.version:
         raise StateRejected(
             f"the state of {key!r} has version {manifest.version}, and {class_name} has {settings.version}, so this "
-            "actor has ended: create the actor from the newer class",
+            "actor has ended: create the actor from the newer class, or first put an older copy of the state back "
+            "with kv.admin.copy_durable",
             outcome="not_done",
         )
     if manifest.class_name != class_name and not has_to_migrate(manifest, settings):

@@ -14,6 +14,7 @@ import sys
 import threading
 import uuid
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -248,7 +249,6 @@ for key, options in (("progress", {}), ("app/service", {"namespace": "app", "lif
 @pytest.mark.long
 def test_an_actor_asks_before_it_continues_from_the_state_of_another_job(store: kv.Client) -> None:
     def create(name: str, settings: dict[str, Any], **options: Any) -> Any:
-        eventually(lambda: name not in [row["name"] for row in ray.util.list_named_actors(all_namespaces=True)])
         return ray.remote(**RESTARTING)(counter_class(**settings)).options(name=name, **options).remote()
 
     address = ray.get_runtime_context().gcs_address
@@ -259,10 +259,10 @@ def test_an_actor_asks_before_it_continues_from_the_state_of_another_job(store: 
     asked = create("progress", {})
     ended = "'progress' .* is dead: another job"  # without any call
     eventually(lambda: any(re.search(ended, risk) for risk in start_findings(STORE, PATIENCE_S)[1]))
-    continued = create("progress", {"across_jobs": True})
-    assert get(continued.add.remote()) == 11
     with pytest.raises(ActorDiedError, match=error_cases.STATE_OF_OTHER_JOB.pattern):
         get(asked.add.remote())
+    continued = create("progress", {"across_jobs": True})
+    assert get(continued.add.remote()) == 11
 
     service = create("service", {}, namespace="app", lifetime="detached")
     assert get(service.add.remote()) == 11
@@ -303,6 +303,55 @@ def test_names_and_keys_are_required_where_nothing_else_finds_the_state(store: k
     with pytest.raises(kv.errors.ConfigError, match="inside a Ray task or actor needs a key"):
         get(trial.remote(counter_class()))
     assert [get(trial.remote(counter_class(key=key))) for key in "ab"] == [1, 1]
+
+
+@pytest.mark.long
+def test_a_copy_rolls_back_a_running_actor_and_a_migration(store: kv.Client) -> None:
+    old = ray.remote(**RESTARTING)(counter_class(key="rolled")).remote()
+    assert get(old.add.remote()) == 1
+    kv.admin.copy_durable(store, "rolled", "saved")
+    assert get(old.add.remote()) == 2
+    kv.admin.copy_durable(store, "saved", "rolled")
+    assert get(old.add.remote()) == 2
+
+    migrating = counter_class(key="rolled", version=2, migrate=lambda attributes, _: attributes | {"count": 100})
+    new = ray.remote(**RESTARTING)(migrating).remote()
+    assert get(new.add.remote()) == 101
+    with pytest.raises(kv.errors.DurableActorError, match=r"ray\.kill that actor"):
+        kv.admin.copy_durable(store, "saved", "rolled")
+    ray.kill(new)
+    kv.admin.copy_durable(store, "saved", "rolled")
+    assert counter_class(key="rolled")().add() == 2
+
+
+@pytest.mark.slow_cluster
+def test_a_large_state_is_copied_between_busy_actors_and_from_an_archive(group_name: str, tmp_path: Path) -> None:
+    options: dict[str, Any] = {"members": 1, "config": CONFIG, "data_dir": str(tmp_path / "data")}
+    store = kv.start(group_name, storage_path=str(tmp_path / "archive"), **options)
+    source, target = (ray.remote(**RESTARTING)(counter_class(group_name, key=key)).remote() for key in "ab")
+    get([source.keep.remote("large", blob := os.urandom(12 * 2**20)), target.add.remote()])
+    stop = threading.Event()
+
+    def write(actor: Any) -> None:
+        while not stop.is_set():
+            get(actor.add.remote())
+
+    with ThreadPoolExecutor() as pool:
+        writers = [pool.submit(write, actor) for actor in (source, target)]
+        try:
+            kv.admin.copy_durable(store, "a", "b")
+        finally:
+            stop.set()
+    assert [writer.result() for writer in writers] == [None, None]
+    count, things = get(list(target.both.remote()))
+    assert things == {"large": blob}
+
+    store.flush(timeout_s=PATIENCE_S)
+    with shutting_down("before"):
+        before = kv.start("before", restore=kv.RestoreConfig(source=str(tmp_path / "archive" / group_name)), **options)
+        assert get(target.add.remote()) == count + 1
+        kv.admin.copy_durable(store, "b", "b", from_store=before)
+    assert get(target.add.remote()) == count + 1
 
 
 def test_the_host_knows_whether_calls_can_overlap(store: kv.Client) -> None:

@@ -43,6 +43,7 @@ WITHOUT_TIMEOUT: Final = (
     "kv.list_durable",
     "kv.read_durable",
     "kv.delete_durable",
+    "kv.admin.copy_durable",
 )
 
 
@@ -64,6 +65,7 @@ def calls_of_a_newcomer(store: kv.Client, backup: str) -> Calls:
         "kv.list_durable": lambda: kv.list_durable(store),
         "kv.read_durable": lambda: kv.read_durable(store, "tracker"),
         "kv.delete_durable": lambda: kv.delete_durable(store, "tracker"),
+        "kv.admin.copy_durable": lambda: kv.admin.copy_durable(store, "tracker", "copy"),
         "Members.list": lambda: members.list(**within),
         "Members.add": lambda: members.add(node="rack=a", **within),
         "Members.wait_for_all": lambda: members.wait_for_all(**within),

@@ -13,6 +13,7 @@ from raft_actors import kv
 from raft_actors.kv.cli.demo_actor import TicketsOutcome
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.cli.options import Common
+from raft_actors.kv.testing import memory_store
 
 
 @kv.durable(key="app/tracker", version=3)
@@ -42,6 +43,10 @@ def test_a_state_is_listed_printed_without_opening_its_pickles_and_deleted(monke
     assert invoke("actor", "app/track")[0] == 1
     fields = json.loads(invoke("actor", "app/tracker", "--values")[1])
     assert (fields["finished"], list(fields["tasks"]["a"])) == (1, ["kv:pickle"])
+    with memory_store("before") as before:
+        assert invoke("--name", "before", "copy-actor", "app/tracker", "saved", "--from-store", "default")[0] == 0
+        assert kv.list_durable(before) == [kv.types.DurableState("saved", "Tracker", 3, ("finished", "tasks"))]
+    assert [invoke("copy-actor", source, "saved")[0] for source in ("app/tracker", "missing")] == [0, 1]
     codes = [invoke("actor", "app/tracker", *more)[0] for more in (["--delete"], ["--delete"], [])]
     assert codes == [0, 1, 1]
 

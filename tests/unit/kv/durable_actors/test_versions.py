@@ -402,7 +402,7 @@ def test_a_deletion_removes_all_keys_of_this_actor_and_a_living_one_begins_again
     with error_cases.UNKNOWN_ACTOR.raises():
         kv.read_durable(store, "it")
     assert (call("b", living.add, "z"), neighbour.add("m")) == (1, 2)
-    assert "'it' was restored or deleted under the running First" in caplog.text
+    assert "'it' was restored or deleted, or replaced by a copy, under the running First" in caplog.text
 
 
 def test_a_deletion_spares_the_state_of_an_instance_that_starts_meanwhile(

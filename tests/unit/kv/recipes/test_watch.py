@@ -627,6 +627,25 @@ class TestManyWatchers:
                 change = next(changes)
                 assert (change.value, change.after_gap) == (number, False)
 
+    def test_more_writes_during_the_first_scan_than_the_history_holds_are_no_gap(
+        self, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """Each attempt would meet such a gap, and the watch would never begin."""
+
+        async def page_after_a_write(self: subscription.Subscription, request: Any) -> Any:
+            store.put("a", bytes([next(pages)]) * 100)
+            until(lambda: self.inbox.is_full)
+            return await call(self, request)
+
+        call, pages = subscription.Subscription.call, itertools.count()
+        store.put_many(dict.fromkeys("abcdefghijkl"))
+        monkeypatch.setattr(change_log, "BYTES_MAX", 2_000)
+        monkeypatch.setattr(watch_hub, "UNREAD_BYTES_MAX", 5)
+        monkeypatch.setattr(watch, "SCAN_LIMIT_DEFAULT", 1)
+        monkeypatch.setattr(subscription.Subscription, "call", page_after_a_write)
+        with store.watch() as changes:
+            assert next_changes(changes, 12)[-1] == ("a", "put", bytes([11]) * 100)
+
     def test_a_flood_of_other_keys_is_no_gap(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:

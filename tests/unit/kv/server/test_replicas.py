@@ -116,6 +116,8 @@ class Traffic:
                 return commands.encode_count(key[0], limits=limits)
             case Opcode.MEASURE:
                 return commands.encode_measure([key[0], key], pick((None, key)), limits=limits)
+            case Opcode.EXPIRIES:
+                return commands.encode_expiries(key[0], pick((None, key)), limits=limits)
             case Opcode.QUOTA:
                 return commands.encode_quota(pick((1, self._machine.size_bytes + 500, 10**6, 10**6)))
             case Opcode.GET:
