@@ -45,8 +45,7 @@ def find_actor(name: str, namespace: str | None) -> object:
 
 
 def current_job() -> str:
-    """See `Host.job`. Every cluster counts its job ids from 1. The hash has a constant size, so that a full store
-    accepts another job."""
+    """See `Host.job`. Every cluster counts its job ids from 1."""
     job = "" if connection() is None else f"{runtime_context().get_session_name()} {runtime_context().get_job_id()}"
     return hashlib.sha256(job.encode()).hexdigest()[:16]
 

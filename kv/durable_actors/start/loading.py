@@ -180,9 +180,9 @@ class Loader:
         )
         # Put the predecessor at the front of the replaced actors, and take this actor out.
         replaced = [x for x in (admission.predecessor, *manifest.replaced) if x and x != self.host.actor_id]
-        manifest = replace(manifest, replaced=tuple(replaced[:REPLACED_MAX]))
-        if found is not None and old is not None and manifest.replaced != old.replaced:
-            found = replace(found, value=found.value | {"replaced": manifest.replaced})
+        manifest = replace(manifest, replaced=tuple(replaced[:REPLACED_MAX]), job=self.host.job())
+        if found is not None and manifest != old:
+            found = replace(found, value=found.value | {"replaced": manifest.replaced, "job": manifest.job})
         self.current.committed_s = admission.committed_s
         self.current.take(admission.head_version, found)
         return StoredState(manifest, old is not None, admission.predecessor is not None, {}, {})

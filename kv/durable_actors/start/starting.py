@@ -319,7 +319,6 @@ class ObjectBuilder:
             class_name=self._class_name,
             version=self._settings.version,
             initial=created.initial(old, self._settings),
-            job=self._host.job(),
             format=FORMAT,
         )
 
@@ -339,7 +338,7 @@ class ObjectBuilder:
         records = calls.repairs
         writes = {keys.prefix(manifest.fields_generation) + path: value for path, value in changes.items()}
         writes |= {keys.prefix(manifest.records_generation) + path: value for path, value in records.items()}
-        must_write_manifest = manifest != replace(old, job=manifest.job, format=FORMAT) or not stored.exists
+        must_write_manifest = manifest != replace(old, format=FORMAT) or not stored.exists
         if must_write_manifest or manifest != old:
             writes[keys.manifest] = manifest.encode()
         if manifest.version != old.version:
@@ -364,7 +363,7 @@ class ObjectBuilder:
             # default, and the next start might compute another one.
             if must_write_manifest or has_new_fields:
                 raise
-            # Name the job and raise the format number now, before a call writes what an earlier release would misread.
+            # Raise the format number now, before a call writes what an earlier release would misread.
             if manifest != old:
                 self.current.write({keys.manifest: manifest.encode()}, may_overdraw=True)
             return changes
