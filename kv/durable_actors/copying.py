@@ -10,7 +10,8 @@ no process of the actor can commit (layout.py). A copy reads the source at one m
 4. Remove the old generations, and the guard.
 
 Every commit compares the guard and writes it again, and the commits of steps 1, 3 and 4 compare the manifest too.
-Whoever else removes keys of the target removes the guard too. docs/internals/design/durable-actors.md has the argument.
+A start or a deletion that removes keys of the target removes the guard too. docs/internals/design/durable-actors.md has
+the safety argument.
 """
 
 from __future__ import annotations

@@ -52,7 +52,7 @@ def question(class_name: str, key: str) -> StateRejected:
 
 
 def announce_question(settings: DurableSettings, class_name: str, key: str) -> None:
-    """Warns now, because the next job may be a retry that nobody watches. A test's store has no next job."""
+    """Warns now, because the next job may be an unattended retry. A test's store has no next job."""
     if not stand_ins.is_replaced(settings.store):
         warn_once(
             "%s keeps its state under the name %r, and will not start while another job has left a state there: "

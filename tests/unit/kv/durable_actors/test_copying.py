@@ -167,8 +167,8 @@ def test_busy_actors_neither_delay_nor_tear_a_copy(store: kv.Client) -> None:
 @pytest.mark.parametrize("exists", [False, True])
 @pytest.mark.parametrize("rival", ["start", "deletion", "copy"])
 def test_a_rival_before_any_request_leaves_one_whole_state(rival: str, exists: bool, store: kv.Client) -> None:
-    shop("source").add("new")
-    shop("other").add("other")
+    call("a", shop("source").add, "new")
+    call("a", shop("other").add, "other")
     action, later = {
         "start": (shop, ["new"]),
         "deletion": (lambda: kv.delete_durable(store, "it"), None),
