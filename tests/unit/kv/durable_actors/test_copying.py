@@ -235,7 +235,7 @@ def test_a_rival_that_began_first_and_removes_one_page_of_the_copy_ends_it(
     else:
         rig.reads.extend([after(begin_a_copy), after(complete_it)])
         kv.delete_durable(store, "it")
-    assert not (copies or rig.reads or rig.writes)
+    assert [*copies, *rig.reads, *rig.writes] == []
 
 
 @pytest.mark.usefixtures("small_steps")
