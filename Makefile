@@ -192,6 +192,8 @@ campaign.soak = $(RUN) tests.campaigns.soak
 campaign.shutdowns = $(PYTEST) tests/integration/cluster/test_endings.py
 ## Kill a member and delete its disk under load, and check that it is replaced.
 campaign.replace = $(RUN) tests.campaigns.replace
+## Damage and hang the disks of five stores under load, and check that their members are replaced.
+campaign.bad-disks = $(RUN) tests.campaigns.bad_disks
 ## Kill a whole Ray cluster, delete its disks, and restore from the archive.
 campaign.lost-clusters = $(RUN) tests.campaigns.lost_clusters
 ## Test the archive with cloned disks, retried restores and missing objects.

@@ -111,8 +111,9 @@ def start(
             processes.
         allow_pickle: Whether the client may pickle and unpickle values.
         replace_after_s: Seconds (at least 5) after which a member that does not answer is replaced, on its own machine
-            or on a free one; `math.inf` means never. By default a member is replaced only if its node is gone, after
-            30 s, and only without a `placement`. The value is stored in the log, and a later start can change it.
+            or on a free one; `math.inf` means never. By default a member is replaced only if its disk is bad, or if
+            its node has been gone for 30 s and there is no `placement`. The value is stored in the log, and a later
+            start can change it.
         recover_after_s: If set, a store with a `storage_path` recovers by itself once Ray has reported the nodes of a
             majority dead for this many seconds (at least 5). A recovery can lose acknowledged writes that were not
             flushed. By default such a store is recovered only by the next `start`, and never if it has a `placement`.

@@ -25,6 +25,13 @@ groups:
         annotations:
           summary: "Member {{ $labels.member }} of store {{ $labels.group }} takes {{ $value | humanizeDuration }} to sync its log."
           action: "Move its data_dir to a faster disk, or find who else writes there."
+      - alert: RaftDiskStuck
+        expr: max by (group, member) (ray_raft_disk_stuck_seconds) > 0
+        for: 15s
+        labels: {severity: warning}
+        annotations:
+          summary: "A write of member {{ $labels.member }} of store {{ $labels.group }} has not returned for {{ $value | humanizeDuration }}."
+          action: "Check that member's disk. raft-kv --name {{ $labels.group }} status says whether the keeper replaces the member."
       - alert: RaftDiskFilling
         expr: |
           min by (group, member, node, path) (ray_raft_disk_free_bytes / ray_raft_disk_total_bytes) < 0.05

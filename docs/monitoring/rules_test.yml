@@ -67,6 +67,19 @@ tests:
               action: "raft-kv --name a status --format json shows snapshot_error. Writes are rejected at log_bytes_max."
   - interval: 15s
     input_series:
+      - {series: 'ray_raft_disk_stuck_seconds{group="a",member="1"}', values: "0 10 25 40 0"}
+      - {series: 'ray_raft_disk_stuck_seconds{group="a",member="2"}', values: "0 0 0 6 0"}
+    alert_rule_test:
+      - eval_time: 45s
+        alertname: RaftDiskStuck
+        exp_alerts:
+          - exp_labels: {severity: warning, group: a, member: "1"}
+            exp_annotations:
+              summary: "A write of member 1 of store a has not returned for 40s."
+              action: "Check that member's disk. raft-kv --name a status says whether the keeper replaces the member."
+      - {eval_time: 1m, alertname: RaftDiskStuck, exp_alerts: []}
+  - interval: 15s
+    input_series:
       - {series: 'ray_raft_members{group="a"}', values: "3x20"}
       - {series: 'ray_raft_members{group="b"}', values: "3x100"}
     alert_rule_test:

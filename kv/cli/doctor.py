@@ -27,6 +27,7 @@ import ray
 from ray.exceptions import GetTimeoutError, OutOfMemoryError, RayError
 
 from raft_actors.client.discovery import group_options
+from raft_actors.cluster.annotations import REPAIRS_STOPPED
 from raft_actors.cluster.caller.spreading import shared_machine, shared_zone
 from raft_actors.cluster.caller.status import (
     MemberStatus,
@@ -280,7 +281,7 @@ def _examine_members(found: Findings, nodes: Sequence[RayNode], step_s: float = 
             "data": None,
             "directory_id": member.directory_id,
             "error": member.error,
-            "failure": member.failure,
+            "failure": member.error if member.disk_fault else member.failure,
             "niceness": member.niceness,
         }
         found.members.append(row)
@@ -295,6 +296,8 @@ def _examine_members(found: Findings, nodes: Sequence[RayNode], step_s: float = 
     crowded = shared_machine(found.group, members, nodes, has_placement=found.has_placement)
     found.risks.extend(filter(None, [crowded, shared_zone(found.group, members, nodes)]))
     found.risks.extend({member.demand for member in members if member.demand})
+    if any(member.disk_repairs_stopped for member in members) and not any(member.disk_fault for member in members):
+        found.risks.append(f"{REPAIRS_STOPPED} {shell_command(found.group, 'member replace ID')}")
     found.risks.extend(quota_risks(found.group, members))
     if (problem := archive_problem(members)) is not None:
         found.problems.append(problem)

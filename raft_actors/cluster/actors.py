@@ -49,7 +49,7 @@ from raft_actors.cluster.packages import with_packages
 from raft_actors.cluster.placement import is_unschedulable
 from raft_actors.config import MIB, ArchiveOptions
 from raft_actors.core.events import Question
-from raft_actors.core.types import DirectoryId, MemberId
+from raft_actors.core.types import DirectoryId, LogIndex, MemberId
 from raft_actors.errors import ConfigError
 from raft_actors.failures import REPEATS_MIN, last_line
 from raft_actors.network.actors import (
@@ -389,6 +389,10 @@ class Actors:
         """Asks a leader for a change or a transfer. Returns None if the peer is missing or does not answer in time."""
         return answer_of(begin(self.peers.get(member_id), "ask", question, CHANGE_TIMEOUT_S), CHANGE_TIMEOUT_S)
 
+    def renew_snapshot(self, member_id: MemberId, after: LogIndex) -> bool:
+        """Returns whether the peer has taken a snapshot beyond this index, and read it back. If not, has it do so."""
+        return answer_of(begin(self.peers.get(member_id), "renew_snapshot", after), CHANGE_TIMEOUT_S) is True
+
     def send_genesis(self, member_id: MemberId, record: bytes) -> str | None:
         """Returns why the peer rejects the genesis; None if the peer adopts it or does not answer."""
         answer = answer_of(begin(self.peers[member_id], "bootstrap", record), CHANGE_TIMEOUT_S)
@@ -444,8 +448,9 @@ class Actors:
             if (server := self._pairs[member_id].server) is not None:
                 ray.kill(server, no_restart=False)
 
-    def end(self, member_id: MemberId) -> None:
-        """Kills both actors permanently, which frees their names. The peer shuts down cleanly if it answers."""
+    def end(self, member_id: MemberId, *, closes_log: bool = True) -> None:
+        """Kills both actors permanently, which frees their names. With `closes_log`, the peer first shuts down cleanly
+        if it answers."""
         pair = self._pairs.pop(member_id, None)
         if pair is None:
             return
@@ -453,8 +458,9 @@ class Actors:
         if pair.server is not None:
             ray.kill(pair.server, no_restart=True)
         if pair.peer is not None:
-            with contextlib.suppress(RayError):  # its node may be gone, or the peer repeats an earlier failure
-                ray.get(pair.peer.kill.remote(), timeout=KILL_TIMEOUT_S)
+            if closes_log:
+                with contextlib.suppress(RayError):  # its node may be gone, or the peer repeats an earlier failure
+                    ray.get(pair.peer.kill.remote(), timeout=KILL_TIMEOUT_S)
             ray.kill(pair.peer, no_restart=True)
 
 

@@ -9,11 +9,76 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, NamedTuple
 
 from raft_actors.cluster.options import DYNAMIC_SETTINGS
 from raft_actors.config import ARCHIVE_ANNOTATION, ArchiveSettings
 from raft_actors.core.events import Annotate
+from raft_actors.core.types import DirectoryId, MemberId
+
+DISK_REPAIRS_MAX: Final = 3
+DISK_REPAIRS_WITHIN_S: Final = 86_400
+REPAIRS_STOPPED: Final = (
+    f"the keeper has stopped replacing members with bad disks, after {DISK_REPAIRS_MAX} such repairs in 24 hours: find "
+    "out why the disks fail, and then let the keeper continue by running"
+)
+"""The command `member replace` follows."""
+RETIRED_MAX: Final = 9
+"""How many bad directories the annotations remember. All annotations together may take only 1 KiB."""
+
+
+class BadDisk(NamedTuple):
+    """The member that a disk repair replaces."""
+
+    member_id: MemberId
+    directory_id: DirectoryId
+    address: str
+    """The address of its machine."""
+    is_usable: bool
+    """Whether only the data is damaged, so that the disk may take a new directory."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DiskRepairs:
+    """What the log records about the replacements of members with bad disks (keeper/bad_disks.py)."""
+
+    times_s: tuple[int, ...] = ()
+    """When the last repair and those of the 24 hours before it began, in seconds since 1970."""
+    current: BadDisk | None = None
+    """The repair in progress."""
+    retired: tuple[str, ...] = ()
+    """The last digits of the latest bad directories' ids."""
+
+    @property
+    def are_used_up(self) -> bool:
+        """Whether the keeper begins no further repair. That lasts until `member replace` clears `times_s`."""
+        return len(self.times_s) >= DISK_REPAIRS_MAX
+
+    def with_repair(self, disk: BadDisk, now_s: float) -> DiskRepairs:
+        recent = (at_s for at_s in self.times_s if now_s - at_s < DISK_REPAIRS_WITHIN_S)
+        retired = (*self.retired, _last_digits(disk.directory_id))[-RETIRED_MAX:]
+        return replace(self, times_s=(*recent, int(now_s)), current=disk, retired=retired)
+
+    def is_retired(self, directory_id: DirectoryId | None) -> bool:
+        return directory_id is not None and _last_digits(directory_id) in self.retired
+
+    @classmethod
+    def of_fields(cls, times_s: list[int], current: list[Any] | None, retired: list[str]) -> DiskRepairs:
+        disk = None
+        if current is not None:
+            member_id, directory_id, address, is_usable = current
+            disk = BadDisk(MemberId(int(member_id)), DirectoryId(bytes.fromhex(directory_id)), address, is_usable)
+        return cls(times_s=tuple(map(int, times_s)), current=disk, retired=tuple(retired))
+
+    def fields(self) -> list[object]:
+        disk = self.current
+        current = None if disk is None else [disk.member_id, disk.directory_id.hex(), disk.address, disk.is_usable]
+        return [self.times_s, current, self.retired]
+
+
+def _last_digits(directory_id: DirectoryId) -> str:
+    return directory_id.hex()[-8:]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,6 +93,7 @@ class Annotations:
     """The latest change of the archive's settings. It is read by the leader, not by the keeper."""
     origin: str | None = None
     """The source and point of the `restore_from` that created the group (repetition.py)."""
+    disk_repairs: DiskRepairs = DiskRepairs()
 
     @classmethod
     def decode(cls, data: bytes) -> Annotations:
@@ -41,6 +107,7 @@ class Annotations:
                 target_spread=int(fields["target_spread"]),
                 archive=archive,
                 origin=fields.get("origin"),
+                disk_repairs=DiskRepairs.of_fields(*fields.get("disk_repairs", ([], None, []))),
             )
         return cls()
 
@@ -51,4 +118,6 @@ class Annotations:
             fields[ARCHIVE_ANNOTATION] = self.archive.fields()
         if self.origin is not None:
             fields["origin"] = self.origin
+        if self.disk_repairs != DiskRepairs():
+            fields["disk_repairs"] = self.disk_repairs.fields()
         return Annotate(annotations=b"" if self == Annotations() else json.dumps(fields, sort_keys=True).encode())

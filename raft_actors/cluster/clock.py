@@ -12,6 +12,10 @@ class BlockingClock:
         """Returns monotonic seconds."""
         return time.monotonic()
 
+    def wall_s(self) -> float:
+        """Returns seconds since 1970, for times that outlive this process."""
+        return time.time()
+
     def sleep(self, seconds: float) -> None:
         time.sleep(seconds)
 

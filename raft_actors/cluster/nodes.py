@@ -4,7 +4,7 @@ The keeper (the actor that supervises a group) uses this to find each member's d
 *probe* is a Ray task that lists the group's directories on one node, and `survey` runs one on each node. A *pin* is the
 actor options that tie an actor to a node.
 
-The other tasks in this file also run on a chosen node. `preflight` checks that a new member could run there,
+The other tasks in this file also run on a chosen node. `Preflight` checks that a new member could run there,
 `contents_of` and `settings_in` read data directories, and `quarantine_on` moves a directory out of use.
 """
 
@@ -15,6 +15,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeVar
 
@@ -37,6 +38,7 @@ from raft_actors.storage.inspection import (
     HOME_VARIABLE,
     Holds,
     ephemeral_scope,
+    fits_twice,
     holds_anything,
     inode_of,
     inspect_directory,
@@ -55,6 +57,7 @@ T = TypeVar("T")
 PROBE_TIMEOUT_S: Final = 20.0
 NOT_READ: Final = "the member's data directory was not read within"
 """The start of the message for a directory that could not be read in time. Such a directory may well be intact."""
+NO_ANSWER: Final = "a test write to its disk has not returned"
 PIN_AMOUNT: Final = 0.001
 """The amount of a node's `node:<address>` resource that an actor requests in order to be pinned to the node."""
 GROUP_RESOURCE: Final = "raft_actors_"
@@ -142,6 +145,8 @@ class FoundDirectory:
     inode: str = ""
     """Identifies the physical directory. It is the same on all Ray nodes of one machine, and differs for a copy. It is
     empty on a file system that several machines may share."""
+    fits_twice: bool = field(default=True, compare=False)
+    """Whether the disk has space for a new directory of this size, while this one is kept."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -325,7 +330,14 @@ def _probe(node: RayNode, data_dir: str | None, group: str) -> NodeReport:
             empty = directory_id is not None and not holds_anything(path)
             inode = "" if directory_id is None else _inode_of(path)
             found.append(
-                FoundDirectory(member_id=member_id, directory_id=directory_id, path=path, empty=empty, inode=inode)
+                FoundDirectory(
+                    member_id=member_id,
+                    directory_id=directory_id,
+                    path=path,
+                    empty=empty,
+                    inode=inode,
+                    fits_twice=fits_twice(path),
+                )
             )
     return replace(seen, found=tuple(found))
 
@@ -334,18 +346,30 @@ def _group_path(data_dir: str | None, group: str) -> str:
     return os.path.dirname(member_path(data_dir, group, MemberId(0)))
 
 
-def preflight(
-    nodes: Sequence[RayNode], data_dir: str | None, group: str, *, allow_unsafe_data_dir: bool, uses_files: bool
-) -> dict[str, str]:
-    """Checks whether new members can run on these nodes. Returns the reason for each node that fails, by address.
+class Preflight:
+    """Checks whether new members can run on a node, with a test write to its disk."""
 
-    A node that does not answer is omitted. `uses_files` says whether members keep their logs in `data_dir`. If they use
-    another storage, `data_dir` is not checked.
-    """
-    location = (data_dir, group, allow_unsafe_data_dir) if uses_files else None
-    machines = {node.address: node for node in nodes}
-    refs = {address: run_on(node, _preflight, location) for address, node in machines.items()}
-    return {address: why for address, why in answers_of(refs, PROBE_TIMEOUT_S).items() if why is not None}
+    def __init__(self, data_dir: str | None, group: str, *, allow_unsafe_data_dir: bool, uses_files: bool) -> None:
+        """`uses_files` says whether members keep their logs in `data_dir`. If not, `data_dir` is not checked."""
+        self._location = (data_dir, group, allow_unsafe_data_dir) if uses_files else None
+        self._overdue: dict[str, Any] = {}
+        """By address: a check that has not ended in time. A task on a hung disk cannot be killed, so the machine gets
+        no other check until this one has ended."""
+
+    def run(self, nodes: Sequence[RayNode]) -> dict[str, str]:
+        """Returns the reason for each node that fails, by address: `NO_ANSWER` if the check has not ended in time."""
+        self._overdue = {address: ref for address, ref in self._overdue.items() if not wait_for_all([ref], 0.0)}
+        machines = {node.address: node for node in nodes}
+        refs = {
+            address: run_on(node, _preflight, self._location)
+            for address, node in machines.items()
+            if address not in self._overdue
+        }
+        ready = wait_for_all(list(refs.values()), PROBE_TIMEOUT_S)
+        self._overdue |= {address: ref for address, ref in refs.items() if ref not in ready}
+        answers = answers_of({address: ref for address, ref in refs.items() if ref in ready}, PROBE_TIMEOUT_S)
+        answers |= dict.fromkeys(machines.keys() & self._overdue.keys(), NO_ANSWER)
+        return {address: why for address, why in answers.items() if why is not None}
 
 
 @TASK
@@ -376,6 +400,13 @@ def quarantine_on(node: RayNode, group: str, found: FoundDirectory, *, permanent
     task = run_on(node, _quarantine, group, found, permanently, once=True)
     new_path: str | None = ray.get(task, timeout=PROBE_TIMEOUT_S)
     return new_path
+
+
+def begin_quarantine(
+    node: RayNode, data_dir: str | None, group: str, member_id: MemberId, directory_id: DirectoryId
+) -> None:
+    """Quarantines a removed member's directory permanently. Does not wait, because the node's disk may hang."""
+    run_on(node, _quarantine_if_possible, data_dir, group, member_id, directory_id, once=True)
 
 
 def contents_of(held: Sequence[tuple[RayNode, FoundDirectory]], group: str, timeout_s: float) -> list[Holds | str]:
@@ -419,6 +450,13 @@ def _read_all(group: str, directories: list[FoundDirectory], read: Callable[...,
         except (RaftActorsError, OSError) as failure:
             contents[found.path] = str(failure)
     return contents
+
+
+@TASK
+def _quarantine_if_possible(data_dir: str | None, group: str, member_id: MemberId, directory_id: DirectoryId) -> None:
+    with suppress(OSError):  # the directory stays in place, and is quarantined when a new member needs its path
+        path = member_path(data_dir, group, member_id)
+        quarantine(path, group=group, member_id=member_id, directory_id=directory_id, permanently=True)
 
 
 @TASK

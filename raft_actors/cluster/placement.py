@@ -175,10 +175,15 @@ def for_empty_slot(
     """
     if selector is not None:
         nodes = [node for node in nodes if names(selector, node)]
-    elif placement is not None and member_id < len(placement):
-        nodes = [node for node in nodes if _matches(placement[member_id], node)] or nodes
+    else:
+        nodes = [node for node in nodes if allows(placement, member_id, node)] or nodes
     fewest = min((failures.get(node.node_id, 0) for node in nodes), default=0)
     return best_node((node for node in nodes if failures.get(node.node_id, 0) == fewest), occupied)
+
+
+def allows(placement: Placement, member_id: MemberId, node: RayNode) -> bool:
+    """Whether the node has the labels that `placement` gives for this member, if it gives any."""
+    return placement is None or member_id >= len(placement) or _matches(placement[member_id], node)
 
 
 def names(selector: str, node: RayNode) -> bool:

@@ -58,8 +58,9 @@ from raft_actors.storage.directory import (
     write_superseded,
 )
 from raft_actors.storage.inspection import ephemeral_scope, member_path, peek_identity
-from raft_actors.storage.interface import Storage
+from raft_actors.storage.interface import Reading, Storage
 from raft_actors.storage.starts import record_start
+from raft_actors.storage.wal import FileStorage
 from raft_actors.system import boot_id
 
 if TYPE_CHECKING:
@@ -334,15 +335,19 @@ class _Node:
         """The id of the directory that was opened, if any. `peek` returns another id if the directory was replaced."""
         self._path = member_path(options.data_dir, options.group, options.member_id)
 
-    def open_storage(self) -> Storage:
+    def open_storage(self, reading: Reading) -> Storage:
         require_calls()
-        storage = self._options.open_storage(
-            self._path,
-            group=self._options.group,
-            member_id=self._options.member_id,
-            segment_bytes_max=self._options.config.segment_bytes,
-            allow_unsafe_data_dir=self._options.allow_unsafe_data_dir,
-        )
+        open_storage = self._options.open_storage
+        if is_ours := open_storage == FileStorage.open:
+            open_storage = partial(FileStorage.open, reading=reading)
+        with contextlib.nullcontext() if is_ours else reading():  # a custom storage does not say when it only reads
+            storage = open_storage(
+                self._path,
+                group=self._options.group,
+                member_id=self._options.member_id,
+                segment_bytes_max=self._options.config.segment_bytes,
+                allow_unsafe_data_dir=self._options.allow_unsafe_data_dir,
+            )
         self._opened_id = storage.recovered.incarnation.directory_id
         return storage
 

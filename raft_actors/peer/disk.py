@@ -34,6 +34,7 @@ from typing import Final, TypeAlias
 
 from raft_actors.core.effects import Compact, Persist
 from raft_actors.errors import StorageError
+from raft_actors.peer.disk_faults import WriteWatch
 from raft_actors.peer.effect_runner import Queues
 from raft_actors.peer.snapshot_files import FileStep, SnapshotFileWriter, SnapshotSliceReader
 from raft_actors.peer.work_queues import Daemon
@@ -51,12 +52,20 @@ class Disk:
     """The bodies of the disk and snapshot daemons of one running peer, and the disk's mutex."""
 
     def __init__(
-        self, storage: Storage, queues: Queues, snapshot_reader: SnapshotSliceReader, *, idle_mark_ms: int
+        self,
+        storage: Storage,
+        queues: Queues,
+        snapshot_reader: SnapshotSliceReader,
+        watch: WriteWatch,
+        *,
+        idle_mark_ms: int,
     ) -> None:
         self._idle_mark_s = idle_mark_ms / 1000
         self._storage = storage
         self._queues = queues
         self._snapshot_reader = snapshot_reader
+        self._watch = watch
+        """Encloses each call of the storage under the mutex: any of them that hangs holds up the log."""
         self._mutex = threading.Lock()
         """Held while the log is written; it guards the fields below."""
         self._unmarked_write_s: float | None = None
@@ -86,7 +95,8 @@ class Disk:
                 if self._unmarked_write_s is not None and (
                     stop.is_set() or time.monotonic() - self._unmarked_write_s >= self._idle_mark_s
                 ):
-                    self._storage.mark_synced()
+                    with self._watch:
+                        self._storage.mark_synced()
                     self._unmarked_write_s = None
                 if stop.is_set():
                     self._is_closed = True
@@ -159,7 +169,9 @@ class Disk:
         now_s, log_bytes = time.monotonic(), self._storage.log_bytes
         if now_s >= self._measure_at_s or log_bytes >= self._measured_log_bytes + MEASURE_BYTES:
             self._measure_at_s, self._measured_log_bytes = now_s + MEASURE_S, log_bytes
-            if (usage := self._storage.measure()) is not None:
+            with self._watch:
+                usage = self._storage.measure()
+            if usage is not None:
                 self._queues.inbox.put(methodcaller("measured", usage))
 
     def _write_and_compact(self, writes: list[Persist | Compact]) -> None:
@@ -171,7 +183,8 @@ class Disk:
             else:
                 self._write_group(group)
                 group = []
-                self._storage.compact(each.to)
+                with self._watch:
+                    self._storage.compact(each.to)
                 self._measure_at_s = 0.0
                 self._queues.inbox.put(methodcaller("compacted", self._storage.log_bytes))
         self._write_group(group)
@@ -180,7 +193,8 @@ class Disk:
         """Write and sync the group, then tell the engine that its last write, and so every earlier one, is durable."""
         if group:
             began_s = time.monotonic()
-            self._storage.write([record for write in group for record in write.records])
+            with self._watch:
+                self._storage.write([record for write in group for record in write.records])
             self._unmarked_write_s = time.monotonic()
             self.write_count, self.write_s = self.write_count + 1, self.write_s + self._unmarked_write_s - began_s
             seq, log_bytes = group[-1].seq, self._storage.log_bytes

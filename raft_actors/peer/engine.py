@@ -207,6 +207,13 @@ class PeerEngine:
             self.snapshots.want(number, self.state.commit_index)  # clients learn what is applied before we do
             self._ports.tick_soon()
 
+    def snapshot_unreadable(self, index: LogIndex, why: str) -> bool:
+        """Renew a snapshot whose file cannot be read. Returns False if that is impossible: no application with the
+        state is attached, and the application may be waiting for this very file."""
+        if self.feed.epoch is not None:
+            self.snapshots.unreadable(index, why)
+        return self.feed.epoch is not None
+
     def ask(self, question_id: int, question: Callable[..., events.Question]) -> None:
         """Handle another process's question, supplying its id and time. Calls `answered`, now or later."""
         self.handle(question(question_id=question_id, now_ms=self._clock.now_ms()))
@@ -306,11 +313,12 @@ class PeerEngine:
         )
         if self.snapshots.needs_compaction(self.log_bytes, now_ms):
             self._compact_to_newest_snapshot()
+        renewal_needs_entry = self.state.role is Role.LEADER and self.snapshots.needs_entry
+        if renewal_needs_entry or (self.archive is not None and self.archive.needs_entry):
+            self.handle(events.Proposed(now_ms=now_ms, proposal_id=INTERNAL_REQUEST_ID, data=b""))
         # Memory must keep the entries after this index, for the application and for the upload.
         needed_after = self.feed.applied_index
         if self.archive is not None:
-            if self.archive.needs_entry:
-                self.handle(events.Proposed(now_ms=now_ms, proposal_id=INTERNAL_REQUEST_ID, data=b""))
             self.archive.poll(now_ms)
             needed_after = self.archive.needed_after(needed_after)
         if self.snapshots.should_release(needed_after):

@@ -29,7 +29,7 @@ from raft_actors.peer.membership import InvitationPorts
 from raft_actors.peer.snapshots import SnapshotPorts
 from raft_actors.peer.state_hash import HashPorts
 from raft_actors.protocol import application_messages
-from raft_actors.storage.interface import OpenStorage, Storage
+from raft_actors.storage.interface import OpenStorage, Reading, Storage
 from raft_actors.storage.wal import FileStorage
 
 if TYPE_CHECKING:
@@ -124,7 +124,7 @@ class PeerOptions:
 class Environment(Protocol):
     """What differs between a Ray actor and a test."""
 
-    def open_storage(self) -> Storage:
+    def open_storage(self, reading: Reading) -> Storage:
         """Open this member's data directory; raises the errors of storage."""
 
     def peek(self) -> DirectoryId | None:

@@ -13,11 +13,13 @@ The constructor only stores its arguments and starts the *bring-up* thread, whic
 must not fail, because an actor whose constructor raises on a restart is dead permanently and its name is gone.
 
 A failed write ends the process, because only a fresh recovery can tell what is on the disk. Ray restarts the actor.
-While the disk still fails, bring-up waits 1, 2, then 4 s between its attempts.
+While the disk still fails, bring-up waits 1, 2, then 4 s between its attempts. A write that hangs ends nothing, and
+the thread "disk watch" reports it (disk_faults.py).
 """
 
 from __future__ import annotations
 
+import errno
 import logging
 import random
 import threading
@@ -48,6 +50,7 @@ from raft_actors.errors import (
 from raft_actors.failures import SUCCESSOR_S, Failures, describe
 from raft_actors.network.names import shell_command
 from raft_actors.peer.disk import Writer, close_storage
+from raft_actors.peer.disk_faults import FAILING, DiskFault, WriteWatch, error_number
 from raft_actors.peer.environment import Environment, PeerOptions
 from raft_actors.peer.membership import Membership, well_formed
 from raft_actors.peer.runtime import ASK_TIMEOUT_MS, Runtime
@@ -76,6 +79,8 @@ CLOSE_S: Final = 5.0
 """Seconds to wait for the log's final synced mark after a failure."""
 OPENING: Final = "it cannot open its data directory"
 """What `status` says about this member while attempts to open its directory fail."""
+DAMAGED: Final = "damaged data: "
+"""Begins the STOPPED file of a member whose log or snapshot is damaged, so that later processes report that too."""
 
 
 class Peer:
@@ -127,6 +132,8 @@ class Peer:
         self._kill_done = threading.Event()
         self._failure_cleanup: threading.Thread | None = None
         """The thread that stops what a failure left running."""
+        self._write_watch = WriteWatch()
+        self._write_watch.start(lambda kind: self.journal.note(kind, {}, level=logging.WARNING))
         self._bring_up = threading.Thread(target=self._run_bring_up, name="bring-up", daemon=True)
         self._bring_up.start()
 
@@ -136,7 +143,9 @@ class Peer:
         """Open the directory. Retry while another process holds its lock or the disk fails, until `kill`. Any other
         error, such as a damaged log or a STOPPED file, fails the peer."""
         lock_backoff, io_backoff = Backoff(*LOCK_RETRY_S), Backoff(*IO_RETRY_S)
+        failing_s = 0.0  # the pauses between the latest attempts in a row that have met a bad device
         while not self._kill_requested.is_set():
+            is_failing = False
             try:
                 self._open()
                 return
@@ -151,6 +160,7 @@ class Peer:
                     f"cannot read or write the data directory, tried again in {wait_s:.0f} s: {failure}"
                 )
                 self._status.retried.record(OPENING, failure)
+                is_failing = self._is_disk_failing(failure)
             except StorageError as rejection:
                 self._reject(rejection)
                 return
@@ -160,35 +170,50 @@ class Peer:
             except Exception as bug:
                 self._fail(f"bring-up: {describe(bug)}", bug)
                 return
+            self._status.opening_fault = DiskFault("failing", failing_s) if is_failing else None
+            failing_s = failing_s + wait_s if is_failing else 0.0
             self._kill_requested.wait(wait_s)
+
+    def _is_disk_failing(self, failure: Exception) -> bool:
+        """EROFS without a directory is no fault: the member's volume may only be missing from a read-only container."""
+        number = error_number(failure)
+        return number in FAILING and (number != errno.EROFS or self._environment.peek() is not None)
 
     def _reject(self, rejection: StorageError) -> None:
         """Fail the peer: its data directory is unusable until an operator repairs it."""
         self._status.unopened = self._environment.peek()
+        if isinstance(rejection, LogDamaged) and self._status.unopened is not None:  # else it may be anybody's
+            self._status.opening_fault = DiskFault("damaged")
         self._fail(str(rejection), rejection)
 
-    def _open(self) -> None:
+    def _open_storage(self) -> Storage:
         reason = self._environment.stopped_reason()
         if reason is not None:
-            raise StorageError(
+            raise (LogDamaged if reason.startswith(DAMAGED) else StorageError)(
                 f"member {self._options.member_id} stopped before ({reason}); when the cause is gone run "
-                + shell_command(self._options.group, f"restart-member {self._options.member_id}")
+                + shell_command(self._options.group, f"restart-member {self._options.member_id}"),
+                has_stopped_file=True,
             )
         self._superseded = self._environment.superseded_reason()
         self._restorable_id = None if self._options.archive is None else self._environment.restorable_id()
-        storage = self._environment.open_storage()
+        storage = self._environment.open_storage(self._write_watch.reading)
         try:
             self._earlier_starts = self._environment.record_start(storage.recovered.last)
         except BaseException:
             storage.close()
             raise
         self._dropped_archive = self._dropped_archive or self._environment.dropped_archive()
+        return storage
+
+    def _open(self) -> None:
+        with self._write_watch:
+            storage = self._open_storage()
         with self._lock:
             if self._kill_requested.is_set():
                 storage.close()
                 return
             self._storage = storage
-            self._status.error = None
+            self._status.error = self._status.opening_fault = None
             self._status.retried.clear(OPENING)
             self._status.incarnation = storage.recovered.incarnation
             self._status.genesis = storage.recovered.genesis
@@ -234,6 +259,7 @@ class Peer:
             archive_uri=None if archive is None else archive.uri(self._options.group),
             is_pending=is_pending,
             superseded=self._superseded,
+            write_watch=self._write_watch,
         )
         self._writers = self.runtime.writers
         self._enter(PeerState.RUNNING)
@@ -301,7 +327,8 @@ class Peer:
                 return f"member {self._options.member_id} is being killed"
             self._writers = (written,)
         try:
-            storage.write_genesis(genesis)
+            with self._write_watch:
+                storage.write_genesis(genesis)
         except StorageFailed as failure:
             self._fail(str(failure), failure)
             return str(failure)
@@ -345,9 +372,10 @@ class Peer:
             return
         was_running = self.runtime is not None
         self._stop_runtime(5.0)
-        if was_running or isinstance(cause, LogDamaged):
+        is_new_damage = isinstance(cause, LogDamaged) and "has_stopped_file" not in cause.details
+        if was_running or is_new_damage:
             try:
-                self._environment.write_stopped(why)
+                self._environment.write_stopped(DAMAGED + why if is_new_damage else why)
             except (StorageError, OSError) as failure:
                 self._failures.append(f"STOPPED file: {failure}")
         self._close_storage(CLOSE_S)
@@ -371,6 +399,7 @@ class Peer:
         else:
             deadline_s = time.monotonic() + timeout_s
             self._stop_runtime(timeout_s)
+            self._write_watch.stop()
             self._bring_up.join(max(0.1, deadline_s - time.monotonic()))
             if self._failure_cleanup is not None:  # that thread may still be using the storage
                 self._failure_cleanup.join(max(0.1, deadline_s - time.monotonic()))
@@ -500,6 +529,12 @@ class Peer:
                     outcome="unknown",
                 )
 
+    def renew_snapshot(self, after: int) -> bool:
+        """Returns whether this peer has taken a snapshot beyond the index `after`, and has read it back. If not, begins
+        to do so. The keeper asks the leader until the answer is True, before it replaces a member with a bad disk."""
+        runtime = self.runtime
+        return runtime is not None and runtime.renew_snapshot(LogIndex(int(after)))
+
     def shorten_replay(self, timeout_s: float) -> None:
         """Before a shutdown: take a snapshot if the next start would else apply a long log. A failure loses nothing."""
         if (runtime := self.runtime) is not None:
@@ -566,7 +601,7 @@ class Peer:
         """Returns this peer's identity, lifecycle state and configuration."""
         with self._lock:
             runtime = self.runtime
-            return self._status.describe(None if runtime is None else runtime.engine.state)
+            return self._status.describe(None if runtime is None else runtime.engine.state, *self._write_fault())
 
     def status(self) -> OwnRow:
         """One row of `kv.status`."""
@@ -577,6 +612,14 @@ class Peer:
         return {**self.describe(), **running}
 
     # -- inside -------------------------------------------------------------------------------------------------------
+
+    def _write_fault(self) -> tuple[DiskFault | None, str | None]:
+        """Returns the fault of a write that hangs, or of snapshots that fail, and the error for `status`."""
+        if (stuck := self._write_watch.fault()) is not None:
+            return stuck, f"its disk is stuck: a write has not returned for {stuck.for_s:.0f} s"
+        if (runtime := self.runtime) is not None and (failing := runtime.engine.snapshots.disk_fault()) is not None:
+            return failing, f"its disk fails: {runtime.engine.snapshots.error}"
+        return None, None
 
     def _enter(self, state: PeerState) -> None:
         if self._status.state is not state:

@@ -33,8 +33,9 @@ from raft_actors.core.events import HelloReceived, IncarnationEnded, Question, R
 from raft_actors.core.messages import Envelope
 from raft_actors.core.state import State
 from raft_actors.core.types import LogIndex, RequestId, Role, WriteClass
-from raft_actors.errors import DaemonFailed, SnapshotDamaged, StorageFailed
+from raft_actors.errors import DaemonFailed, SnapshotGone, StorageError, StorageFailed
 from raft_actors.peer.disk import Disk
+from raft_actors.peer.disk_faults import WriteWatch
 from raft_actors.peer.effect_runner import ENGINE_DAEMON, TICK_S, EffectRunner, Mailbox, Note, Queues, result
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.environment import ApplicationLink, Transport
@@ -49,7 +50,7 @@ from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.entries import CodecError
 from raft_actors.protocol.peer_messages import decode_ended, decode_envelope, decode_hello, encode_envelope
 from raft_actors.protocol.slices import INLINE_BYTES_MAX, SLICE_REQUEST, Slice
-from raft_actors.storage.interface import Storage
+from raft_actors.storage.interface import SnapshotSource, Storage
 
 T = TypeVar("T")
 
@@ -92,6 +93,7 @@ class Runtime:
         archive_uri: str | None = None,
         is_pending: bool = False,
         superseded: str | None = None,
+        write_watch: WriteWatch | None = None,
     ) -> None:
         """`archive_uri`: the path of the group's archive, if any. `is_pending`: the group is not yet known to be
         restorable from there. `superseded`: why the archive is another cluster's now, if the DEPOSED file says so."""
@@ -120,9 +122,11 @@ class Runtime:
             self.engine.archive.supersede(superseded)
         self.uploader_sleep = queues.uploader
         self._cluster_id = genesis.cluster_id
-        self._snapshot_reader = SnapshotSliceReader(storage.open_snapshot, clock.now_ms)
+        self._snapshot_reader = SnapshotSliceReader(partial(self._open_snapshot, storage), clock.now_ms)
         self._queues.inbox.begin(self.engine)
-        self._disk = disk = Disk(storage, self._queues, self._snapshot_reader, idle_mark_ms=config.idle_mark_ms)
+        self._disk = disk = Disk(
+            storage, self._queues, self._snapshot_reader, write_watch or WriteWatch(), idle_mark_ms=config.idle_mark_ms
+        )
         writers = (
             Daemon("disk", disk.run_disk_daemon, self._daemon_died, queues.disk.wake),
             Daemon("snapshot", disk.run_snapshot_daemon, self._daemon_died, lambda: queues.files.put(None)),
@@ -332,7 +336,8 @@ class Runtime:
     def read_snapshot(self, data: bytes) -> tuple[Slice, bytes] | None:
         """Returns a slice of a local snapshot, for another peer or our application; None without that snapshot.
 
-        An unreadable file ends the process; the restart then recovers from the previous snapshot.
+        An unreadable file is replaced from the application's memory. Without an application the process ends, and the
+        restart recovers from the previous snapshot.
         """
         request = self._decoded(SLICE_REQUEST.decode, data)
         if request is None:
@@ -343,9 +348,24 @@ class Runtime:
         bytes_max = self._config.snapshot_slice_bytes_max if request.by_reference else INLINE_BYTES_MAX
         try:
             return self._snapshot_reader.read(request, max(1, min(request.bytes_max, bytes_max)))
-        except (SnapshotDamaged, OSError) as damage:
-            self._failed(str(damage), StorageFailed(str(damage)))
+        except (StorageError, OSError) as damage:
+            self.run(partial(self._renew_or_fail, request.index, str(damage)))
             return None
+
+    def _open_snapshot(self, storage: Storage, index: LogIndex) -> SnapshotSource:
+        """A missing file is normal once a newer snapshot has replaced it. The newest snapshot's file is renewed."""
+        try:
+            return storage.open_snapshot(index)
+        except SnapshotGone:
+            self._queues.inbox.put(lambda engine: engine.snapshots.unreadable(index, "its file is gone"))
+            raise
+
+    def _renew_or_fail(self, index: LogIndex, why: str, engine: PeerEngine) -> None:
+        if not engine.snapshot_unreadable(index, why):
+            self._failed(why, StorageFailed(why))
+
+    def renew_snapshot(self, after: LogIndex) -> bool:
+        return self.query(lambda engine: engine.snapshots.renew(after), ASK_TIMEOUT_MS) is True
 
     # -- membership -------------------------------------------------------------------------------------------------
 

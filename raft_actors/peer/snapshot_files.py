@@ -20,10 +20,12 @@ from typing import Final, TypeAlias
 from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex
 from raft_actors.errors import SnapshotFailed, SnapshotGone
+from raft_actors.peer.disk_faults import FAILING, error_number
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.entries import CHUNK_BYTES_MAX
 from raft_actors.protocol.slices import Slice, SliceRequest, StateSlicer, checked
 from raft_actors.storage.interface import SnapshotSink, SnapshotSource, Storage
+from raft_actors.storage.snapshots import SnapshotWriter
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,6 +43,8 @@ class NameSnapshot:
     """Give the complete file its final name; the log write that it waits for is durable. Ends as NAMED or ENDED."""
 
     job: int
+    read_back: bool = False
+    """Whether the file must first be read, and its checksums verified."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,6 +73,8 @@ class FileOrderResult:
     step: FileStep
     why: str = ""
     """Reason for ENDED, where the file could not be written."""
+    is_disk_failing: bool = False
+    """Whether that reason is a bad device, and not a lack of space, for example."""
 
 
 FileOrder: TypeAlias = StoreSlice | NameSnapshot | AbandonSnapshot
@@ -90,10 +96,13 @@ class SnapshotFileWriter:
             match order:
                 case StoreSlice():
                     return self._store(order)
-                case NameSnapshot(job=job):
+                case NameSnapshot(job=job, read_back=read_back):
                     if self._sink is None or job != self._job:
                         return FileOrderResult(job=job, step=FileStep.ENDED)
-                    self._sink.commit()
+                    if read_back and isinstance(self._sink, SnapshotWriter):  # a custom storage has no such step
+                        self._sink.commit(read_back=True)
+                    else:
+                        self._sink.commit()
                     self._sink = None
                     return FileOrderResult(job=job, step=FileStep.NAMED)
                 case AbandonSnapshot(job=job):
@@ -102,7 +111,8 @@ class SnapshotFileWriter:
                     return FileOrderResult(job=job, step=FileStep.ENDED)
         except (SnapshotFailed, Malformed) as failure:
             self.abandon()
-            return FileOrderResult(job=order.job, step=FileStep.ENDED, why=str(failure))
+            is_failing = error_number(failure) in FAILING
+            return FileOrderResult(job=order.job, step=FileStep.ENDED, why=str(failure), is_disk_failing=is_failing)
 
     def abandon(self) -> None:
         """Discard the unfinished file, if any. Call this before the storage is closed."""

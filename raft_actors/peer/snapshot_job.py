@@ -57,9 +57,12 @@ class Job:
         config: RaftConfig,
         ports: JobPorts,
         provenance: Callable[[], Provenance],
+        read_back: bool = False,
     ) -> None:
         self._state, self._config, self._ports, self._provenance = state, config, ports, provenance
         self.number, self.began_ms = number, now_ms
+        self.read_back = read_back
+        """Whether the file is read back before it gets its name."""
         self.source = None if offer is None else offer.source
         """The leader from which the snapshot is fetched; None for our own application."""
         self.meta = None if offer is None else offer.snapshot
@@ -156,7 +159,7 @@ class Job:
             return
         if self._state.durable_seq >= self._name_after_seq:
             self._is_naming = True
-            self._ports.file(NameSnapshot(job=self.number))
+            self._ports.file(NameSnapshot(job=self.number, read_back=self.read_back))
 
     def abandon(self) -> None:
         self.is_abandoned = True

@@ -29,6 +29,8 @@ Why this is safe, and always makes progress:
   log, there is no next one to take, and the log is compacted up to the newest.
 - A member that is low on disk space frees some. It takes a snapshot when its state has shrunk or its log has used a
   part of what is left, and then keeps only that snapshot. It spends its reserve only on one that is likely to fit.
+- A snapshot whose file cannot be read is *renewed*: the member takes another one, and reads that back. The new snapshot
+  needs a higher index, so an idle leader appends an empty entry (`needs_entry`).
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.snapshotting import releasable_bytes
 from raft_actors.core.state import State
 from raft_actors.core.types import LogIndex, MemberId
+from raft_actors.peer.disk_faults import DiskFault
 from raft_actors.peer.log_size import LogSize
 from raft_actors.peer.snapshot_files import FileOrderResult, FileStep
 from raft_actors.peer.snapshot_job import Job, JobPorts
@@ -119,6 +122,12 @@ class SnapshotManager:
         """For each request that is waiting: the index that the snapshot must reach."""
         self.error: str | None = None
         """Why the last job failed; None after a success."""
+        self._renew_after: LogIndex | None = None
+        """The index beyond which a renewed snapshot is due, if one is."""
+        self._renewed_index = LogIndex(0)
+        """The index of the last renewed snapshot; 0 if a file has been unreadable since."""
+        self._disk_failed_ms: tuple[int, int] | None = None
+        """When the first and the last of the latest jobs in a row have failed because of a bad device."""
 
     @property
     def _stored_index(self) -> LogIndex:
@@ -128,6 +137,33 @@ class SnapshotManager:
         """Describe the job in progress for status output; None without a job."""
         job = self._job
         return None if job is None or job.is_abandoned else job.describe()
+
+    def disk_fault(self) -> DiskFault | None:
+        """Returns the fault "failing" if the last job has failed because of a bad device. Thread-safe."""
+        failed_ms = self._disk_failed_ms
+        return None if failed_ms is None else DiskFault("failing", (failed_ms[1] - failed_ms[0]) / 1000)
+
+    # -- renewing the snapshot ----------------------------------------------------------------------------------------
+
+    def renew(self, after: LogIndex) -> bool:
+        """Returns whether a snapshot beyond `after` has been taken and read back. If not, makes such a snapshot due."""
+        if self._renewed_index > after:
+            return True
+        self._renew_after = max(after, self._renew_after or after)
+        return False
+
+    def unreadable(self, index: LogIndex, why: str) -> None:
+        """Renews the snapshot, unless a newer one has replaced the file of this index that cannot be read."""
+        if index == self._stored_index:
+            self._ports.note("snapshot_damaged", {"why": why, "warning": "the member writes a new snapshot"})
+            self._renewed_index = LogIndex(0)
+            self.renew(index)
+
+    @property
+    def needs_entry(self) -> bool:
+        """Whether the log is too short for the renewed snapshot that is due."""
+        after = self._renew_after
+        return after is not None and self._state.log.last.index <= max(after, self._stored_index)
 
     # -- starting a job -----------------------------------------------------------------------------------------------
 
@@ -189,6 +225,8 @@ class SnapshotManager:
         """Whether to take a snapshot of our application now: a caller, the disk or the size of the log asks for one."""
         if now_ms < self._take_backoff.until_ms or not self._stored_index < applied_index <= self._state.commit_index:
             return False  # backing off, or the application has no committed state beyond the stored snapshot
+        if self._disk_failed_ms is not None or (self._renew_after is not None and self._renew_after < applied_index):
+            return True  # only another attempt shows whether a failing disk has recovered
         is_wanted = any(index <= applied_index for index in self._wanted.values())
         frees_space = self.space.needs_snapshot(self.bytes_since_snapshot(log_bytes), now_ms)
         return is_wanted or frees_space or self._log_size.needs_snapshot(log_bytes, now_ms)
@@ -203,6 +241,7 @@ class SnapshotManager:
             config=self._config,
             ports=self._ports,
             provenance=self._provenance,
+            read_back=offer is None and self._renew_after is not None,
         )
         self._ports.note("snapshot_begun", {"source": job.source})
         job.ask(now_ms)
@@ -246,7 +285,7 @@ class SnapshotManager:
                 job.slice_written(now_ms)
             case FileStep.ENDED:
                 if not job.is_abandoned:
-                    self._failed(job, filed.why or "its file is gone", now_ms)
+                    self._failed(job, filed.why or "its file is gone", now_ms, is_disk_failing=filed.is_disk_failing)
                 self._job = None
             case FileStep.NAMED:
                 self._job = None
@@ -260,11 +299,13 @@ class SnapshotManager:
 
     def _finish(self, job: Job, log_bytes: int, now_ms: int) -> SnapshotMeta:
         assert job.meta is not None, "a snapshot without a position in the log has got a name"
-        self.stored, self._offered_ms, self.error = job.meta, None, None
+        self.stored, self._offered_ms, self.error, self._disk_failed_ms = job.meta, None, None, None
         self._take_backoff, self._fetch_backoff = RetryTimer(*RETRY_MS), RetryTimer(*RETRY_MS)
         self._log_size.snapshot_stored(job.received, log_bytes, was_fetched=job.source is not None)
         self.space.snapshot_stored(job.began_ms, now_ms, was_fetched=job.source is not None)
         index = job.meta.last.index
+        if job.read_back and self._renew_after is not None and index > self._renew_after:
+            self._renew_after, self._renewed_index = None, index
         self._ports.note(
             "snapshot",
             {
@@ -287,8 +328,10 @@ class SnapshotManager:
         if why:
             self._failed(job, why, now_ms)
 
-    def _failed(self, job: Job, why: str, now_ms: int) -> None:
+    def _failed(self, job: Job, why: str, now_ms: int, *, is_disk_failing: bool = False) -> None:
         self.error = why
+        first_ms, _ = self._disk_failed_ms or (now_ms, now_ms)
+        self._disk_failed_ms = (first_ms, now_ms) if is_disk_failing else None
         self.space.snapshot_failed()
         (self._take_backoff if job.source is None else self._fetch_backoff).grow(now_ms)
         self._ports.note("snapshot_failed", {"why": why, "source": job.source})

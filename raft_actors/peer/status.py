@@ -29,6 +29,7 @@ from raft_actors.core.types import DirectoryId, Incarnation, MemberId
 from raft_actors.failures import Failures
 from raft_actors.peer.archiving import ArchiveRow
 from raft_actors.peer.capacity import Capacity
+from raft_actors.peer.disk_faults import DiskFault, FaultKind
 from raft_actors.peer.environment import PeerOptions
 from raft_actors.peer.runtime import Gauges, Runtime
 from raft_actors.protocol.codec import TEXT_CHARS_MAX
@@ -164,6 +165,9 @@ class OwnDescription(TypedDict):
     configuration_index: int | None
     permanently: bool
     """Whether the peer has failed and stays failed until the cause is fixed."""
+    disk_fault: FaultKind | None
+    disk_fault_s: float
+    """The two fields of the peer's `DiskFault`; None and 0 without one."""
 
 
 class PeerDescription(OwnDescription, ProcessRow):
@@ -229,16 +233,19 @@ class PeerStatus:
     """None until the directory is opened."""
     unopened: DirectoryId | None = None
     """The directory that could not be opened. The keeper needs to know which directory blocks the slot."""
+    opening_fault: DiskFault | None = None
+    """What keeps the directory from being opened, if that is a bad disk."""
     started_s: float = field(default_factory=time.monotonic)
 
-    def describe(self, running: State | None) -> OwnDescription:
-        """`running` is the Raft state if the peer runs, else None."""
+    def describe(self, running: State | None, fault: DiskFault | None = None, why: str | None = None) -> OwnDescription:
+        """`running` is the Raft state if the peer runs, else None. `why` describes the `fault` of a write."""
+        fault = fault or self.opening_fault
         configurations = None if running is None else running.configurations
         return {
             "group": self.options.group,
             "member_id": self.options.member_id,
             "state": self._state_now(running).value,
-            "error": self.error,
+            "error": self.error if self.state is PeerState.FAILED else why or self.error,
             "failure": self.error if self.state is PeerState.FAILED else self.retried.repeated(),
             "failure_count": self.retried.count,
             "directory_id": self.incarnation.directory_id if self.incarnation else self.unopened,
@@ -248,6 +255,8 @@ class PeerStatus:
             "configuration": None if configurations is None else encode_configuration(configurations.in_force),
             "configuration_index": None if configurations is None else configurations.in_force_index,
             "permanently": self.state is PeerState.FAILED and not self.will_restart,
+            "disk_fault": None if fault is None else fault.kind,
+            "disk_fault_s": 0.0 if fault is None else fault.for_s,
         }
 
     def snapshot_header(self, meta: SnapshotMeta) -> bytes | None:

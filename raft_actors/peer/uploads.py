@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from random import Random
 from typing import Final, Protocol, TypeVar
 
@@ -20,7 +22,7 @@ from raft_actors.archive.uploading.inputs import EndCheck
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.entries import Entry
 from raft_actors.core.types import EntryId, LogIndex, Term
-from raft_actors.errors import RaftActorsError, SnapshotFailed, SnapshotGone
+from raft_actors.errors import RaftActorsError, SnapshotFailed, SnapshotGone, StorageError
 from raft_actors.failures import describe
 from raft_actors.peer.archiving import UploadOrder, UploadProgress
 from raft_actors.peer.engine import PeerEngine
@@ -79,7 +81,8 @@ class CommittedLog:
         if (stored := engine.snapshots.stored) is not None and stored.last.index >= at_least:
             self._snapshot_requests.reset()
             try:
-                return self._open_file(stored.last.index)
+                with self._renewed_on_error(stored.last.index):
+                    return _RenewedOnError(self._open_file(stored.last.index), self._renewed_on_error)
             except SnapshotGone:  # a newer one has just replaced it
                 return None
         if (now_ms := engine.now_ms()) >= self._snapshot_requests.until_ms:
@@ -88,6 +91,29 @@ class CommittedLog:
         if (error := engine.snapshots.error) is not None:
             raise SnapshotFailed(f"the archive needs a snapshot, and the leader cannot take one: {error}")
         return None
+
+    @contextmanager
+    def _renewed_on_error(self, index: LogIndex) -> Iterator[None]:
+        """Has the snapshot of this index replaced if the block cannot read it."""
+        try:
+            yield
+        except (StorageError, OSError) as damage:
+            self._on_engine_thread(partial(self._engine.snapshots.unreadable, index, str(damage)))
+            raise
+
+
+class _RenewedOnError:
+    """An open snapshot whose chunks are read within `guard`."""
+
+    def __init__(self, source: SnapshotSource, guard: Callable[[LogIndex], AbstractContextManager[None]]) -> None:
+        self._source, self._guard, self.meta = source, guard, source.meta
+
+    def chunks(self) -> Iterator[bytes]:
+        with self._guard(self.meta.last.index):
+            yield from self._source.chunks()
+
+    def close(self) -> None:
+        self._source.close()
 
 
 class Uploads:

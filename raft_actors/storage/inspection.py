@@ -37,6 +37,7 @@ from raft_actors.storage.files import CREATE_NEW, Files, closed_after, write_all
 from raft_actors.storage.protection import check_location, is_rejected
 from raft_actors.storage.records import SEGMENT_HEADER, SYNCED_MARK, record_kinds
 from raft_actors.storage.recovery import RecoveredLog, recover
+from raft_actors.storage.reserve import reserve_of
 from raft_actors.storage.snapshots import snapshot_names
 from raft_actors.storage.starts import read_starts
 from raft_actors.system import SYNC_DATA_CALL, mount_table
@@ -181,6 +182,16 @@ def holds_anything(path: str) -> bool:
                 if any(kind not in (SEGMENT_HEADER, SYNCED_MARK) for kind in record_kinds(file.read(SCANNED_BYTES))):
                     return True
     return False
+
+
+def fits_twice(path: str) -> bool:
+    """Whether the disk has space for a second directory of this one's size, with that member's reserve."""
+    try:
+        size_bytes = sum(os.path.getsize(os.path.join(path, name)) for name in os.listdir(path))
+        usage = shutil.disk_usage(path)
+    except OSError:
+        return False
+    return usage.free >= size_bytes + reserve_of(usage.total)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -22,9 +22,10 @@ tests/unit/storage/contract.py checks every implementation for these guarantees:
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Protocol, TypeAlias
 
 from raft_actors.core.effects import HardState, Record
 from raft_actors.core.entries import Entry, Genesis, SnapshotMeta
@@ -145,6 +146,10 @@ class Storage(Protocol):
 
     def close(self) -> None:
         """Abandon any unfinished snapshot, `mark_synced`, release the lock, close the files. Safe to call again."""
+
+
+Reading: TypeAlias = Callable[[], AbstractContextManager[object]]
+"""Encloses the reading of the log and the snapshot at a start. Any other long wait counts as a stuck disk."""
 
 
 class OpenStorage(Protocol):

@@ -258,7 +258,7 @@ class SnapshotWriter(RecordsWriter):
         super().__init__(directory.files)
         self._directory = directory
         self.index: Final = name.index
-        self.committed = False
+        self.committed = self._reads_back = False
         self._final = name.file
         self._name = self._final + UNFINISHED_SUFFIX
         try:
@@ -269,8 +269,12 @@ class SnapshotWriter(RecordsWriter):
         except OSError as rejection:
             self._fail(rejection)
 
-    def commit(self) -> None:
-        """Makes the snapshot durable. Raises `SnapshotFailed`; a later start may then still find it, complete."""
+    def commit(self, *, read_back: bool = False) -> None:
+        """Makes the snapshot durable. Raises `SnapshotFailed`; a later start may then still find it, complete.
+
+        `read_back`: the file gets its name only if all of it can be read, and its checksums hold.
+        """
+        self._reads_back = read_back
         super().commit()
         self.committed = True
 
@@ -291,10 +295,21 @@ class SnapshotWriter(RecordsWriter):
         self._directory.write(descriptor, part, self._offset)
 
     def _name_durably(self) -> None:
+        if self._reads_back:  # before it is named, or a bad file would make the member delete its older, good data
+            self._read_back()
         with self._directory.naming:
             self._files.rename(self._directory.descriptor, self._name, self._final)
             self._name = self._final
             self._files.sync(self._directory.descriptor)
+
+    def _read_back(self) -> None:
+        assert self._descriptor is not None, "a snapshot that is being written has a file"
+        file = os.path.join(self._directory.path, self._name)
+        try:
+            for _ in SnapshotRecords(self._files, file, self._descriptor).chunks():
+                pass
+        except SnapshotDamaged as damage:
+            raise OSError(errno.EIO, f"other bytes were read back at byte {damage.offset}") from damage
 
     def _remove(self) -> None:
         self._files.unlink(self._directory.descriptor, self._name)

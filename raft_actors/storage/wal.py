@@ -58,7 +58,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from typing import Final, NoReturn
 
@@ -68,7 +68,7 @@ from raft_actors.core.types import EntryId, Incarnation, LogIndex, MemberId
 from raft_actors.errors import SnapshotFailed, StorageFailed
 from raft_actors.storage.directory import UNFINISHED_SUFFIX, DataDirectory, named_os_errors, open_data_directory
 from raft_actors.storage.files import READ, Files, closed_after
-from raft_actors.storage.interface import DiskUsage, Recovered
+from raft_actors.storage.interface import DiskUsage, Reading, Recovered
 from raft_actors.storage.log_state import ImpossibleRecord, LogRecord, LogState
 from raft_actors.storage.records import Position, SegmentHeader, encode_group, encode_mark, encode_segment_header
 from raft_actors.storage.recovery import LogFile, RecoveredLog, first_needed, recover, segment_name
@@ -127,6 +127,7 @@ class FileStorage:
         member_id: MemberId,
         segment_bytes_max: int,
         allow_unsafe_data_dir: bool = False,
+        reading: Reading = nullcontext,
         files: Files | None = None,
     ) -> FileStorage:
         """Check, lock and recover a data directory, and make this start durable.
@@ -145,7 +146,9 @@ class FileStorage:
         with ExitStack() as undo:
             undo.callback(directory.close)
             with named_os_errors(path):
-                storage = cls(directory, recover(directory), segment_bytes_max=segment_bytes_max)
+                with reading():
+                    log = recover(directory)
+                storage = cls(directory, log, segment_bytes_max=segment_bytes_max)
             undo.pop_all()
         return storage
 
@@ -240,7 +243,8 @@ class FileStorage:
             snapshots = newest_names(self._files.list_names(self._directory.descriptor))
         except OSError:
             return
-        assert to in snapshots, f"compaction to {to}, and the snapshots are {list(snapshots)}"
+        # A newer snapshot will do: it may have been written because the file of this one was lost.
+        assert to <= max(snapshots, default=0), f"compaction to {to}, and the snapshots are {list(snapshots)}"
         self._remove_segments(to)
         for name in snapshots.values():
             if name.index < to:

@@ -111,8 +111,9 @@ def start(
         record_dir: Directory in which to record the run, for `analysis`. By default nothing is recorded.
         record_bytes_max: Maximum size of that run, which then loses its oldest rows. The default is 2 GiB.
         replace_after_s: Seconds (at least 5) after which a member that does not answer is replaced, on its own machine
-            or on a free one; `math.inf` means never. By default a member is replaced only if its node is gone, after
-            30 s, and only without a `placement`. The value is stored in the log, and a later start can change it.
+            or on a free one; `math.inf` means never. By default a member is replaced only if its disk is bad, or if
+            its node has been gone for 30 s and there is no `placement`. The value is stored in the log, and a later
+            start can change it.
         recover_after_s: If set, a group with a `storage_path` recovers by itself once Ray has reported the nodes of a
             majority dead for this many seconds (at least 5). A recovery can lose acknowledged writes that were not
             flushed. By default such a group is recovered only by the next `start`, and never if it has a `placement`.

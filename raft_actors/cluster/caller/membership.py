@@ -357,7 +357,8 @@ class Members:
         """Replaces the member's directory with an empty one, and waits until the member votes again.
 
         Use this method if a member's disk or node is lost, or if its data is damaged or wrong. The other members first
-        commit the removal of the old directory, and then the keeper adds a new directory.
+        commit the removal of the old directory, and then the keeper adds a new directory. A keeper that has stopped
+        replacing members with bad disks, after three such repairs in 24 hours, then continues.
 
         If this call times out or is interrupted, the keeper continues, and `list` shows the progress. Repeating the
         call while the slot has no voter resumes the wait.
@@ -386,6 +387,9 @@ class Members:
                 return wanted
 
             self._change(change, change_deadline_s)
+        # Only now, or the keeper might begin to move this very member.
+        with _outcome_unknown_if(member.voter):
+            self._annotate(lambda old: replace(old, disk_repairs=replace(old.disk_repairs, times_s=())), deadline_s)
         self._fill(member.member_id, node, deadline_s, on_progress)
 
     @_within_timeout

@@ -86,6 +86,13 @@ class MemberStatus:
     rejected) or "full" (no log entries are accepted)."""
     warning: str | None = None
     """Which resource is running out, and what to do. None if `pressure` is "ok"."""
+    disk_fault: str | None = None
+    """What is wrong with the member's disk: "damaged" data, "failing" reads or writes, or a "stuck" write. `error` has
+    the details."""
+    disk_fault_s: float | None = None
+    """Seconds for which the disk has been failing or stuck; otherwise 0."""
+    disk_repairs_stopped: bool = False
+    """Whether the store has stopped replacing members with bad disks, after three such repairs in 24 hours."""
     disk_free_bytes: int | None = None
     disk_total_bytes: int | None = None
     archive_path: str | None = None
@@ -236,7 +243,8 @@ def status_of(answers: MemberAnswers) -> MemberStatus:
     peer: Mapping[str, Any] = answers.peer or {}
     server: Mapping[str, Any] = answers.server or {}
     columns = {column: value for column, value in peer.items() if column in _PEER_COLUMNS}
-    columns |= Annotations.decode(peer.get("annotations", b"")).settings
+    annotations = Annotations.decode(peer.get("annotations", b""))
+    columns |= {**annotations.settings, "disk_repairs_stopped": annotations.disk_repairs.are_used_up}
     directory_id = peer.get("directory_id")
     failing = peer if peer.get("failure") else server
     failure = failing.get("failure")

@@ -6,7 +6,7 @@ from the configuration in the Raft log. Read the files in this order:
 - check.py is the check, from top to bottom. It names the file that holds each of its steps.
 - state.py is what the keeper knows, and context.py is what the steps share. ports.py connects the steps to Ray.
 - supervisor.py repeats the check, and actor.py makes that loop a Ray actor.
-- reconciler.py adds and removes members, as plan.py and repairs.py decide.
+- reconciler.py adds and removes members, as plan.py, repairs.py and bad_disks.py decide.
 - demand.py asks the autoscaler for a missing machine, and advice.py says what a person can do.
 
 docs/internals/design/keeper.md has the safety argument.

@@ -5,9 +5,10 @@ lost too, nothing can be committed, and only a recovery helps. So a member's own
 member, and the command comes from here.
 
 Here a voter is *lost* if it has no usable peer, has failed permanently, or runs on another directory than the
-configuration names. If any voter is lost, the first row that applies gives the advice:
+configuration names. If any voter is lost or reports a bad disk, the first row that applies gives the advice:
 
     situation                                    advice
+    a majority runs, but not on working disks    check those disks
     a majority of the voters runs                `member replace`, unless the keeper will do that by itself
     the other voters would be a majority         first find out why some of them do not run
     no majority; the group has an archive        bring the data back, or `recover --from-archive`
@@ -21,11 +22,14 @@ import math
 from collections.abc import Sequence
 
 from raft_actors.cluster import phases
+from raft_actors.cluster.annotations import REPAIRS_STOPPED, Annotations, DiskRepairs
+from raft_actors.cluster.keeper import bad_disks
 from raft_actors.cluster.keeper.state import Answers, KeeperState
 from raft_actors.cluster.placement import members_named
 from raft_actors.core.configuration import majority
-from raft_actors.core.types import MemberId
+from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.network.names import shell_command
+from raft_actors.peer.status import PeerState
 
 
 def advise(state: KeeperState, answers: Answers) -> str | None:
@@ -44,10 +48,23 @@ def advise(state: KeeperState, answers: Answers) -> str | None:
     }
     lost = [each for each in voters if each in unusable or each not in state.actors.peers]
     others = [each for each in voters if each not in lost]
-    if not lost:
+    bad = {
+        member.member_id: member.directory_id
+        for member in state.configuration.voters()
+        if bad_disks.fault_of(answers.descriptions.get(member.member_id), member.directory_id)
+    }
+    if not lost and not bad:
         return None
     if answers.does_majority_run(state.configuration):
-        return "; ".join(_replacement(state, answers, member_id) for member_id in lost)
+        if bad and len(set(others) - bad.keys()) < majority(len(voters)):
+            return f"no member can be replaced until a majority works: check the disks of {members_named(list(bad))}"
+        repairs = Annotations.decode(state.configuration.annotations).disk_repairs
+        return "; ".join(
+            _disk_repair(state, answers, each, bad[each], repairs)
+            if each in bad
+            else _replacement(state, answers, each)
+            for each in sorted({*lost, *bad})
+        )
     if len(others) >= majority(len(voters)):
         return f"no member can be replaced until a majority runs: check {members_named(others)} first"
     return _without_majority(state, answers, lost, others)
@@ -67,6 +84,30 @@ def _replacement(state: KeeperState, answers: Answers, member_id: MemberId) -> s
             f"necessary on another member's machine, run {command}"
         )
     return f"if the data of member {member_id} is lost or damaged, run {command}"
+
+
+def _disk_repair(
+    state: KeeperState, answers: Answers, member_id: MemberId, directory_id: DirectoryId, repairs: DiskRepairs
+) -> str:
+    """Returns the advice for one voter that reports a bad disk, while a majority works."""
+    options, description = state.options, answers.descriptions[member_id]
+    command = shell_command(options.group, f"member replace {member_id}")
+    if any(move.source == member_id for move in (state.configuration.moves if state.configuration else ())):
+        return (
+            f"the keeper is moving member {member_id} to another machine: see its progress with `raft-kv member list`"
+        )
+    is_running = description is not None and description["state"] == PeerState.RUNNING.value
+    if bad_disks.may_repair(options, repairs, directory_id, is_running=is_running):
+        return (
+            f"the keeper replaces member {member_id} by itself if the fault of its disk lasts, once the leader has "
+            f"written a new snapshot and a node can take the member; to replace the member now, run {command}"
+        )
+    is_silent = not is_running or (description is not None and description["disk_fault"] == "stuck")
+    if is_silent and options.replace_after_s not in (None, math.inf):  # the member is replaced for its silence
+        return _replacement(state, answers, member_id)
+    if repairs.are_used_up:
+        return f"{REPAIRS_STOPPED} {command}"
+    return f"if the disk of member {member_id} does not recover, or its data is damaged, run {command}"
 
 
 def _without_majority(

@@ -59,6 +59,7 @@ METRICS: Final = {
     "raft_log_bytes": "Size of the member's log files.",
     "raft_disk_free_bytes": "Free space on the member's disk, including the space that the member has reserved.",
     "raft_disk_total_bytes": "Size of the member's disk.",
+    "raft_disk_stuck_seconds": "How long a write of the member's log has been open, from 5 s on; else 0.",
     "raft_pressure": "Free space on the member's disk and in its log: 0 enough, 1 low, 2 none for growth, 3 none.",
     "raft_state_bytes": "Size of the state, as reported by the state machine. For a store: its estimated memory use.",
     "raft_state_bytes_max": "The store's quota. Writes that would grow the state beyond it are rejected.",
@@ -131,6 +132,8 @@ def samples(rows: list[MemberAnswers]) -> Iterator[Sample]:
                 if field in row.peer:
                     yield name, member, row.peer[field]  # type: ignore[literal-required]
             yield from _free_space(member, row.peer)
+            stuck_s = row.peer["disk_fault_s"] if row.peer.get("disk_fault") == "stuck" else 0
+            yield "raft_disk_stuck_seconds", member, stuck_s
             if "stall_ms_max" in row.peer:
                 yield "raft_stall_seconds", member, row.peer["stall_ms_max"] / 1000
         if row.server is not None:

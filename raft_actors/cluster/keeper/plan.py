@@ -364,7 +364,7 @@ class Seen:
     """False only while a peer that this keeper has created has yet to give its first answer. Such a peer may be silent
     for `NEWCOMER_S_MAX`, and any other peer for `SILENT_S_MAX`."""
     in_the_way: bool
-    """Whether the peer's node is draining, or a caller has requested a different node for this slot."""
+    """Whether the peer's node is draining, its disk is bad, or a caller has requested another node for this slot."""
 
 
 @dataclass(frozen=True, slots=True)

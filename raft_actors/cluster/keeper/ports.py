@@ -15,6 +15,7 @@ import ray
 
 from raft_actors.cluster import keeper
 from raft_actors.cluster.actors import Actors
+from raft_actors.cluster.annotations import BadDisk
 from raft_actors.cluster.clock import BlockingClock
 from raft_actors.cluster.keeper.records import KeeperRecords, RecordStore
 from raft_actors.cluster.nodes import (
@@ -22,12 +23,13 @@ from raft_actors.cluster.nodes import (
     TASK,
     FoundDirectory,
     NodeReport,
+    Preflight,
     RayNode,
+    begin_quarantine,
     contents_of,
     draining_nodes,
     group_resource,
     live_nodes,
-    preflight,
     quarantine_on,
     settings_in,
     survey,
@@ -80,6 +82,8 @@ class Nodes:
 
     def __init__(self, options: GroupOptions) -> None:
         self._options = options
+        unsafe, files = options.allow_unsafe_data_dir, options.uses_files
+        self._preflight = Preflight(options.data_dir, options.group, allow_unsafe_data_dir=unsafe, uses_files=files)
 
     def live(self) -> list[RayNode]:
         return live_nodes()
@@ -116,9 +120,7 @@ class Nodes:
         return survey(nodes, self._options.data_dir, self._options.group)
 
     def preflight(self, nodes: Sequence[RayNode]) -> dict[str, str]:
-        options = self._options
-        unsafe, files = options.allow_unsafe_data_dir, options.uses_files
-        return preflight(nodes, options.data_dir, options.group, allow_unsafe_data_dir=unsafe, uses_files=files)
+        return self._preflight.run(nodes)
 
     def read_contents(self, held: Sequence[Held], timeout_s: float = PROBE_TIMEOUT_S) -> list[Holds | str]:
         return contents_of(held, self._options.group, timeout_s)
@@ -128,6 +130,9 @@ class Nodes:
 
     def quarantine(self, node: RayNode, found: FoundDirectory, *, permanently: bool = False) -> str | None:
         return quarantine_on(node, self._options.group, found, permanently=permanently)
+
+    def begin_quarantine(self, node: RayNode, disk: BadDisk) -> None:
+        begin_quarantine(node, self._options.data_dir, self._options.group, disk.member_id, disk.directory_id)
 
 
 @TASK

@@ -16,8 +16,8 @@ Each check of a running group calls `reconcile`, which does this:
 
 1. It derives `sites` and `seen` from the `descriptions`.
 2. It asks the leader for the `view`.
-3. repairs.py decides which member moves or is replaced, and on which node. plan.py lists the routine steps, such as
-   filling an empty slot or promoting a learner.
+3. bad_disks.py judges the members' reports of their disks. repairs.py decides which member moves or is replaced, and on
+   which node. plan.py lists the routine steps, such as filling an empty slot or promoting a learner.
 4. It asks the leader for the most urgent change, and returns to step 2 until no change is due.
 5. It asks the autoscaler for a machine if one is missing (demand.py).
 6. It creates and kills actors to match the membership, and chooses the pause before the next check.
@@ -49,8 +49,9 @@ from typing import Final, TypeAlias, get_args
 from ray.exceptions import RayError
 
 from raft_actors.cluster.actors import node_of
+from raft_actors.cluster.annotations import Annotations, BadDisk
 from raft_actors.cluster.descriptions import Descriptions
-from raft_actors.cluster.keeper import plan, repairs
+from raft_actors.cluster.keeper import bad_disks, plan, repairs
 from raft_actors.cluster.keeper.demand import MachineDemand
 from raft_actors.cluster.keeper.ports import KeeperPorts
 from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
@@ -127,6 +128,9 @@ class Reconciler:
         self._lost: frozenset[DirectoryId] = frozenset()
         """The members that had been silent for too long at the last check. A member is replaced for its silence only if
         two checks in a row agree, because a leader that has stalled briefly sees all members as silent."""
+        self._suspects = bad_disks.Suspects(ports.actors)
+        self._quarantined: BadDisk | None = None
+        """The last bad directory whose quarantine has begun. Each further attempt might hang on its disk too."""
         self._reports: dict[str, tuple[NodeReport, float]] = {}
         """By node id: the node's last report on its disk and its directories, and when the report arrived."""
         self.repair_counts = no_repairs()
@@ -171,6 +175,7 @@ class Reconciler:
         and was recovered, or 0 if that has not happened. The members are moved until they are on as many again.
         """
         self._options = options
+        self._suspects.begin_check()
         self._nodes = self._ports.nodes.live()  # the check began seconds ago, and a drain's deadline is nearer now
         sites = {member_id: self._site(member_id, descriptions) for member_id in self._actors.members}
         seen = {
@@ -191,9 +196,11 @@ class Reconciler:
             view = self._liveness.across_leaders(view, int(self._ports.clock.now_s() * 1000))
             self._note_disks(view, descriptions)
             member_sites = {
-                member.member_id: self._site_of_member(member, sites, seen, gone) for member in view.members
+                member.member_id: self._site_of_member(member, sites, seen, gone, descriptions)
+                for member in view.members
             }
-            decision = self._decide(view, {**sites, **member_sites}, spread_before_recovery)
+            disks = self._suspects.judge(options, view, descriptions)
+            decision = self._decide(view, {**sites, **member_sites}, disks, spread_before_recovery)
             steps = plan.next_steps(view, seen, promotion_lag_max=lag_max, lost_before=self._lost)
             if not self._change_next(decision, steps, view):
                 break
@@ -206,7 +213,11 @@ class Reconciler:
         return decision.leaving
 
     def _decide(
-        self, view: Membership, sites: Mapping[MemberId, repairs.Site], spread_before_recovery: int
+        self,
+        view: Membership,
+        sites: Mapping[MemberId, repairs.Site],
+        disks: bad_disks.DueDisks,
+        spread_before_recovery: int,
     ) -> repairs.RepairPlan:
         """Asks repairs.py for the next repair. Surveys the nodes first, but only if a node has to be chosen."""
         situation = repairs.Situation(
@@ -218,9 +229,11 @@ class Reconciler:
             requests=self._requests(),
             lost_before=self._lost,
             spread_before_recovery=spread_before_recovery,
+            disks=disks,
+            wall_s=self._ports.clock.wall_s(),
         )
         if repairs.needs_survey(situation):
-            usable = self._usable_nodes({site.address for site in sites.values()})
+            usable = self._usable_nodes({site.address for site in sites.values()}, repairs.bad_machines(situation))
             problems = {node_id: report.problem for node_id, (report, _) in self._reports.items() if report.problem}
             situation = replace(situation, reports=usable, problems=problems)
         return repairs.decide(situation)
@@ -244,7 +257,8 @@ class Reconciler:
         elif steps:  # for example, no node is free for an empty slot: back off
             self.pause_s = min(2 * self.pause_s, self._ports.pace.idle_s)
         else:  # nothing to do, but a learner may be catching up, or a replacement may be due
-            self.pause_s = self._ports.pace.idle_s if is_settled and not self._lost else CATCHING_UP_S
+            is_idle = is_settled and not self._lost and not self._suspects
+            self.pause_s = self._ports.pace.idle_s if is_idle else CATCHING_UP_S
         self._last_index_and_steps = view.index, steps
 
     def learn(self, descriptions: Descriptions) -> Membership | None:
@@ -289,7 +303,11 @@ class Reconciler:
         known = self._is_persistent
         for member in view.members:
             description = descriptions.get(member.member_id)
-            if description is not None and member.directory_id and description["directory_id"] == member.directory_id:
+            if description is None or member.directory_id is None:
+                continue
+            if description["directory_id"] == member.directory_id or bad_disks.fault_of(
+                description, member.directory_id
+            ):
                 # `goes_with` names the container or pod whose end deletes the data; None if the disk outlives them.
                 known[member.member_id] = description["goes_with"] is None
         known = {target: known[source] for source, target in view.moves if source in known} | known
@@ -306,6 +324,7 @@ class Reconciler:
         sites: Mapping[MemberId, repairs.Site],
         seen: Mapping[MemberId, plan.Seen],
         gone: Collection[MemberId],
+        descriptions: Descriptions,
     ) -> repairs.Site:
         """Adds to the site of a slot's peer what the keeper knows about the slot's member."""
         site, peer = sites.get(member.member_id, repairs.Site()), seen.get(member.member_id)
@@ -321,6 +340,7 @@ class Reconciler:
             is_running=has_own_directory and peer is not None and peer.state is PeerState.RUNNING,
             is_gone=member.member_id in gone and not has_own_directory,
             is_persistent=is_persistent,
+            fault=bad_disks.fault_of(descriptions.get(member.member_id), member.directory_id),
         )
 
     def _seen(self, member_id: MemberId, description: PeerDescription | None, site: repairs.Site) -> plan.Seen:
@@ -337,12 +357,13 @@ class Reconciler:
         # plan.py ends it at once if its slot is empty.
         if member_id not in self._actors.peers:
             return plan.Seen(state=None, directory_id=None, for_s=float("inf"), is_past_startup=True, in_the_way=False)
+        has_bad_disk = state is PeerState.STARTING and bad_disks.is_lasting(bad_disks.fault_of(description))
         return plan.Seen(
             state=state,
             directory_id=None if description is None else description["directory_id"],
             for_s=now_s - since_s,
             is_past_startup=member_id in self._answered or member_id not in self._tried_nodes,
-            in_the_way=site.is_draining or self._is_in_the_way(member_id, description),
+            in_the_way=site.is_draining or has_bad_disk or self._is_in_the_way(member_id, description),
         )
 
     def _is_in_the_way(self, member_id: MemberId, description: PeerDescription | None) -> bool:
@@ -370,9 +391,10 @@ class Reconciler:
         now_s, requests = self._ports.clock.now_s(), {**self._node_requests}  # other threads add requests
         return {each: node for each, (node, at_s) in requests.items() if now_s - at_s < NODE_REQUEST_TTL_S}
 
-    def _usable_nodes(self, occupied: Collection[str | None]) -> list[NodeReport]:
-        """Returns the nodes that can run a member. `occupied` holds the addresses of the members' machines."""
-        nodes = [node for node in self._nodes if not node.draining]
+    def _usable_nodes(self, occupied: Collection[str | None], bad: Collection[str]) -> list[NodeReport]:
+        """Returns the nodes that can run a member. `occupied` holds the addresses of the members' machines, and `bad`
+        those of the machines with a bad disk."""
+        nodes = [node for node in self._nodes if not node.draining and node.address not in bad]
         self._reports = {node.node_id: self._reports[node.node_id] for node in nodes if node.node_id in self._reports}
 
         def has_fresh_report(node: RayNode) -> bool:
@@ -416,6 +438,8 @@ class Reconciler:
                 self.report("transfer", f"member {to.member_id} leads, because member {view.leader} is to leave")
                 return True
         if (repair := decision.repair) is not None:
+            if repair.quarantines is not None:
+                self._begin_quarantine(repair.quarantines)
             answer = self._change(repair.change, view)
             if isinstance(answer, ChangeStarted):
                 self.report(repair.kind, repair.reason)
@@ -445,7 +469,7 @@ class Reconciler:
                 if isinstance(step, plan.Fill):
                     self._fill(step.member_id, decision.homes.get(step.member_id), descriptions)
                 elif isinstance(step, plan.End):
-                    self._end(step.member_id, step.why)
+                    self._end(step.member_id, step.why, descriptions)
             except plan.Undecided as wait:
                 assert isinstance(step, plan.Fill), "only a newcomer's node is waited for"
                 self.notes[step.member_id] = str(wait)
@@ -473,7 +497,7 @@ class Reconciler:
             LOG.info("store=%s the leader rejected the change: %s", self._options.group, answer.reason.value)
         return answer
 
-    def _end(self, member_id: MemberId, why: str) -> None:
+    def _end(self, member_id: MemberId, why: str, descriptions: Descriptions) -> None:
         """Kills the member's actors, and forgets what was observed of them."""
         LOG.warning("store=%s member=%s the keeper stops the member's actors: %s", self._options.group, member_id, why)
         state, _ = self._states.pop(member_id, (None, 0.0))
@@ -482,7 +506,7 @@ class Reconciler:
         # A new member that has opened its empty directory has started well, so its node is not to blame.
         if node_id is not None and state is not PeerState.UNINITIALISED:
             self._failures_by_node[node_id] += 1
-        self._actors.end(member_id)
+        self._actors.end(member_id, closes_log=bad_disks.fault_of(descriptions.get(member_id)) is None)
 
     def _why_no_node(self, member_id: MemberId) -> str:
         """Returns the note for an empty slot for which repairs.py has found no node."""
@@ -525,9 +549,10 @@ class Reconciler:
         success."""
         view = self.learn(descriptions)
         member = None if view is None or not view.committed else view.member(found.member_id)
-        if member is None or member.directory_id is not None:
+        if view is None or member is None or member.directory_id is not None:
             return False
-        new_path = self._ports.nodes.quarantine(node, found)
+        was_bad = Annotations.decode(view.annotations).disk_repairs.is_retired(found.directory_id)
+        new_path = self._ports.nodes.quarantine(node, found, permanently=was_bad)
         LOG.warning(
             "store=%s member=%s the member's old data directory is quarantined at %s: delete it if you do not need it",
             self._options.group,
@@ -535,3 +560,11 @@ class Reconciler:
             new_path,
         )
         return new_path is not None
+
+    def _begin_quarantine(self, disk: BadDisk) -> None:
+        """Has a bad directory renamed, whose removal is committed. Does not wait for its disk."""
+        if disk != self._quarantined:
+            self._quarantined = disk
+            for node in self._nodes:
+                if node.address == disk.address and not node.draining:
+                    self._ports.nodes.begin_quarantine(node, disk)

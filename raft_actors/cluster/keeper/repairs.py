@@ -19,6 +19,7 @@ doomed, and have answered the leader within the last second. The repairs are, mo
     drains will take the majority within 10 s          remove doomed voters (*shrink*)
     a move is no longer needed, or has no node         remove the target
     a voter is draining, and a successor has a node    begin a move
+    a voter's disk is bad (bad_disks.py)               begin a move if the voter runs; else empty the slot
     a learner is doomed, or a voter is lost            empty the slot
     members share a machine, and a machine is free     begin a move, to restore the spread
 
@@ -34,7 +35,9 @@ The rules here protect against the *next* failure:
 - Members come to share a machine only if a drain would otherwise take the majority. Before its first repair, the keeper
   records in the log over how many machines the members are spread, and it restores that spread when it can.
 - In a group without an archive, no member moves from a persistent disk to a disk that is lost with its container.
-- A group with a `placement` moves no member, and replaces a member only after an explicit `replace_after_s`.
+- A group with a `placement` moves no member, and replaces a silent one only after an explicit `replace_after_s`.
+- A member with a bad disk is replaced on a machine without a member, or, if only its data is damaged, on its own. The
+  log counts each such repair before it begins, and names the bad disk until the repair has ended.
 """
 
 from __future__ import annotations
@@ -46,14 +49,15 @@ from itertools import chain, count
 from typing import Final, Literal, TypeAlias
 
 from raft_actors.cluster import placement
-from raft_actors.cluster.annotations import Annotations
-from raft_actors.cluster.keeper import plan
+from raft_actors.cluster.annotations import Annotations, BadDisk, DiskRepairs
+from raft_actors.cluster.keeper import bad_disks, plan
 from raft_actors.cluster.nodes import NodeReport, RayNode
 from raft_actors.cluster.options import DYNAMIC_SETTINGS, GroupOptions
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Move
 from raft_actors.core.events import BeginMove, Change, RemoveMember, RemoveSlot
 from raft_actors.core.types import DirectoryId, MemberId
+from raft_actors.peer.disk_faults import DiskFault
 from raft_actors.peer.membership import Membership, MemberView
 
 GRACE_S: Final = 30.0
@@ -69,6 +73,8 @@ pod's whole notice, so a deleted pod ends without delay."""
 FAILURES_MAX: Final = 3
 """The keeper does not spread the members onto a node on which this many new members have failed to start."""
 EPHEMERAL: Final = "its disk is lost with its container, and the store has no archive"
+BAD_DISK: Final = "a member's disk there is stuck or failing"
+NO_SPACE: Final = "its disk has no space for a second data directory"
 
 RepairKind: TypeAlias = Literal[
     "move", "finish_move", "cancel_move", "replace", "shrink", "spread", "transfer", "record", "evacuate", "restart"
@@ -91,6 +97,8 @@ class Site:
     """Whether the member's node is dead, and the member's directory is on no live node."""
     is_persistent: bool | None = None
     """Whether the member's disk outlives its container; None if the member has never answered this keeper."""
+    fault: DiskFault | None = None
+    """What the member has reported about its disk in this check."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -117,6 +125,9 @@ class Situation:
     spread_before_recovery: int = 0
     """The spread that the group had before it lost its majority and was recovered; 0 if it was not recovered. It is
     passed here because a recovery begins a new log, which has no `target_spread`."""
+    disks: bad_disks.DueDisks = field(default_factory=bad_disks.DueDisks)
+    wall_s: float = 0.0
+    """Seconds since 1970."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +137,8 @@ class Repair:
     kind: RepairKind
     change: Change
     reason: str
+    quarantines: BadDisk | None = None
+    """A removed directory to quarantine before the change."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,6 +178,14 @@ def needs_survey(situation: Situation) -> bool:
     return _Planner(situation).needs_nodes()
 
 
+def bad_machines(situation: Situation) -> set[str]:
+    """Returns the addresses of the machines with a stuck or failing disk. A survey there might hang."""
+    sites = situation.sites.values()
+    addresses = {site.address for site in sites if site.address and site.fault and site.fault.kind != "damaged"}
+    disk = Annotations.decode(situation.view.annotations).disk_repairs.current
+    return addresses if disk is None or disk.is_usable else {*addresses, disk.address}
+
+
 class _Planner:
     """Builds the result of one call of `decide`. The head of the file defines the words for the members' conditions."""
 
@@ -183,6 +204,10 @@ class _Planner:
         self._answering = [member for member in self._voters if self._answers(member)]
         self._staying = [member for member in self._answering if not self._is_doomed(member.member_id)]
         self._lost = self._find_lost()
+        self._bad_disk = self._annotations.disk_repairs.current
+        """The member that a disk repair is replacing, according to the log."""
+        self._is_settled = len(self._voters) == len(self._members) and not self._targets
+        self._due = self._find_due_disks()
         self._homes: dict[MemberId, RayNode] = {}
         """The nodes chosen so far: for empty slots, and for the successors of voters whose move has not begun."""
 
@@ -190,7 +215,7 @@ class _Planner:
         if next(self._shrink(), None) is not None:  # a survey may take longer than the drain
             return False
         is_crowded = (self._spread() < self._target_spread() or self._lacks_a_machine()) and self._has_free_machine()
-        return bool(self._unfilled() or self._lost or self._unmoved() or is_crowded)
+        return bool(self._unfilled() or self._lost or self._unmoved() or self._due or is_crowded)
 
     def decision(self) -> RepairPlan:
         self._choose_homes()
@@ -215,7 +240,8 @@ class _Planner:
     def _repairs(self) -> Iterator[Repair]:
         """Yields every repair that is possible now. The caller takes only the first."""
         yield from self._finish_moves()
-        for repair in chain(self._shrink(), self._cancel_moves(), self._move_off_draining_nodes(), self._replace()):
+        urgent = chain(self._shrink(), self._cancel_moves(), self._move_off_draining_nodes())
+        for repair in chain(urgent, self._repair_disks(), self._replace()):
             if self._annotations.target_spread == 0:  # record the spread before the first repair can reduce it
                 yield self._record(f"the members are spread over {self._spread()} machines", self._spread())
             yield repair
@@ -270,6 +296,36 @@ class _Planner:
             if source in self._homes:
                 yield self._move("move", source, f"Ray is draining its node {self._site(source).address}")
 
+    def _repair_disks(self) -> Iterator[Repair]:
+        """Ends the log's disk repair once it is done. Counts the next one in the log, and then begins it."""
+        if (disk := self._bad_disk) is not None and self._is_settled:
+            is_removed = not self._is_listed(disk)
+            # The old process must be gone, or it would restart and create a new directory in place of its own.
+            has_ended = disk.member_id in self._members or disk.member_id not in self._situation.sites
+            if has_ended if is_removed else self._has_recovered(disk.member_id):
+                what = "is replaced" if is_removed else "stays, because its disk has recovered"
+                repairs = replace(self._annotations.disk_repairs, current=None)
+                repair = self._record_disks(f"member {disk.member_id} {what}", repairs)
+                yield replace(repair, quarantines=disk if is_removed else None)
+            if is_removed:  # the next repair would take its place in the log, and nobody would quarantine it
+                return
+        for disk in self._due:
+            if self._disk_home(disk) is None:
+                continue
+            member_id, site = disk.member_id, self._site(disk.member_id)
+            why = f"its disk on {disk.address} is {site.fault and site.fault.kind}"
+            if self._bad_disk is None or self._bad_disk.directory_id != disk.directory_id:
+                repairs = self._annotations.disk_repairs.with_repair(disk, self._situation.wall_s)
+                yield self._record_disks(f"member {member_id} is to be replaced, because {why}", repairs)
+            elif site.is_running:
+                yield self._move("move", member_id, why)
+            else:
+                yield from self._removal("replace", self._members[member_id], why, keep_slot=True)
+
+    def _record_disks(self, reason: str, repairs: DiskRepairs) -> Repair:
+        change = replace(self._annotations, disk_repairs=repairs).as_change()
+        return Repair("record", change, f"the log records that {reason}")
+
     def _replace(self) -> Iterator[Repair]:
         """Empties the slot of a doomed learner or a lost voter. A later step fills the slot on another node."""
         for member in self._view.members:
@@ -289,7 +345,7 @@ class _Planner:
 
     def _restore_spread(self) -> Iterator[Repair]:
         """Once all members are staying voters, moves members off shared machines until the target spread is reached."""
-        if len(self._staying) < len(self._view.members) or self._view.moves:
+        if len(self._staying) < len(self._view.members) or self._view.moves or self._bad_disk:
             return
         if not self._annotations.target_spread:
             # Recorded only now, because the recovered group must first become whole, if necessary on one machine.
@@ -333,13 +389,14 @@ class _Planner:
     # -- leadership, and leaving a draining node ----------------------------------------------------------------------
 
     def _next_leader(self, repair: Repair | None) -> MemberView | None:
-        """Returns the voter that should take over, if the leader is draining or `repair` removes the leader."""
+        """Returns the voter that should take over, if the leader drains, has a bad disk, or is to be removed."""
         leader = self._members.get(self._view.leader)
         is_draining = self._may_move and leader in self._draining
-        if not is_draining and (repair is None or not self._removes_leader(repair)):
+        must_go = is_draining or self._situation.disks.is_leader_bad
+        if not must_go and (repair is None or not self._removes_leader(repair)):
             return None
         others = [member for member in self._answering if member is not leader]
-        candidates = [member for member in others if member in self._staying]
+        candidates = [each for each in others if each in self._staying and self._site(each.member_id).fault is None]
         if not candidates and repair is not None and self._removes_leader(repair):
             candidates = others
         return min(candidates, key=lambda member: member.lag or 0, default=None)
@@ -387,7 +444,23 @@ class _Planner:
         """Returns the node for the member that will take over from `source`, or None if no node fits."""
         if self._is_doomed(source):
             return self._best_node(source, self._suitable(source), may_share=self._would_lose_majority())
+        if (disk := self._bad_disk_of(source)) is not None:
+            return self._disk_home(disk)
         return self._spread_home(source)
+
+    def _disk_home(self, disk: BadDisk) -> RayNode | None:
+        """Returns the node for the replacement of a member with a bad disk: on a machine without a member, or else on
+        its own machine if the disk is usable and has space. None if there is no such node."""
+        member_id, failures = disk.member_id, self._situation.failures
+        working = [each for each in self._situation.reports if failures.get(each.node.node_id, 0) < FAILURES_MAX]
+        allowed = [each for each in working if placement.allows(self._options.placement, member_id, each.node)]
+        elsewhere = [
+            each for each in self._suitable(member_id) if each in allowed and each.node.address != disk.address
+        ]
+        own = [each for each in working if disk.is_usable and _has_space_for(disk, each)]
+        others = self._occupied(without=member_id)
+        free_node = self._best_node(member_id, elsewhere, may_share=False, occupied=others)
+        return free_node or self._best_node(member_id, own, may_share=True, occupied=others)
 
     def _spread_home(self, source: MemberId) -> RayNode | None:
         """Returns a node on a free machine for a member that moves only to restore the spread, or None."""
@@ -405,6 +478,11 @@ class _Planner:
         """
         if member_id in self._situation.requests or not self._annotations.target_spread:
             return self._best_node(member_id, self._situation.reports, may_share=True)
+        if (disk := self._bad_disk_of(member_id)) is not None:
+            # The node may have died since the slot was emptied. If the members shared machines, none will be asked for.
+            node = self._disk_home(disk)
+            if node is not None or not self._may_move or self._lacks_a_machine():
+                return node
         return self._replacement_home(member_id, self._target_spread())
 
     def _can_replace(self, member: MemberView) -> bool:
@@ -489,25 +567,33 @@ class _Planner:
         """Returns the machines that keep a member or are getting one. A member's id stands for an unknown machine."""
         failures = self._situation.failures
         members = (member.member_id for member in self._view.members if not self._needs_machine(member))
-        chosen = (node.address for node in self._occupied() if failures.get(node.node_id, 0) < FAILURES_MAX)
+        occupied = self._occupied(without=next((disk.member_id for disk in self._due), None))
+        chosen = (node.address for node in occupied if failures.get(node.node_id, 0) < FAILURES_MAX)
         return {*(self._site(member_id).address or member_id for member_id in members), *chosen}
 
     def _needs_machine(self, member: MemberView) -> bool:
-        """Whether this slot is empty, or its member is doomed and can soon be moved or replaced.
+        """Whether this slot is empty, or its member is doomed or has a bad disk, and can soon be moved or replaced.
 
         A machine that came long before a replacement is due would be idle, and the autoscaler would remove it. So with
         `replace_after_s=600`, a gone member needs a machine only after 570 s of silence. By default it does at once.
         """
         is_due_soon = (member.silent_ms or 0) / 1000 + GRACE_S >= (self._options.replace_after_s or 0)
         can_go = is_due_soon or member.member_id in self._unmoved()
-        return member.directory_id is None or (self._is_doomed(member.member_id) and can_go)
+        has_bad_disk = any(disk.member_id == member.member_id for disk in self._due)
+        return member.directory_id is None or has_bad_disk or (self._is_doomed(member.member_id) and can_go)
 
     def _why_unfit(self, node: RayNode) -> str | None:
         """Returns why no member that needs a machine can go to this free node. None also if it was not surveyed."""
         if self._situation.failures.get(node.node_id, 0) >= FAILURES_MAX:
             return "new members have failed to start there"
+        if node.address in bad_machines(self._situation):
+            return BAD_DISK
+        reports = [each for each in self._situation.reports if each.node == node]
+        for disk in filter(None, (*self._due, self._bad_disk)):
+            if node.address == disk.address and not all(_has_space_for(disk, each) for each in reports):
+                return NO_SPACE
         homeless = [member.member_id for member in self._view.members if self._needs_machine(member)]
-        is_ephemeral = any(each.node == node and each.ephemeral_scope for each in self._situation.reports)
+        is_ephemeral = any(each.ephemeral_scope for each in reports)
         # If no member is homeless, the machine is wanted for the spread, so for a member that shares its machine.
         if is_ephemeral and all(map(self._needs_disk, homeless or filter(self._shares_its_machine, self._members))):
             return EPHEMERAL
@@ -544,6 +630,33 @@ class _Planner:
             return lost
         return [member for member in lost if self._may_move and self._is_doomed(member.member_id)]
 
+    def _find_due_disks(self) -> list[BadDisk]:
+        """Returns the voters to replace for their disks: one at a time, while no other member joins."""
+        due = []
+        for member in self._voters if self._is_settled else ():
+            site = self._site(member.member_id)
+            is_due = member.member_id in self._situation.disks.due and not self._is_doomed(member.member_id)
+            if is_due and member.directory_id and site.address and site.fault:
+                due.append(BadDisk(member.member_id, member.directory_id, site.address, site.fault.kind == "damaged"))
+        return due
+
+    def _bad_disk_of(self, member_id: MemberId) -> BadDisk | None:
+        """Returns the log's bad disk if this slot holds its directory, or is empty in its place."""
+        disk = self._bad_disk
+        is_its_slot = disk is not None and disk.member_id == member_id
+        return (
+            disk
+            if disk and is_its_slot and self._members[member_id].directory_id in (None, disk.directory_id)
+            else None
+        )
+
+    def _is_listed(self, disk: BadDisk) -> bool:
+        return any(member.directory_id == disk.directory_id for member in self._view.members)
+
+    def _has_recovered(self, member_id: MemberId) -> bool:
+        site = self._site(member_id)
+        return site.is_running and site.fault is None and self._members[member_id] in self._answering
+
     def _unfilled(self) -> list[MemberId]:
         """Returns the empty slots for which no new member is being started on a node that stays."""
         empty = (member.member_id for member in self._view.members if member.directory_id is None)
@@ -566,8 +679,9 @@ class _Planner:
         return self._members[target].directory_id is not None or self._is_placed(target)
 
     def _is_still_wanted(self, move: Move) -> bool:
-        is_needed = self._is_doomed(move.source) or self._shares_its_machine(move.source)
-        return is_needed and self._has_successor(move.source)
+        source = move.source
+        has_reason = not self._has_recovered(source) if self._bad_disk_of(source) else self._shares_its_machine(source)
+        return (self._is_doomed(source) or has_reason) and self._has_successor(source)
 
     def _has_staying_majority(self) -> bool:
         return len(self._staying) >= majority(len(self._voters))
@@ -606,3 +720,9 @@ class _Planner:
 
     def _target_spread(self) -> int:
         return min(self._annotations.target_spread, self._view.size)
+
+
+def _has_space_for(disk: BadDisk, report: NodeReport) -> bool:
+    """Whether this is the bad directory's machine, and a new directory fits beside the bad one."""
+    old = (each for each in report.found if each.directory_id == disk.directory_id)
+    return report.node.address == disk.address and all(each.fits_twice for each in old)

@@ -17,7 +17,7 @@ from raft_actors.cluster.compatibility import judge_version
 from raft_actors.cluster.keeper import admission, first_members, plan, recovery
 from raft_actors.cluster.keeper.context import KeeperContext
 from raft_actors.cluster.keeper.state import Answers, GenerationState
-from raft_actors.cluster.nodes import NodeReport
+from raft_actors.cluster.nodes import NO_ANSWER, NodeReport
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import Held
 from raft_actors.errors import ConfigError, RaftActorsError
@@ -105,7 +105,8 @@ def _admit(context: KeeperContext, reports: Sequence[NodeReport], restored: Grou
     if options.must_exist and restored is None:
         context.reject(admission.nothing_to_resume(options, reports))
     nodes = admission.first_nodes(restored or options, reports)
-    if unfit := context.ports.nodes.preflight(list(nodes.values())):
+    checked = context.ports.nodes.preflight(list(nodes.values()))
+    if unfit := {address: why for address, why in checked.items() if why != NO_ANSWER}:  # a busy node rejects no start
         context.reject(admission.unfit_nodes(options.group, nodes, unfit))
     return True
 

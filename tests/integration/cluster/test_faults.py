@@ -486,15 +486,16 @@ def test_a_full_object_store_only_delays_a_snapshot_transfer(injector: Faults, c
 
 
 @pytest.mark.long
-def test_a_member_with_a_damaged_log_or_a_wiped_disk_does_not_rejoin(store: kv.Client) -> None:
+def test_a_damaged_member_is_replaced_and_a_wiped_one_does_not_rejoin(store: kv.Client, module_data_dir: str) -> None:
     """Must be the last test on the shared group, because the wiped member does not come back."""
     for number in range(20):
         store.put(f"k{number}", "x" * 100, timeout_s=PATIENT_S)
     injector = faults.connect(NAME)
+    damaged_id = eventually(lambda: row_of(NAME, 0).directory_id)
     where = injector.damage(0)
-    # Earlier tests have killed this peer too, so for a moment it may be shown as failed because it keeps exiting.
-    eventually(lambda: (row := kv.status(NAME).members[0]).state == "failed" and where.split()[0] in (row.error or ""))
-    kv.membership(NAME).replace(0)
+    eventually(lambda: (slot := kv.membership(NAME).list()[0]).is_ == "voter" and slot.directory_id != damaged_id)
+    (stopped,) = Path(module_data_dir, NAME).glob("0.aside-*/STOPPED")
+    assert where.split()[0] in stopped.read_text()
     injector.wipe(1)
     eventually(lambda: row_of(NAME, 1).state != "running")
     assert store.get("k7", timeout_s=PATIENT_S) == "x" * 100

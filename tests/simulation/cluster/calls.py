@@ -18,8 +18,8 @@ def _calls(**methods: str) -> frozenset[str]:
 
 
 CHANGING: Final = _calls(
-    actors="create end send_genesis ask evacuate",
-    nodes="preflight quarantine request request_machine cancel",
+    actors="create end send_genesis ask evacuate renew_snapshot",
+    nodes="preflight quarantine begin_quarantine request request_machine cancel",
     records="write_start write_recovery write_cluster write_settings write_rollbacks",
     restorers="create kill begin ask begin_probe",
 )
@@ -61,8 +61,8 @@ CRASHED_IN_RECOVERIES: Final = _calls(
     restorers="create kill begin",
 )
 CRASHED_IN_REPAIRS: Final = _calls(
-    actors="create end ask evacuate",
-    nodes="preflight quarantine request request_machine cancel",
+    actors="create end ask evacuate renew_snapshot",
+    nodes="preflight quarantine begin_quarantine request request_machine cancel",
     restorers="begin_probe",
 )
 """The calls before which each simulation's test must have crashed the keeper. Together they are all of `CHANGING`."""

@@ -16,11 +16,20 @@ from ray.exceptions import GetTimeoutError, RayActorError, RayError
 
 from raft_actors.cluster import placement
 from raft_actors.cluster.actors import CHANGE_TIMEOUT_S, DESCRIBE_TIMEOUT_S, KILL_TIMEOUT_S
+from raft_actors.cluster.annotations import BadDisk
 from raft_actors.cluster.keeper.ports import KeeperPorts
 from raft_actors.cluster.keeper.records import KeeperRecords
 from raft_actors.cluster.keeper.state import KeeperState
 from raft_actors.cluster.keeper.supervisor import Supervisor
-from raft_actors.cluster.nodes import NOT_READ, PROBE_TIMEOUT_S, ActorState, FoundDirectory, NodeReport, RayNode
+from raft_actors.cluster.nodes import (
+    NO_ANSWER,
+    NOT_READ,
+    PROBE_TIMEOUT_S,
+    ActorState,
+    FoundDirectory,
+    NodeReport,
+    RayNode,
+)
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import Held
 from raft_actors.cluster.restore.ports import SESSION
@@ -143,6 +152,11 @@ class SimulatedRecordStore(_Port):
 
 
 class SimulatedNodes(_Port):
+    def __init__(self, keeper: SimulatedKeeper) -> None:
+        super().__init__(keeper)
+        self._overdue: set[Machine] = set()
+        """The machines on which a test write still hangs."""
+
     def live(self) -> list[RayNode]:
         self._at("nodes listed")
         return self._ray.nodes()
@@ -167,7 +181,13 @@ class SimulatedNodes(_Port):
         self._ray.autoscaler.cancel(request)
 
     def preflight(self, nodes: Sequence[RayNode]) -> dict[str, str]:
-        return {}
+        self._at("preflight", nodes)
+        bad = [each for each in map(self._ray.machine_of, nodes) if each and each.disk_fault]
+        self._overdue = {each for each in self._overdue if each.disk_fault == "stuck"}
+        if stuck := {each for each in bad if each.disk_fault == "stuck"} - self._overdue:
+            self._overdue |= stuck
+            sleep(PROBE_TIMEOUT_S)
+        return {each.address: NO_ANSWER if each in self._overdue else "EIO" for each in bad}
 
     def survey(self, nodes: Sequence[RayNode]) -> list[NodeReport]:
         def report(node: RayNode, machine: Machine | None) -> NodeReport:
@@ -190,11 +210,17 @@ class SimulatedNodes(_Port):
         return [each for each in answers if isinstance(each, bytes)]
 
     def quarantine(self, node: RayNode, found: FoundDirectory, *, permanently: bool = False) -> str | None:
-        self._at("quarantine", node, found)
+        self._at("quarantine", node, found, permanently)
         (machine,) = self._reach([node], PROBE_TIMEOUT_S)
-        if machine is None:
+        if machine is None or machine.disk_fault:
             raise GetTimeoutError(f"node {node.address} did not answer")
         return self._ray.workload.quarantine(machine, found, permanently)
+
+    def begin_quarantine(self, node: RayNode, disk: BadDisk) -> None:
+        found = FoundDirectory(member_id=disk.member_id, directory_id=disk.directory_id, empty=False, path="")
+        self._at("quarantine", node, found, True)
+        if (machine := self._ray.machine_of(node)) and machine.answers and not machine.disk_fault:
+            self._ray.after(CALL_S, self._ray.workload.quarantine, machine, found, True)
 
     def _read(self, held: Sequence[Held], read: Callable[..., Any], timeout_s: float) -> list[Any]:
         machines = self._reach([node for node, _ in held], timeout_s)
@@ -268,13 +294,15 @@ class SimulatedActors(_Port):
         self.handles[member_id] = self._ray.create_actor(member_id, pin, self.archive)
         self._at("created", member_id)
 
-    def end(self, member_id: MemberId) -> None:
+    def end(self, member_id: MemberId, *, closes_log: bool = True) -> None:
         if (actor := self.handles.get(member_id)) is not None:
             self._at("end", member_id)
+            if closes_log:
+                self._at("close", actor)
             if self._misplaced.pop(member_id, None) is None:
                 actor.has_server = False
                 self._at("server ended")
-                self._ray.changes.wait_for(lambda: actor.answers, KILL_TIMEOUT_S)
+                self._ray.changes.wait_for(lambda: actor.answers or not closes_log, KILL_TIMEOUT_S)
             self._ray.kill_actor(self.handles.pop(member_id))
             self._at("ended")
 
@@ -304,6 +332,10 @@ class SimulatedActors(_Port):
         self._at("bootstrap", member_id)
         actor = self.handles[member_id]
         return actor.peer.bootstrap(record) if actor.peer and actor.answers else None
+
+    def renew_snapshot(self, member_id: MemberId, after: int) -> bool:
+        actor = self.peers.get(member_id)
+        return bool(actor and actor.peer and actor.answers and actor.peer.renew_snapshot(after))
 
     def has_quorum(self) -> bool:
         return SimulatedActors.membership(self, self.members) is not None

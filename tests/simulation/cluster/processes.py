@@ -192,7 +192,7 @@ class VirtualClock:
     event, lock, sleep = Event, Lock, staticmethod(sleep)
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.now_s = loop.time
+        self.now_s = self.wall_s = loop.time
 
     def start_thread(self, name: str, function: Callable[[], object]) -> None:
         current_process().start_thread(function)

@@ -69,6 +69,10 @@ class Machine:
     has_gpu: bool = False
     is_broken: bool = False
     """Whether every member fails to start here, although the node's probe finds no problem."""
+    disk_fault: Literal["stuck", "failing"] | None = None
+    """Whether every write to the disk hangs, or fails with EIO."""
+    disk_fault_s: tuple[float, float] = (math.inf, -math.inf)
+    """When the last such fault began and ended."""
     address: str = ""
     node: RayNode | None = None
     """The node as Ray lists it; None once Ray has declared it dead."""

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from raft_actors.cluster import placement
+from raft_actors.cluster.descriptions import Descriptions
 from raft_actors.cluster.nodes import RayNode
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.events import AddMember, BeginMove, Change, Promote, RemoveMember
@@ -39,6 +40,8 @@ class Checks:
         """When the current check began, and when it last listed the nodes."""
         self.log = world.group.in_force
         """The configuration that the keeper has last been given."""
+        self.leader: Directory
+        """The member that has given it."""
         self.described: set[Directory] = set()
         self._probes: Counter[str] = Counter()
 
@@ -56,7 +59,10 @@ class Checks:
                 require(self._world.options.placement is None, "a member with a placement moves")
                 directory = self._directory(before.find(source))
                 shares = sum(self._directory(member).machine is directory.machine for member in before.voters()) > 1
-                require(self._is_doomed(directory) or shares, f"member {source} moves without a reason")
+                has_reason = (
+                    self._is_doomed(directory) or shares or self._is_replaced_for_its_disk(directory, moves=True)
+                )
+                require(has_reason, f"member {source} moves without a reason")
             case AddMember(member=member):
                 self._before_adding(self._directory(member))
             case Promote(directory_id=directory_id):
@@ -93,6 +99,8 @@ class Checks:
             )
             return
         if after_s is not None and self._silent_s(directory) >= after_s:
+            return
+        if move is None and self._is_replaced_for_its_disk(directory, moves=False):
             return
         require(options.placement is None, f"{name} has a placement, and is removed")
         require(self._is_doomed(directory), f"{name} is removed, although its node is neither draining nor dead")
@@ -159,10 +167,11 @@ class Checks:
         is_voter = directory and self._world.group.in_force.configuration.is_voter(directory.directory_id)
         require(not is_voter, "the keeper stops a voter")
 
-    def before_quarantine(self, directory: Directory) -> None:
+    def before_quarantine(self, directory: Directory, *, permanently: bool) -> None:
         self._world.counts["quarantine"] += 1
         for log in (self._world.group.committed, self._world.group.in_force):
             require(not log.configuration.is_voter(directory.directory_id), "a voter's directory is quarantined")
+        require(permanently or not directory.is_retired, "a later replacement would delete a bad disk's directory")
 
     def before_probing(self, nodes: Sequence[RayNode]) -> None:
         used = {actor.machine for actor in self._ray.actors.values()}
@@ -171,6 +180,20 @@ class Checks:
             if machine and machine.answers and not machine.is_draining and machine not in used and not machine.disk:
                 self._probes[node.node_id] += 1
                 require(self._probes[node.node_id] <= PROBES_MAX, f"probes keep the free node {node.address} busy")
+
+    # -- bad disks, which only the worlds of bad_disks.py have ---------------------------------------------------------
+
+    def after_describing(self, descriptions: Descriptions) -> None:
+        """Called with the peers' answers in each check."""
+
+    def before_using_disks(self, machines: Iterable[Machine | None]) -> None:
+        """Called before a test write on these machines."""
+
+    def before_closing(self, actor: Actor) -> None:
+        """Called before the keeper waits for this peer to close its log."""
+
+    def _is_replaced_for_its_disk(self, directory: Directory, *, moves: bool) -> bool:
+        return False
 
     # -- facts --------------------------------------------------------------------------------------------------------
 

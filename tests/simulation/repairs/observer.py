@@ -15,9 +15,9 @@ if TYPE_CHECKING:
 
 
 class RepairObserver(ModelObserver):
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, checks: Checks) -> None:
         super().__init__(world)
-        self._checks = Checks(world)
+        self._checks = checks
 
     def around_call(self, call: str, arguments: Sequence[Any], execute: Callable[[], Any]) -> Any:
         state = self.keeper.state
@@ -43,8 +43,9 @@ class RepairObserver(ModelObserver):
             case "described", descriptions:
                 ids = (each["directory_id"] for each in descriptions.values() if each and each["directory_id"])
                 checks.described.update(world.model.directories[each] for each in ids)
+                checks.after_describing(descriptions)
             case "viewed", leader:
-                checks.log = leader.directory.group.in_force
+                checks.log, checks.leader = leader.directory.group.in_force, leader.directory
             case _:
                 pass
 
@@ -64,8 +65,12 @@ class RepairObserver(ModelObserver):
                 world.trace(f"keeper: ends member {member_id}")
                 if is_current and (actor := self.keeper.actors.handles[member_id]) not in world.old_actors:
                     checks.before_ending(actor)
-            case "quarantine", _, found if self.is_reconciling:
-                checks.before_quarantine(world.model.directories[found.directory_id])
+            case "quarantine", _, found, permanently if self.is_reconciling:
+                checks.before_quarantine(world.model.directories[found.directory_id], permanently=permanently)
+            case "preflight", nodes if self.is_reconciling:
+                checks.before_using_disks(map(world.ray.machine_of, nodes))
+            case "close", actor if self.is_reconciling:
+                checks.before_closing(actor)
             case "ask", ChangeRequested(made_for=made_for, change=change):
                 checks.before_change(made_for, change)
             case _:

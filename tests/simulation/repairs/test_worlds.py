@@ -8,6 +8,7 @@ from typing import get_args
 from raft_actors.cluster.keeper.repairs import RepairKind
 from tests.simulation.cluster import calls
 from tests.simulation.cluster.model.world import calls_crashed_before
+from tests.simulation.repairs.bad_disks import BadDiskWorld
 from tests.simulation.repairs.world import World
 
 MUST_BE_SEEN = {
@@ -36,6 +37,7 @@ def test_the_keeper_may_crash_before_every_change_of_a_repair() -> None:
     counts += World.crash_everywhere(11, drains_with_archive=True) + World.crash_everywhere(
         132, drains_with_archive=True
     )
+    counts += BadDiskWorld.crash_everywhere(32)
     assert {*calls.CRASHED_IN_REPAIRS, "server ended", "peer left"} - calls_crashed_before(counts) == set()
 
 

@@ -26,6 +26,7 @@ from tests.simulation.cluster.ports import SimulatedKeeper
 from tests.simulation.cluster.processes import sleep
 from tests.simulation.cluster.ray import Machine
 from tests.simulation.cluster.simulation import require
+from tests.simulation.repairs.checks import Checks
 from tests.simulation.repairs.observer import RepairObserver
 from tests.unit.cluster.options import options_of
 
@@ -41,6 +42,10 @@ MOMENTS = {
 
 class World(ModelWorld):
     """`drains_with_archive`: the group has an archive, and the first incident drains a member's node."""
+
+    checks = Checks
+    rounds: int | None = None
+    """How often incidents begin; by default once or twice."""
 
     def __init__(self, seed: int, crash_at: int | None = None, *, drains_with_archive: bool = False) -> None:
         super().__init__(seed, crash_at)
@@ -91,7 +96,8 @@ class World(ModelWorld):
     def __repr__(self) -> str:
         options = self.options
         return (
-            f"World({self.seed}, crash_at={self.crash_at}, drains_with_archive={self._drains_with_archive}): "
+            f"{type(self).__name__}({self.seed}, crash_at={self.crash_at}, "
+            f"drains_with_archive={self._drains_with_archive}): "
             f"archive={options.archive is not None} "
             f"replace_after_s={options.replace_after_s} recover_after_s={options.recover_after_s}"
         )
@@ -115,7 +121,7 @@ class World(ModelWorld):
     def script(self) -> None:
         self.ray.create_keeper(self.options)
         self.wait(4.0)
-        for _ in range(self.rng.choice((1, 1, 2))):
+        for _ in range(self.rounds or self.rng.choice((1, 1, 2))):
             self._begin_incidents()
             if not self._heal():
                 self.counts["the majority is lost"] += 1
@@ -128,7 +134,7 @@ class World(ModelWorld):
     # -- the keeper ---------------------------------------------------------------------------------------------------
 
     def new_observer(self) -> RepairObserver:
-        self._observers.append(RepairObserver(self))
+        self._observers.append(RepairObserver(self, self.checks(self)))
         return self._observers[-1]
 
     def disturb(self, keeper: SimulatedKeeper, moment: str) -> None:
@@ -274,6 +280,9 @@ class World(ModelWorld):
             if not each.exists and self.group.is_confirmed:
                 self.has_user_changes |= self._ask_as_user(RemoveMember(directory_id=each.directory_id, keep_slot=True))
 
+    def _intervene(self) -> None:
+        """Does whatever else needs a person, every few seconds until the group is whole."""
+
     # -- after the incidents ------------------------------------------------------------------------------------------
 
     def _heal(self) -> bool:
@@ -297,6 +306,7 @@ class World(ModelWorld):
                 ray.changed()
             if waits_for_disks:
                 self._replace_by_hand()
+            self._intervene()
             if not self._has_disks():
                 if self.options.archive is None or self.options.placement is not None:
                     return False
@@ -313,6 +323,7 @@ class World(ModelWorld):
         is_persistent = any(each.is_persistent for each in self.ray.machines)
         used = self._machines()
         free = [e for e in self.ray.listed if e not in used and not e.is_broken and e.is_persistent == is_persistent]
+        free = [each for each in free if each.disk_fault is None]
         healthy = {each.machine for each in self._members() if self._is_at_home(each)}
         for _ in range(len(self.group.in_force.configuration.slots()) - len(healthy) - len(free)):
             self._add_machine(is_persistent=is_persistent)
@@ -365,8 +376,11 @@ class World(ModelWorld):
     def _machines(self) -> list[Machine]:
         return list(dict.fromkeys(each.machine for each in self._members()))
 
+    def _is_at_home(self, directory: Directory) -> bool:
+        return self._is_on_lasting_node(directory)
+
     @staticmethod
-    def _is_at_home(directory: Directory) -> bool:
+    def _is_on_lasting_node(directory: Directory) -> bool:
         """Whether the directory is on a node that Ray lists and does not drain."""
         machine = directory.machine
         return machine.node is not None and not machine.node.draining and directory.exists
@@ -384,7 +398,7 @@ class World(ModelWorld):
             else:
                 self.first_loss_s = min(self.first_loss_s, now_s)
         for directory in group.directories.values():
-            if not self._is_at_home(directory):
+            if not self._is_on_lasting_node(directory):
                 directory.doomed_until_s = math.inf
                 if directory.machine.is_draining:
                     self.deadlines_s[directory] = directory.machine.drain_s[1]

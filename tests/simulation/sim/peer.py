@@ -160,12 +160,13 @@ class TimedPeer(PeerProcess, Process):
         return took_us
 
     def read_slice(self, request: SliceRequest) -> Found | None:
-        """A file that cannot be read any more ends the process, once the request has been answered."""
+        """A file that cannot be read any more is renewed, or ends the process once the request is answered."""
         try:
             return super().read_slice(request)
         except (SnapshotDamaged, OSError) as damage:
             self.world.log_event(self.name, str(damage))
-            self._timeline.after(0, self, self.member.disk_failed)
+            if not self.engine.snapshot_unreadable(request.index, str(damage)):
+                self._timeline.after(0, self, self.member.disk_failed)
             return None
 
     def save_ended(self, number: int, answer: SaveAnswer) -> None:

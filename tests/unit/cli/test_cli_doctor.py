@@ -7,7 +7,10 @@ from typing import Any
 
 import pytest
 
+from raft_actors.cluster.annotations import Annotations, DiskRepairs
+from raft_actors.cluster.caller.status import status_of
 from raft_actors.cluster.nodes import RayNode
+from raft_actors.kv.cli import doctor
 from raft_actors.kv.cli.doctor import (
     FSYNC_COUNT,
     Findings,
@@ -19,6 +22,7 @@ from raft_actors.kv.cli.doctor import (
     security_rows,
 )
 from raft_actors.network import ray_internals
+from tests.support.cluster.metrics import answers
 
 HEALTHY: dict[str, Any] = {
     "member": 1,
@@ -62,6 +66,25 @@ class TestProblems:
             "node 10.0.0.1: it did not answer",
             "node 10.0.0.1: full",
         ]
+
+
+class TestBadDisks:
+    @staticmethod
+    def examined(monkeypatch: pytest.MonkeyPatch, **peer: Any) -> Findings:
+        row = status_of(answers(1, "leader", **peer))
+        monkeypatch.setattr(doctor, "group_status", lambda *_: (row,))
+        doctor._examine_members(found := Findings(group="g"), [])
+        doctor._add_member_problems(found, [])
+        return found
+
+    def test_a_stuck_disk_of_a_running_member_is_a_problem(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        found = self.examined(monkeypatch, disk_fault="stuck", error="its disk is stuck")
+        assert "member 1: its disk is stuck" in found.problems
+
+    def test_a_keeper_that_has_stopped_is_a_risk_before_the_next_fault(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        annotations = Annotations(disk_repairs=DiskRepairs(times_s=(1, 2, 3))).as_change().annotations
+        (risk,) = self.examined(monkeypatch, annotations=annotations).risks
+        assert "has stopped replacing members with bad disks" in risk
 
 
 class TestVerdict:

@@ -81,7 +81,7 @@ class FakeActors:
         self._forget(member_id)
         self.members, self.peers, self._complete = (each | {member_id} for each in self._sets())
 
-    def end(self, member_id: MemberId) -> None:
+    def end(self, member_id: MemberId, *, closes_log: bool = True) -> None:
         self.ended.append(member_id)
         self._forget(member_id)
 
@@ -163,6 +163,9 @@ class ManualClock:
 
     def __init__(self) -> None:
         self.seconds = 0.0
+
+    def wall_s(self) -> float:
+        return self.now_s()
 
     def now_s(self) -> float:
         return self.seconds

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raft_actors.cluster.annotations import Annotations
+from raft_actors.cluster.annotations import Annotations, DiskRepairs
 from raft_actors.cluster.caller import membership
 from raft_actors.cluster.caller.membership import Members
 from raft_actors.cluster.nodes import NodeReport, RayNode
@@ -166,6 +166,14 @@ class TestOnceAndOnlyOnce:
         leader.replace(1)
         assert leader.asked == [remove(1, keep_slot=True)]
         assert leader.filled == [1]
+
+
+def test_a_replacement_lets_the_keeper_repair_disks_again() -> None:
+    used_up = Annotations(disk_repairs=DiskRepairs(times_s=(1, 2, 3), retired=("01234567",)))
+    leader = three()
+    leader.members = replace(leader.members, annotations=used_up.as_change().annotations)
+    leader.replace(1)
+    assert Annotations.decode(leader.members.annotations).disk_repairs == DiskRepairs(retired=("01234567",))
 
 
 class TestConcurrentChanges:

@@ -58,6 +58,12 @@ class TestSamples:
         assert buckets == [0, *[2] * 11, 3]
         assert said["raft_requests_total", "0", "submit"] == 3
 
+    def test_a_stuck_disk_is_shown(self) -> None:
+        rows = [answers(number, "follower") for number in range(3)]
+        rows[1].peer.update(disk_fault="stuck", disk_fault_s=12.0)
+        rows[2].peer.update(disk_fault="failing", disk_fault_s=12.0)
+        assert [found(*rows)["raft_disk_stuck_seconds", member] for member in "012"] == [0, 12, 0]
+
     def test_all_that_is_told_is_described(self) -> None:
         assert labels_by_name().keys() == METRICS.keys()
 

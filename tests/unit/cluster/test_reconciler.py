@@ -80,7 +80,7 @@ class FakeGroup:
         node = self.where[member_id]
         return ActorState(state="ALIVE", node_id=node.node_id, pin=pin_to_address(node.address))
 
-    def end(self, member_id: MemberId) -> None:
+    def end(self, member_id: MemberId, *, closes_log: bool = True) -> None:
         del self.where[member_id]
 
     def create(self, member_id: MemberId, pin: Any) -> None:
@@ -89,7 +89,7 @@ class FakeGroup:
         self.fresh += 1
         self.disks[self.where[member_id].node_id, member_id] = directory_id(member_id, self.fresh)
 
-    def quarantine(self, node: RayNode, found: FoundDirectory) -> str:
+    def quarantine(self, node: RayNode, found: FoundDirectory, *, permanently: bool) -> str:
         del self.disks[node.node_id, found.member_id]
         return "aside"
 

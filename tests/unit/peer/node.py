@@ -96,7 +96,7 @@ class Node:
         self.others: tuple[MemberId, ...] = ()
         self.hello = b""
 
-    def open_storage(self) -> Storage:
+    def open_storage(self, reading: object = None) -> Storage:
         self.opening.set()
         assert self.may_open.wait(LONG_S)
         if self.rejections:

@@ -45,7 +45,7 @@ class NodeWithHangingDisk(Node):
         super().__init__()
         self.path, self.files = path, HangingFiles()
 
-    def open_storage(self) -> Storage:
+    def open_storage(self, reading: object = None) -> Storage:
         return FileStorage.open(
             str(self.path),
             group=GROUP,

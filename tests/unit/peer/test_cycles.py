@@ -33,7 +33,7 @@ class NodeWithDisk(Node):
         super().__init__()
         self.path = path
 
-    def open_storage(self) -> Storage:
+    def open_storage(self, reading: object = None) -> Storage:
         return FileStorage.open(
             str(self.path), group=GROUP, member_id=ONE, segment_bytes_max=1 << 20, allow_unsafe_data_dir=True
         )

@@ -20,6 +20,7 @@ from raft_actors.core.messages import Envelope, PreVote
 from raft_actors.core.types import EntryId, Incarnation, LogIndex, MemberId, Term, WriteSeq
 from raft_actors.errors import SnapshotDamaged, StorageFailed
 from raft_actors.peer.disk import Disk, close_storage
+from raft_actors.peer.disk_faults import WriteWatch
 from raft_actors.peer.effect_runner import Queues
 from raft_actors.peer.snapshot_files import (
     AbandonSnapshot,
@@ -101,7 +102,7 @@ class Bench:
             if hasattr(storage, "open_snapshot")
             else None
         )
-        self.disk = Disk(storage, self.queues, self.reader, idle_mark_ms=50)  # type: ignore[arg-type]
+        self.disk = Disk(storage, self.queues, self.reader, WriteWatch(), idle_mark_ms=50)  # type: ignore[arg-type]
 
     def write(self, *writes: Persist | Compact) -> list[tuple[object, ...]]:
         """Queues the writes, runs the daemon's loop until they are done, and returns the reports to the engine."""
@@ -388,7 +389,7 @@ class TestReading:
         assert runtime.gauges()["dropped"] == {"malformed": 1, "foreign_cluster": 1}
 
     @pytest.mark.parametrize("failure", [SnapshotDamaged("a flipped bit", file="s"), OSError("EIO")])
-    def test_a_file_that_cannot_be_read_ends_the_member(
+    def test_a_file_that_cannot_be_read_ends_a_member_without_an_application(
         self, failure: Exception, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """The damage must not spread. The next start uses the previous snapshot."""

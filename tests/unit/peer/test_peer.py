@@ -163,7 +163,7 @@ class TestBringUp:
         peer = begin(node)
         wait_for_state(peer, "failed")
         assert error_of(peer) == "wal-3: crc mismatch at byte 4128; replace this member"
-        wait_for(lambda: node.stopped == error_of(peer))
+        wait_for(lambda: node.stopped == f"damaged data: {error_of(peer)}")
 
     def test_a_damaged_directory_still_reports_its_id(self, begin: Begin) -> None:
         """Without the id, the keeper could not tell a replaced member from a new one, and would wait a minute."""

@@ -23,7 +23,7 @@ from raft_actors.archive.survey import Survey, survey
 from raft_actors.archive.uploading.snapshots import _SnapshotUpload
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.types import LogIndex, MemberId, Role
-from raft_actors.errors import BucketError, FlushFailed, PeerFailed, Superseded
+from raft_actors.errors import BucketError, FlushFailed, PeerFailed, SnapshotDamaged, Superseded
 from raft_actors.peer.environment import Done, PeerOptions
 from raft_actors.peer.peer import Peer
 from raft_actors.peer.snapshots import RELEASE_SHARE
@@ -31,7 +31,7 @@ from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import AwaitingFirstSnapshot, Epoch, ShuttingDown, Started
 from raft_actors.protocol.batches import join_batches, raw_batch
 from tests.simulation.rig.disks import GROUP, directory_id
-from tests.simulation.rig.memory_storage import MemoryStorage
+from tests.simulation.rig.memory_storage import MemorySnapshot, MemoryStorage
 from tests.support.peer.running import LONG_S, QUICK, Application, wait_for
 from tests.unit.peer.node import ATTACH, Node, genesis, runtime_of, wait_for_state
 
@@ -77,7 +77,7 @@ class Member(Node):
         self.peer: Peer | None = None
         self.application = Application()
 
-    def open_storage(self) -> MemoryStorage:
+    def open_storage(self, reading: object = None) -> MemoryStorage:
         return MemoryStorage.open(self.disk, group=GROUP, member_id=self.id)
 
     def open_transport(self, others: tuple[MemberId, ...], hello: bytes) -> Member:
@@ -264,6 +264,20 @@ def test_a_snapshot_is_uploaded_if_unarchived_entries_were_compacted(group: Grou
         leader.peer.save_snapshot(LONG_S)
     leader.flush()
     assert group.archive().newest.snapshot.upload.index == index
+
+
+def test_an_idle_leader_replaces_a_snapshot_that_it_cannot_upload(group: Group) -> None:
+    class Damaged(MemorySnapshot):
+        def chunks(self) -> Iterator[bytes]:
+            raise SnapshotDamaged("a flipped bit")
+
+    leader = group.leader()
+    for _ in range(2):
+        index = leader.write()
+        leader.peer.save_snapshot(LONG_S)
+    leader.disk.snapshots[index] = Damaged(leader.disk.snapshots[index].meta, ())
+    leader.flush()
+    assert group.archive().newest.snapshot.upload.index == index + 1
 
 
 def test_a_drained_leader_uploads_what_it_has_committed(group: Group) -> None:

@@ -23,7 +23,7 @@ from tests.simulation.cluster.ray import Machine, SimulatedRay
 SILENT_S = 0.6
 """The shortest election timeout."""
 COMMIT_INDEX = 1_000_000
-"""The commit index that every leader reports, and so the lag of a member that has not caught up."""
+"""The commit index before the first empty entry, and the lag of a member that has not caught up."""
 
 
 class Log(NamedTuple):
@@ -49,6 +49,17 @@ class Directory:
     """When its member last stopped running, and when the member ran again."""
     doomed_until_s: float = -math.inf
     """The last time at which the directory was on a draining node, or on no node that Ray lists."""
+    entries: int = 0
+    """How many of the group's empty entries the directory holds."""
+    wrote_s: float = -math.inf
+    """When the directory last stored such an entry."""
+    snapshot: tuple[int, float] = (0, -math.inf)
+    """The index of the last snapshot that was written and read back, and when that happened."""
+    failure: str | None = None
+    """Why its member has failed permanently: "damaged", or a cause that is no fault of the disk."""
+    failed_s: float = math.inf
+    is_retired: bool = False
+    """Whether the keeper has removed the directory because of its disk."""
 
     @property
     def exists(self) -> bool:
@@ -66,6 +77,8 @@ class Group:
         self.leader: Directory | None = None
         self.catch_up_s = self._random.choice((0.1, 1.0, 5.0))
         self._term = self._last_index = 0
+        self._entries = self._committed_entries = 0
+        """How many empty entries leaders have appended for a snapshot, and how many of those are committed."""
         self._listed_s: dict[DirectoryId, float] = {}
         """Since when the leader has been sending to each member."""
         self._heard: set[DirectoryId] = set()
@@ -109,7 +122,7 @@ class Group:
             term=Term(self._term),
             index=LogIndex(log.at),
             committed=log.at == self.committed.at,
-            commit_index=LogIndex(COMMIT_INDEX),
+            commit_index=LogIndex(COMMIT_INDEX + self._committed_entries),
             members=tuple(map(self._progress, log.configuration.members)),
             moves=log.configuration.moves,
             annotations=log.configuration.annotations,
@@ -140,6 +153,17 @@ class Group:
         self._ray.changed()
         return TransferEnded(question_id=0, done=True, why=TransferEnd.MOVED)
 
+    def renew_snapshot(self, asked: Directory, after: int) -> bool:
+        if asked is self.leader and asked.snapshot[0] <= after:
+            self._entries = max(self._entries, after - COMMIT_INDEX + 1)
+            self._once(self.catch_up_s, self._write_snapshot, asked)
+            self._ray.changed()
+        return asked.snapshot[0] > after
+
+    def _write_snapshot(self, directory: Directory) -> None:
+        if directory.directory_id in self.running:
+            directory.snapshot = COMMIT_INDEX + min(directory.entries, self._committed_entries), self._world.now_s
+
     def _judge(self, asked: Directory | None, made_for: int, change: Change) -> Configuration | ChangeRejection:
         if asked is None or asked is not self.leader:
             return ChangeRejection.NOT_LEADER
@@ -169,11 +193,13 @@ class Group:
     def _progress(self, member: Member) -> MemberView:
         directory = None if member.is_empty else self.directories[member.directory_id]
         has_answered = member.directory_id in self._heard
+        is_known = directory is not None and has_answered and directory.has_caught_up
+        lag = max(0, self._committed_entries - directory.entries) if directory and is_known else COMMIT_INDEX
         return MemberView(
             member_id=member.member_id,
             directory_id=None if directory is None else directory.directory_id,
             voter=member.voter,
-            lag=None if directory is None else 0 if has_answered and directory.has_caught_up else COMMIT_INDEX,
+            lag=None if directory is None else lag,
             silent_ms=None if directory is None else int(1000 * self._silent_s(member.directory_id)),
             has_answered=has_answered,
         )
@@ -182,7 +208,8 @@ class Group:
 
     def _update(self) -> None:
         now_s = self._world.now_s
-        answering = (actor.peer.directory for actor in self._ray.actors.values() if actor.peer and actor.answers)
+        peers = (actor.peer for actor in self._ray.actors.values() if actor.peer and actor.answers)
+        answering = (peer.directory for peer in peers if peer.takes_part)
         opened = {each.directory_id: each for each in answering if each.group in (None, self)}
         before, self.running = self.running, {key: each for key, each in opened.items() if each.log is not None}
         for key in before.keys() ^ self.running.keys():
@@ -206,7 +233,10 @@ class Group:
                 self._once(0.3, self._invite, directory)
             elif not directory.has_caught_up:
                 self._once(self.catch_up_s, self._catch_up, directory)
-            is_behind = directory.has_caught_up and (directory.log is not log or log is not self.committed)
+            lacks_entry = min(directory.entries, self._committed_entries) < self._entries
+            is_behind = directory.has_caught_up and (
+                directory.log is not log or log is not self.committed or lacks_entry
+            )
             if is_behind or (directory.log is not None and directory.directory_id not in self._heard):
                 self._once(self._random.uniform(0.5, 3) if self._ray.is_call_late() else 0.005, self._send)
 
@@ -257,9 +287,12 @@ class Group:
         self._heard |= reached
         holders = [key for key in reached if self.running[key].has_caught_up]
         for key in holders:
-            self.running[key].log = log
+            holder = self.running[key]
+            holder.log = log
+            if holder.entries < self._entries:
+                holder.entries, holder.wrote_s = self._entries, self._world.now_s
         if _is_majority(log.configuration, holders):
-            self.committed = log
+            self.committed, self._committed_entries = log, self._entries
 
 
 def _is_majority(configuration: Configuration, directories: Iterable[DirectoryId]) -> bool:

@@ -12,6 +12,7 @@ from raft_actors.cluster.options import GroupOptions
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.events import ChangeRequested, TransferRequested
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Term
+from raft_actors.peer.disk_faults import STUCK_S
 from raft_actors.peer.membership import Membership
 from raft_actors.protocol.entries import cluster_id_of, decode_genesis, encode_configuration
 from raft_actors.storage.inspection import Holds
@@ -27,8 +28,28 @@ class ModelPeer:
 
     def __init__(self, model: Model, directory: Directory) -> None:
         self._model, self.directory = model, directory
+        self.started_s = model.ray.world.now_s
+
+    @property
+    def takes_part(self) -> bool:
+        """Whether the peer answers the other peers. Every answer waits for the disk."""
+        return self.directory.failure is None and self.directory.machine.disk_fault is None
 
     def status(self) -> dict[str, Any]:
+        directory, machine = self.directory, self.directory.machine
+        if directory.failure is not None:
+            fault = {"disk_fault": "damaged", "disk_fault_s": 0.0} if directory.failure == "damaged" else {}
+            failed = {"state": "failed", "error": directory.failure, "permanently": True}
+            return {**failed, "directory_id": directory.directory_id, **fault}
+        if machine.disk_fault is None:
+            return self._status_of_open_directory()
+        began_s, _ = machine.disk_fault_s
+        is_open = machine.disk_fault == "stuck" and self.started_s < began_s  # EIO has ended the process
+        status = self._status_of_open_directory() if is_open else {"state": "starting"}
+        for_s = self._model.ray.world.now_s - max(began_s, self.started_s)
+        return {**status, "disk_fault": machine.disk_fault, "disk_fault_s": for_s} if for_s >= STUCK_S else status
+
+    def _status_of_open_directory(self) -> dict[str, Any]:
         group, log = self.directory.group, self.directory.log
         if group is None or log is None:
             return {"state": "uninitialised", "directory_id": self.directory.directory_id}
@@ -64,6 +85,9 @@ class ModelPeer:
             return group.transfer(self.directory, request.to)
         return group.change(self.directory, request.made_for, request.change)
 
+    def renew_snapshot(self, after: int) -> bool:
+        return self.directory.group is not None and self.directory.group.renew_snapshot(self.directory, after)
+
     def prepare_to_leave(self) -> None:
         """The model has no writes to upload."""
 
@@ -82,6 +106,8 @@ class Model:
         """By cluster id."""
         self.directories: dict[DirectoryId, Directory] = {}
         """Every directory that has ever existed. Of two copies, the one that was opened last."""
+        self.nearly_full: set[Machine] = set()
+        """The machines without space for a second directory."""
 
     def new_directory(self, member_id: MemberId, machine: Machine) -> Directory:
         """The caller puts the directory on the machine's disk."""
@@ -136,6 +162,7 @@ class Model:
                 empty=each.group is None,
                 path=f"/data/g/{member_id}",
                 inode=f"{node.node_id} {member_id}",
+                fits_twice=machine not in self.nearly_full,
             )
             for member_id, each in sorted(machine.disk.items())
         )
@@ -148,7 +175,7 @@ class Model:
             return "the directory is empty or gone"
         return Holds(
             cluster=directory.group.cluster_id.hex(),
-            last=EntryId(Term(log.term), LogIndex(COMMIT_INDEX + log.at + directory.extra_entries)),
+            last=EntryId(Term(log.term), LogIndex(COMMIT_INDEX + log.at + directory.entries + directory.extra_entries)),
             snapshot_index=LogIndex(0),
             configuration=log.configuration,
             configuration_index=log.at,

@@ -4,6 +4,11 @@ import os
 import sys
 from types import ModuleType
 
+if "RAFT_ACTORS_TEST_BAD_DISKS" in os.environ:  # see tests/campaigns/bad_disks.py
+    import bad_disk
+
+    bad_disk.install()
+
 addresses = os.environ.get("RAFT_ACTORS_TEST_FORKSERVERS")
 forked = ("/default_worker.py",)
 if "RAFT_ACTORS_TEST_FORK_AGENTS" in os.environ:  # see three_nodes.py

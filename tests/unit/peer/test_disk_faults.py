@@ -1,0 +1,212 @@
+"""A peer reports what is wrong with its disk, and nothing else. It replaces a snapshot that it cannot read."""
+
+from __future__ import annotations
+
+import errno
+import threading
+import time
+from pathlib import Path
+
+import pytest
+
+from raft_actors.errors import DirectoryLocked, LogDamaged, StorageError
+from raft_actors.peer import disk_faults, snapshots
+from raft_actors.peer import peer as peer_module
+from raft_actors.peer.disk_faults import WriteWatch
+from raft_actors.peer.peer import Peer
+from raft_actors.protocol.batches import join_batches, raw_batch
+from raft_actors.protocol.entries import encode_genesis
+from raft_actors.protocol.slices import SLICE_REQUEST, SliceRequest
+from raft_actors.storage.directory import named_os_errors
+from raft_actors.storage.files import Files
+from raft_actors.storage.interface import Reading, Storage
+from raft_actors.storage.wal import FileStorage
+from tests.simulation.rig.disks import GROUP, directory_id
+from tests.support.peer.running import LONG_S, Application, wait_for
+from tests.unit.peer.node import ATTACH, ONE, QUICK, Begin, Node, error_of, genesis, runtime_of, wait_for_state
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk_faults, "TICK_S", 0.002)
+    monkeypatch.setattr(disk_faults, "STUCK_S", 0.01)
+    monkeypatch.setattr(peer_module, "IO_RETRY_S", (0.001, 0.002))
+    monkeypatch.setattr(peer_module, "LOCK_RETRY_S", (0.001, 0.002))
+    monkeypatch.setattr(snapshots, "RETRY_MS", (1, 2))
+
+
+class BadFiles(Files):
+    """Real files without syncs. The test can make syncs hang, and snapshots fail or rot as they are written."""
+
+    def __init__(self) -> None:
+        self.answers = threading.Event()
+        self.answers.set()
+        self.snapshot_fault: int | str | None = None
+
+    def sync(self, descriptor: int) -> None:
+        assert self.answers.wait(LONG_S)
+        if threading.current_thread().name == "snapshot":
+            if isinstance(self.snapshot_fault, int):
+                raise OSError(self.snapshot_fault, "planted")
+            if self.snapshot_fault == "rot":
+                self.write(descriptor, memoryview(b"rot"), 50)
+
+    sync_data = sync
+
+
+class NodeWithFiles(Node):
+    def __init__(self, path: Path) -> None:
+        super().__init__()
+        self.path, self.files = path / "member", BadFiles()
+
+    def open_storage(self, reading: Reading) -> Storage:  # type: ignore[override]
+        options = {"segment_bytes_max": 1 << 20, "allow_unsafe_data_dir": True, "files": self.files}
+        return FileStorage.open(str(self.path), group=GROUP, member_id=ONE, reading=reading, **options)
+
+
+def leading(begin: Begin, node: NodeWithFiles) -> Peer:
+    """Returns a lone leader whose application has applied one command."""
+    peer = begin(node, QUICK)
+    wait_for_state(peer, "uninitialised")
+    peer.bootstrap(encode_genesis(genesis(1, directory_ids=lambda _: peer.describe()["directory_id"])))
+    application, runtime = Application(), runtime_of(peer)
+    application.gives = runtime.slice_arrived
+    application.host.attach(ATTACH.epoch)
+    runtime.application_attaches(ATTACH, application)
+    wait_for(lambda: peer.get_state()[1])
+    peer.propose(join_batches([raw_batch([b"x"])]))
+    wait_for(lambda: application.journal.commands)
+    return peer
+
+
+def fault_of(peer: Peer) -> str | None:
+    return peer.describe()["disk_fault"]
+
+
+def can_send_snapshot(peer: Peer) -> bool:
+    """Asks for the newest snapshot, as a new member would."""
+    state = runtime_of(peer).engine.state
+    request = SliceRequest(
+        cluster_id=state.cluster_id,
+        asker=directory_id(2),
+        term=state.snapshot.last.term,
+        index=state.snapshot.last.index,
+        offset=0,
+        bytes_max=10_000,
+        by_reference=False,
+    )
+    return peer.read_snapshot(SLICE_REQUEST.encode(request)) is not None
+
+
+@pytest.mark.parametrize("when", ["running", "starting"])
+def test_a_write_that_hangs_is_reported_until_it_returns(begin: Begin, tmp_path: Path, when: str) -> None:
+    node = NodeWithFiles(tmp_path)
+    peer = leading(begin, node) if when == "running" else None
+    node.files.answers.clear()
+    try:
+        peer = peer or begin(node)
+        peer.propose(join_batches([raw_batch([b"y"])]), timeout_ms=0)
+        wait_for(lambda: peer.describe()["disk_fault_s"] >= 0.03)
+        assert (fault_of(peer), peer.describe()["state"]) == ("stuck", when)
+        assert error_of(peer).startswith("its disk is stuck: a write has not returned for")
+    finally:
+        node.files.answers.set()
+    wait_for(lambda: peer.describe()["error"] is None)
+
+
+def test_only_the_time_in_which_the_process_runs_and_writes_counts() -> None:
+    watch = WriteWatch()
+    with watch:
+        time.sleep(2 * disk_faults.STUCK_S)  # without ticks, as in a paused process
+        assert watch.fault() is None
+        watch.start(lambda _: None)
+        wait_for(watch.fault)
+        with watch.reading():
+            time.sleep(2 * disk_faults.STUCK_S)
+            assert watch.fault() is None
+        wait_for(watch.fault)
+    assert watch.fault() is None
+    watch.stop()
+
+
+def as_opening_raises(number: int) -> Exception:
+    with pytest.raises(StorageError) as raised, named_os_errors("/data"):
+        raise OSError(number, "planted")
+    return raised.value
+
+
+@pytest.mark.parametrize("number", [errno.EIO, errno.EROFS], ids=errno.errorcode.get)
+def test_a_bad_device_is_reported_with_the_duration_of_the_retries(begin: Begin, number: int) -> None:
+    node = Node()
+    node.rejecting = as_opening_raises(number)
+    peer = begin(node)
+    wait_for(lambda: peer.describe()["disk_fault_s"] > 0.01)
+    assert fault_of(peer) == "failing"
+    node.rejecting = as_opening_raises(errno.ENOSPC)
+    wait_for(lambda: fault_of(peer) is None)
+
+
+@pytest.mark.parametrize("cause", ["permissions", "locked", "foreign", "no volume", "no identity", "state machine"])
+def test_other_failures_are_no_fault_of_the_disk(begin: Begin, cause: str) -> None:
+    node = Node()
+    node.rejecting = {
+        "permissions": as_opening_raises(errno.EACCES),
+        "locked": DirectoryLocked("in use"),
+        "foreign": StorageError("belongs to store 'other'"),
+        "no volume": as_opening_raises(errno.EROFS),
+        "no identity": LogDamaged("IDENTITY is missing"),
+    }.get(cause)
+    if cause.startswith("no "):
+        node.peek = lambda: None  # type: ignore[method-assign]
+    node.stopped = None if node.rejecting else "the state machine stopped at index 3: damaged data: x"
+    peer = begin(node)
+    wait_for(lambda: peer.describe()["state"] == "failed" or peer.describe()["failure_count"] > 3)
+    assert fault_of(peer) not in ("damaged", "failing")
+
+
+def test_damage_is_reported_by_every_later_process_too(begin: Begin) -> None:
+    node = Node()
+    node.rejections = [LogDamaged("a flipped bit")]
+    for _ in range(3):
+        peer = begin(node)
+        wait_for_state(peer, "failed")
+        wait_for(lambda: node.stopped)
+        assert (fault_of(peer), node.stopped) == ("damaged", "damaged data: a flipped bit")
+
+
+@pytest.mark.parametrize("damage", ["header", "end", "deleted"])
+def test_an_idle_leader_replaces_a_snapshot_that_it_cannot_send(begin: Begin, tmp_path: Path, damage: str) -> None:
+    node = NodeWithFiles(tmp_path)
+    peer = leading(begin, node)
+    peer.save_snapshot(LONG_S)
+    (file,) = node.path.glob("*.snap")
+    if damage == "deleted":
+        file.unlink()
+    else:
+        data = bytearray(file.read_bytes())
+        data[50 if damage == "header" else -1] ^= 1
+        file.write_bytes(data)
+    assert not can_send_snapshot(peer)
+    wait_for(lambda: can_send_snapshot(peer))
+    peer.kill(LONG_S)  # raises if the peer has failed
+    assert not node.end_reasons
+
+
+@pytest.mark.parametrize("fault", ["rot", errno.EIO, errno.ENOSPC], ids=str)
+def test_a_renewed_snapshot_counts_once_it_was_read_back(begin: Begin, tmp_path: Path, fault: int | str) -> None:
+    node = NodeWithFiles(tmp_path)
+    peer = leading(begin, node)
+    index = peer.save_snapshot(LONG_S)
+    before, node.files.snapshot_fault = list(node.path.glob("*.snap")), fault
+    assert not peer.renew_snapshot(index - 1), "that file has not been read back"
+    wait_for(lambda: peer.status()["snapshot_error"])
+    if fault == errno.ENOSPC:
+        assert fault_of(peer) != "failing"
+    else:
+        wait_for(lambda: fault_of(peer) == "failing" and peer.describe()["disk_fault_s"] > 0)
+    assert not peer.renew_snapshot(index)
+    assert list(node.path.glob("*.snap")) == before
+    node.files.snapshot_fault = None
+    wait_for(lambda: peer.renew_snapshot(index))
+    wait_for(lambda: fault_of(peer) is None)
+    assert peer.status()["snapshot_index"] == index + 1
