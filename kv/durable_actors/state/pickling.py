@@ -74,7 +74,7 @@ class Pickled:
     classes: set[type] = field(default_factory=set)
     """The classes of the objects that were pickled by Python's own rules."""
     classes_by_value: list[set[type]] = field(default_factory=list)
-    """The same for each value. An object that two values share counts for the first."""
+    """The classes in each value. An object that two values share counts for the first."""
     initial_memo: Sequence[Any] = ()
     """The objects that the pickler has treated as already written (diffs/tracking.py)."""
 
