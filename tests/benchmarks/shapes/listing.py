@@ -40,7 +40,9 @@ def fill(name: str) -> None:
             head = stored[f".durable/heads/{KEY}"].replace(original._actor_id.hex(), actor._actor_id.hex())
             copy = stored | {f".durable/heads/{KEY}": head}
             copies |= {key.replace(KEY, f"copy-{number}"): value for key, value in copy.items()}
-        store.put_many(copies)
+            if number % 100 == 0 or number == STATES - 1:
+                store.put_many(copies)
+                copies.clear()
 
 
 def turn(name: str) -> dict[str, float]:

@@ -146,6 +146,21 @@ def test_the_installed_ray_has_every_name() -> None:
     assert [each.problem() for each in lost if not (is_older and each is internals.EARLIER_PROCESSES)] == []
 
 
+def test_the_whole_table_of_actors_agrees_with_single_rows(ray_cluster: None) -> None:
+    waiting: Any = ray.remote(resources={"missing": 1})(type("Waiting", (), {}))
+    handles = [waiting.remote() for _ in range(3)]
+    ids = [*map(internals.actor_id_of, handles[:2]), "f" * 32]
+    ray.kill(handles[0])
+
+    def states() -> list[str | None]:
+        return [row and row.state for row in map(internals.actor_rows(ids).get, ids)]
+
+    eventually(lambda: states() == ["DEAD", "PENDING_CREATION", None])
+    single = internals.actor_rows(ids)
+    with mock.patch.multiple(internals, ACTORS_ASKED_SINGLY_MAX=2, actor_row=None):
+        assert internals.actor_rows(ids) == single
+
+
 @pytest.mark.parametrize("place", ["ray._private.no_such_module", "ray/no_such_file.py"])
 def test_a_name_in_a_removed_module_is_missing(place: str) -> None:
     assert internals._look_up(f"{place}:name") is internals.MISSING

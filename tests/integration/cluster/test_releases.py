@@ -137,12 +137,13 @@ def test_the_errors_steps_upgrade_a_store_and_a_durable_actor_from_1_0_0(tmp_pat
 
 
 UPGRADE_PAGE = (DOCS / "operations" / "upgrade.md").read_text("utf-8")
+QUOTED = "TypeError: too many positional arguments"
 ACTORS = """
 class Counter:
     def __init__(self):
         self.n = 0
-    def add(self):
-        self.n += 1
+    def add(self, amount):
+        self.n += amount
         return self.n
 
 def counter(name, lifetime=None, **settings):
@@ -152,9 +153,9 @@ def counter(name, lifetime=None, **settings):
 
 def add(actor):
     try:
-        return ray.get(actor.add.remote())
+        return ray.get(actor.add.remote(1), timeout=100)
     except Exception as error:
-        return str(error)
+        return f"{type(error).__name__}: {error}"
 """
 BEFORE_THE_UPGRADE = """
 kv.start("prod", members=1, storage_path=ARCHIVE, start_timeout_s=None).put("orders/1", 1, timeout_s=None)
@@ -176,7 +177,9 @@ report(counts=[add(each) for each in actors])
 
 @pytest.mark.slow_cluster
 @pytest.mark.parametrize("old_release", COMMITS)
-def test_the_manuals_steps_upgrade_durable_actors_and_find_a_forgotten_one(tmp_path: Path, old_python: Path) -> None:
+def test_the_manuals_steps_upgrade_durable_actors_and_find_a_forgotten_one(
+    tmp_path: Path, old_python: Path, old_release: str
+) -> None:
     archive = str(tmp_path / "archive")
 
     def shell(python: Path | str, commands: str) -> str:
@@ -196,8 +199,10 @@ def test_the_manuals_steps_upgrade_durable_actors_and_find_a_forgotten_one(tmp_p
         assert output.count("may fail: 'app/forgotten'. End each with ray.kill") == 2, output
 
         found = cluster.run(ACTORS + AFTER_THE_UPGRADE)
-        print(found)
         assert "across_jobs=True" in found["unasked"]
-        assert found["counts"] == [2, 2, 2]
+        # A process that cannot import an actor's class passes no argument by position. 1.1.0 has moved some modules.
+        assert found["forgotten"] == {"1.0.0": QUOTED, "1.1.0": 2}[old_release]
+        assert f"`{QUOTED}`" in UPGRADE_PAGE
+        assert found["counts"] == [2, 2, 2 if found["forgotten"] == QUOTED else 3]
         output = shell(sys.executable, steps(5))
         assert ("No problems found." in output, "1" in output.splitlines()) == (True, True), output
