@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.hosts import kept_arguments, package_files
+from raft_actors.kv.durable_actors.hosts import kept_arguments, package_files, ray_host
 from raft_actors.network import ray_internals
 
 LOG: Final = logging.getLogger("raft_actors.kv")
@@ -40,6 +40,8 @@ def _create(
 ) -> Any:
     """Returns the handle of the new actor. `create` is Ray's own function."""
     options |= {name: value for name, value in DEFAULT_OPTIONS.items() if options.get(name) is None}
+    if options.get("name"):
+        ray_host.free_name(options["name"], options.get("namespace"))
     if options.get("get_if_exists") or ray_internals.is_ray_client():  # Ray comes here again to create the actor
         return create(args, kwargs, **options)
     ray_internals.export_class(factory, package_files.with_installer)

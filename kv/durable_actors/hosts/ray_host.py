@@ -28,6 +28,8 @@ from raft_actors.network.head import ask_head
 
 ANONYMOUS_NAMESPACE: Final = re.compile("[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}")
 """Ray gives a job without a namespace a random UUID."""
+FREE_NAME_S: Final = 2.0
+"""Seconds for which a creation waits for Ray's head, which `get_if_exists` does not always need."""
 END_AFTER_S: Final = 5.0
 """Seconds for which a replaced actor still answers its calls with `ActorReplaced`. Ray does not say when an answer has
 left, and on a busy node that takes a while."""
@@ -38,7 +40,7 @@ def is_actor_factory(cls: type) -> bool:
     return issubclass(cls, ActorClass)
 
 
-def find_actor(name: str, namespace: str | None) -> object:
+def find_actor(name: str, namespace: str | None) -> Any:
     """Raises `ValueError` if there is no such actor, and `HeadUnreachable`."""
     with head_timeout():
         return ask_head(lambda: ray.get_actor(name, namespace))
@@ -59,6 +61,15 @@ def _actor_row(actor_id: str) -> ray_internals.ActorTableRow | None:
 def is_running(actor_id: str) -> bool:
     """Whether Ray knows this actor, and has not ended it. Raises `HeadUnreachable`."""
     return connection() is not None and (row := _actor_row(actor_id)) is not None and row.state != "DEAD"
+
+
+def free_name(name: str, namespace: str | None) -> None:
+    """Frees the name if a dead actor has it, such as an older class whose constructor has raised. Unless that actor is
+    detached or killed, Ray keeps its name while its creator has a handle, and `get_if_exists` would return it."""
+    with contextlib.suppress(ValueError, HeadUnreachable), head_timeout(FREE_NAME_S):
+        row = None if connection() is None else ray_internals.find_actor_row(found := find_actor(name, namespace))
+        if row is not None and row.state == "DEAD":
+            ask_head(lambda: ray.kill(found))
 
 
 class StreamFailed(BaseException):

@@ -78,7 +78,7 @@ def counter_class(store_name: str = STORE, **settings: Any) -> Any:
                 Path(die_unless).touch()
                 owner = live_object_of(self).current  # type: ignore[union-attr]
                 write = owner.write
-                owner.write = lambda *args: (write(*args), os._exit(1))  # type: ignore[method-assign]
+                owner.write = lambda *args, **more: (write(*args, **more), os._exit(1))  # type: ignore[method-assign]
             return self.count
 
         @kv.once(by="name")
@@ -276,16 +276,18 @@ def test_an_actor_asks_before_it_continues_from_the_state_of_another_job(store: 
 
 
 @pytest.mark.slow_cluster
-def test_an_older_class_frees_its_name_and_the_doctor_names_it(store: kv.Client) -> None:
+@pytest.mark.parametrize("lifetime", [None, "detached"])
+def test_an_older_class_frees_its_name_and_the_doctor_names_it(store: kv.Client, lifetime: str | None) -> None:
     def create(version: int) -> Any:
         factory = ray.remote(**RESTARTING)(counter_class(version=version))
-        return factory.options(name="aging", namespace="app", lifetime="detached", get_if_exists=True).remote()
+        return factory.options(name="aging", namespace="app", lifetime=lifetime, get_if_exists=True).remote()
 
     assert counter_class(key="app/aging", version=2)().add() == 1
+    older = create(1)
     with pytest.raises(ActorDiedError, match=error_cases.CLASS_OUTDATED.pattern):
-        get(create(1).add.remote())
+        get(older.add.remote())
     newer = create(2)
-    assert get(newer.add.remote()) == 2
+    assert (get(newer.add.remote()), get(create(1).add.remote())) == (2, 3)  # a living actor keeps its name
     assert any("'app/aging'" in risk for risk in start_findings(STORE, PATIENCE_S)[1])
     ray.kill(newer)
 
