@@ -276,6 +276,24 @@ def test_an_actor_asks_before_it_continues_from_the_state_of_another_job(store: 
 
 
 @pytest.mark.slow_cluster
+def test_what_a_detached_actor_creates_counts_as_the_job_that_started_it(store: kv.Client) -> None:
+    script = """
+parent = ray.remote(num_cpus=0)(type("Parent", (), {})).options(name="parent", namespace="app", lifetime="detached")
+ray.get(parent.remote().__ray_ready__.remote())
+"""
+    address = ray.get_runtime_context().gcs_address
+    subprocess.run([sys.executable, "-c", OTHER_JOB + script, address], check=True, timeout=4 * PATIENCE_S)
+
+    def add_in_a_child(_: object, cls: Any) -> Any:
+        child = ray.remote(num_cpus=0)(cls).options(name="progress").remote()
+        return ray.get(child.add.remote())
+
+    parent = ray.get_actor("parent", "app")
+    assert get(parent.__ray_call__.remote(add_in_a_child, counter_class())) == 11
+    ray.kill(parent)
+
+
+@pytest.mark.slow_cluster
 @pytest.mark.parametrize("lifetime", [None, "detached"])
 def test_an_older_class_frees_its_name_and_the_doctor_names_it(store: kv.Client, lifetime: str | None) -> None:
     def create(version: int) -> Any:
