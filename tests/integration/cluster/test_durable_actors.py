@@ -270,8 +270,12 @@ def test_an_actor_asks_before_it_continues_from_the_state_of_another_job(store: 
     ray.kill(continued)
     same_job = create("progress", {}, lifetime="detached")  # but in an anonymous namespace
     assert get(same_job.add.remote()) == 12
-    eventually(lambda: "will not start while another job" in " ".join(stored_findings(STORE, PATIENCE_S)[1]))
-    assert "app/service" not in " ".join(stored_findings(STORE, PATIENCE_S)[1])
+
+    def announced() -> list[str]:
+        return [each for each in stored_findings(STORE, PATIENCE_S)[1] if "will not start while another job" in each]
+
+    eventually(announced)
+    assert announced()[0].startswith("durable actor 'progress' logged")
     ray.kill(same_job)
 
 
