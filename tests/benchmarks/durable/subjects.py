@@ -150,6 +150,35 @@ class LargeArrayCell(ArrayCell):
     BYTES = 100_000_000
 
 
+class ArrayBesidePath(ArrayCell):
+    """Loading a path runs Python code, which must not make each commit load the array on trial."""
+
+    def fill(self, table: Callable[[Any], Any]) -> None:
+        super().fill(table)
+        self.folder = Path("results")
+
+
+class FrameCell(Counter):
+    def fill(self, table: Callable[[Any], Any]) -> None:
+        import pandas as pd  # not before, like NumPy
+
+        self.data = pd.DataFrame({f"column-{seed}": _random_array(seed, 8 * ITEMS) for seed in range(10)})
+        self.data["open"] = self.data["column-9"]
+
+    def call(self) -> Any:
+        self.count += 1
+        self.data.iloc[self.count * STRIDE % ITEMS, 0] += 1
+
+
+class SmallArrays(Counter):
+    def fill(self, table: Callable[[Any], Any]) -> None:
+        self.data = [row.copy() for row in _random_array(0, 32 * ITEMS).reshape(ITEMS, -1)]
+
+    def call(self) -> Any:
+        self.count += 1
+        self.data[self.count * STRIDE % ITEMS][0] += 1
+
+
 class ReplayBuffer(Counter):
     LENGTH, BYTES = 1_000, 10_000
 
