@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ctypes
 import dis
 import gc
 import inspect
@@ -55,6 +56,14 @@ def _count_own_references() -> int | None:
 
 
 _OWN_REFERENCES: Final = _count_own_references()
+
+
+def address_of(buffer: Any) -> int:
+    """Returns the address of the first item of a `memoryview`, a `bytearray` or another buffer."""
+    fields = (ctypes.c_size_t * 16)()  # space for a `Py_buffer`, whose first field is the address
+    ctypes.pythonapi.PyObject_GetBuffer(ctypes.py_object(buffer), fields, 0x11C)  # PyBUF_FULL_RO: any layout
+    ctypes.pythonapi.PyBuffer_Release(fields)
+    return int(fields[0])
 
 
 # -- the memo of a pickler --------------------------------------------------------------------------------------------

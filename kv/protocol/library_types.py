@@ -57,9 +57,9 @@ def reduce_array_class(cls: Any) -> Any:
 
 
 def reject_mapped_array(array: Any) -> Any:
-    """Raises `Rejected` for a writable array in a mapped file or in shared memory. A loaded array would be a copy,
-    whose changes no longer reach the file or the other process."""
-    owner = array if array.flags.writeable else None
+    """Raises `Rejected` for a writable array or `memoryview` in a mapped file or in shared memory. A loaded one would
+    be a copy, whose changes no longer reach the file or the other process."""
+    owner = array if (not array.readonly if type(array) is memoryview else array.flags.writeable) else None
     while owner is not None:
         if type(owner).__name__ == "memmap" and owner.mode == "c":  # copy on write: no change reaches the file anyway
             break

@@ -70,6 +70,60 @@ def fill_container(container: Any, saved: tuple[Any, list[Any], Any]) -> None:
         getattr(type(container), "__setstate__", set_attributes)(container, state)
 
 
+# -- NumPy, buffers and pandas (durable_actors/state/views.py and frames.py) ------------------------------------------
+
+
+def fill_array(array: Any, saved: tuple[Any, bool]) -> None:
+    """`saved`: the state in NumPy's own pickle, and whether the array is writable."""
+    (copy := type(array)(0)).__setstate__(saved[0])
+    array[...] = copy
+    array.setflags(saved[1])
+
+
+def new_array_view(cls: Any, is_writable: bool, shape: Any, dtype: Any, root: Any, *place: Any) -> Any:
+    """Returns an array in the memory of `root`. `place`: the offset in bytes, and the strides."""
+    numpy = sys.modules["numpy"]
+    if not isinstance(root, numpy.ndarray):
+        root = numpy.frombuffer(root, "B")  # unlike `ndarray`, this keeps a bytearray from being resized
+    was_writable = root.flags.writeable
+    root.setflags(was_writable or is_writable)  # a view that is older than the root's flag can still write
+    view = numpy.ndarray.__new__(cls, shape, dtype, numpy.asarray(root).ravel("K"), *place)
+    view.setflags(is_writable)
+    root.setflags(was_writable)
+    return view
+
+
+def new_buffer_view(
+    root: Any, start: int, end: int, cls: Any, item: Any = "B", step: int = 1, is_read_only: bool = False
+) -> Any:
+    """Returns a `memoryview` or an `UntypedStorage` of these bytes of `root`. `item`: the format of an item."""
+    if hasattr(root, "dtype"):
+        root = new_array_view(sys.modules["numpy"].ndarray, not is_read_only, root.nbytes, "B", root)
+    view = memoryview(root).cast("B")[start:end].cast(item)[::step]
+    if cls is memoryview:
+        return view.toreadonly() if is_read_only else view
+    return sys.modules["torch"].frombuffer(view, dtype=sys.modules["torch"].uint8).untyped_storage()
+
+
+def references_of(holder: Any) -> tuple[Any, Any]:
+    """Returns the block or index, and the object in which pandas lists who shares its array; None if there is none."""
+    holder = holder.blocks[0] if hasattr(holder, "blocks") else holder
+    return holder, holder.refs if hasattr(holder, "refs") else getattr(holder, "__dict__", {}).get("_references")
+
+
+def fill_holder(holder: Any, saved: tuple[Any, list[Any]]) -> None:
+    """`saved`: the state in the pickle of pandas, and a list in which the first holder puts the common references."""
+    state, group = saved
+    if state is not None:
+        getattr(type(holder), "__setstate__", set_attributes)(holder, state)
+    holder, own = references_of(holder)
+    if own is not None:
+        group[:] = group or [type(own)()]
+        is_block = hasattr(holder, "refs")
+        setattr(holder, "refs" if is_block else "_references", group[0])
+        (group[0].add_reference if is_block else group[0].add_index_reference)(holder)
+
+
 # -- PyTorch ----------------------------------------------------------------------------------------------------------
 
 

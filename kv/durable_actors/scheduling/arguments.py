@@ -14,7 +14,7 @@ from typing import Any, Final, TypeAlias
 
 from raft_actors.kv.durable_actors.scheduling.actor_call import pickled_copy
 from raft_actors.kv.durable_actors.settings import Method
-from raft_actors.kv.durable_actors.state.fingerprints import fingerprint
+from raft_actors.kv.durable_actors.state.fingerprints import DIGITS, fingerprint
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, is_constant, is_read_only
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.network.ray_internals import added_parameters
@@ -37,7 +37,7 @@ def identify(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> t
         bound.arguments.pop(name, None)
     match bound.arguments.pop(method.once_by):
         case str(text):
-            call_id = method.name + "/" + (text if len(text) <= ID_LENGTH_MAX else fingerprint(text))
+            call_id = method.name + "/" + (text if len(text) <= ID_LENGTH_MAX else fingerprint(text)[:DIGITS])
         case uuid.UUID() as value:
             call_id = f"{method.name}/{value}"
         case Integral() as number:

@@ -10,6 +10,7 @@ by which a load builds an object.
 - diffs/: what has changed in a large dict, list, set or deque of constant items.
 - aliases.py: the objects that an attribute shares with the entry of a table.
 - pickling.py: how a value is pickled. primitives.py: locks, events and queues. views.py: views of arrays and dicts.
+- overlaps.py: which arrays and buffers show the same memory. frames.py: the copy-on-write of pandas.
 - resources.py: threads, executors and child actors. ended.py: saved threads and tasks. references.py: `ObjectRef`s.
 - in_place.py: the queues and events that a restart does not replace. unsaveable.py: the error for all other objects.
 - finalizers.py: keeps objects with a `__del__` out of a trial load.

@@ -30,6 +30,7 @@ from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.state.entries import Comparison, TableEntries
 from raft_actors.kv.durable_actors.state.kinds import FROZEN, TypeKind, is_constant, is_read_only, kind_of
+from raft_actors.kv.durable_actors.state.overlaps import overlapping_between
 from raft_actors.kv.durable_actors.state.parts import NO_STATE, saved_among, saved_parts
 from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec
 from raft_actors.kv.durable_actors.state.views import same_memory
@@ -96,16 +97,21 @@ def find_aliases(
     }
 
     suspects = {key for key in common.difference(whole_entries) if _can_change(parts[key])}
-    held_by = partial(saved_among, suspects, skipped=[codec.actor, *whole_entries.values()], separate_tables=tables)
-    held_directly = suspects and held_by(list(attributes.values()))  # no search without a suspect
+    among = partial(saved_among, skipped=[codec.actor, *whole_entries.values()], separate_tables=tables)
+    held_directly = suspects and among(suspects, list(attributes.values()))  # no search without a suspect
     shared = {key for key in held_directly if not codec.is_saved_by_name(parts[key])}
-    for entry in used if shared else ():
-        if shared_here := [part for key, part in parts_of([entry.value]).items() if key in shared]:
+    overlaps = partial(overlapping_between, pickled.pickler, pickled.loose)  # such as a `memoryview` of an entry
+    may_overlap = overlaps(list(parts.values()))
+    for entry in used if shared or may_overlap else ():
+        shared_here = [part for key, part in parts_of([entry.value]).items() if key in shared]
+        if may_overlap and id(entry.value) not in whole_entries:  # `parts` has the bases of views, which are not saved
+            shared_here += overlaps(cpython.written_by(codec.dump([entry.value]).pickler))
+        if shared_here:
             # Sharing is tolerated if a restart has caused it, or if the last snapshot has tolerated it already.
             if not (is_restart or entry.entries.aliased.get(entry.key)):
                 # Name a part that is no dict, if there is one: a dict may be merely an object's `__dict__`.
                 part = min(shared_here, key=lambda each: type(each) is dict)
-                name = next((name for name, value in attributes.items() if id(part) in held_by([value])), "")
+                name = next((name for name, value in attributes.items() if among({id(part)}, [value])), "")
                 raise _shared_part_error(f"{type(codec.actor).__name__}.{name}", part, entry)
             entry.shares_a_part = True
     if repeated and not all(id(entry.value) in whole_entries for entry in used):

@@ -162,6 +162,12 @@ def _look_up(cls: type) -> TypeKind:
     return TypeKind.RECORD if _is_record(cls) else TypeKind.MUTABLE
 
 
+def imported(*names: str) -> tuple[type, ...]:
+    """Returns those of the classes, such as "numpy.ndarray", whose modules are imported."""
+    found = (getattr(sys.modules.get(name.rpartition(".")[0]), name.rpartition(".")[2], None) for name in names)
+    return tuple(filter(None, found))
+
+
 def _is_record(cls: type) -> bool:
     if issubclass(cls, tuple):
         return hasattr(cls, "_fields") and not cls.__dictoffset__

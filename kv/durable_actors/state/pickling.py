@@ -20,22 +20,25 @@ import traceback
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import lru_cache, partial
+from operator import methodcaller
 from types import MethodType
 from typing import Any, Final
 
 from raft_actors.kv import cpython
-from raft_actors.kv.durable_actors.state import ended, resources
+from raft_actors.kv.durable_actors.state import ended, frames, resources
 from raft_actors.kv.durable_actors.state.attributes import all_attributes
 from raft_actors.kv.durable_actors.state.finalizers import has_finalizer, is_due_to_placeholder, reduce_to_placeholder
 from raft_actors.kv.durable_actors.state.in_place import InPlaceLoad, InPlaceReducer
 from raft_actors.kv.durable_actors.state.kinds import RESOURCES, SCALARS, TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.load_hooks import has_hooks, is_always_tried, runs_hooks
 from raft_actors.kv.durable_actors.state.losses import CLASSES_MAX
+from raft_actors.kv.durable_actors.state.overlaps import buffer_classes, owner_of
 from raft_actors.kv.durable_actors.state.pieces import PieceFile, Pieces, same_bytes
 from raft_actors.kv.durable_actors.state.primitives import PrimitiveReducer
 from raft_actors.kv.durable_actors.state.references import SavedReferences
 from raft_actors.kv.durable_actors.state.unsaveable import Unsaveable
-from raft_actors.kv.durable_actors.state.views import reduce_view
+from raft_actors.kv.durable_actors.state.views import Roots, ViewReducer, owning, reduce_dict_view
 from raft_actors.kv.durable_actors.stored_names import (
     LOAD_CONTEXT,
     LoadContext,
@@ -46,10 +49,11 @@ from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.errors import PickleForbidden
 from raft_actors.kv.protocol import pickles, values
 from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, ValueKind
-from raft_actors.kv.protocol.library_types import Rejected, reject_mapped_array
+from raft_actors.kv.protocol.library_types import Rejected
 from raft_actors.kv.protocol.type_rules import reducers_of
 
 _OPAQUE: Final = bytes([ValueKind.OPAQUE])
+_OWN_REDUCTION: Final = methodcaller("__reduce_ex__", pickle.HIGHEST_PROTOCOL)
 _OF_THE_PROCESS: Final = (
     *RESOURCES,
     TypeKind.FUTURE,
@@ -77,6 +81,8 @@ class Pickled:
     """The classes in each value. An object that two values share counts for the first."""
     initial_memo: Sequence[Any] = ()
     """The objects that the pickler has treated as already written (diffs/tracking.py)."""
+    loose: list[Any] = field(default_factory=list)
+    """The objects that may show the memory of another object (views.py)."""
 
 
 @dataclass(slots=True)
@@ -92,12 +98,13 @@ class _Writing:
     """False for a result, which is stored without references, threads and tasks."""
     has_placeholders: bool
     """Whether a placeholder takes the place of each object with a `__del__` (finalizers.py)."""
+    views: ViewReducer
     classes: set[type] = field(default_factory=set)
     """The ordinary classes in the value that is being pickled."""
     in_place: InPlaceReducer | None = None
     """Is created at the first lock, event or queue in the attributes."""
-    array_class: type | None = None
-    """`numpy.ndarray`, once it is known to have no rule of the user's."""
+    reducers: dict[type, pickles.Reducer] = field(default_factory=dict)
+    """The functions for the classes whose objects may share memory. The first object of each class adds its entry."""
 
 
 _WRITING: Final[ContextVar[_Writing]] = ContextVar("durable pickler")
@@ -146,20 +153,23 @@ class StateCodec:
         after: Pickled | None = None,
         earlier: Iterable[Pieces] = (),
         initial_memo: Sequence[Any] = (),
+        roots: Roots | None = None,
     ) -> Pickled:
         """Pickles the objects with one pickler, so that they may share parts. Raises `Unsaveable`.
 
         `number_of`, `is_state`, `has_placeholders`: see `_Writing`.
         `after`: a dump to continue, with its pickler.
         `earlier`: the last pickles of the objects; what has not changed in their large arrays is not copied again.
-        `initial_memo`: containers that are stored apart, and get only a reference (diffs/tracking.py)."""
+        `initial_memo`: containers that are stored apart, and get only a reference (diffs/tracking.py).
+        `roots`: a first dump has found objects that share memory, and this is the second (views.py)."""
         file = PieceFile()
         file.earlier = earlier
         pickled = after or Pickled(pickles.pickler(file, _reduce, is_state=is_state), file)  # type: ignore[arg-type]
         if initial_memo:
             cpython.skip_objects(pickled.pickler, initial_memo)
             pickled.initial_memo = initial_memo
-        token = _WRITING.set(writing := _Writing(self, pickled, number_of, is_state, has_placeholders))
+        views, dumped = ViewReducer(number_of is not None, roots or {}, pickled.loose), []
+        token = _WRITING.set(writing := _Writing(self, pickled, number_of, is_state, has_placeholders, views))
         try:
             for each in objects:
                 pickled.pickler.dump(each)
@@ -167,12 +177,16 @@ class StateCodec:
                 pickled.file.clear()
                 pickled.classes |= writing.classes
                 pickled.classes_by_value.append(writing.classes)
-                writing.classes = set()
+                writing.classes, writing.reducers = set(), {}
+                dumped.append(each)
         except Exception as failure:  # an object's own methods may raise anything
             raise Unsaveable(len(pickled.values), failure) from failure
         finally:
             _WRITING.reset(token)
-        return pickled
+        if not views.loose or roots or after or not (roots := views.find_roots(pickled.pickler)):
+            return pickled
+        again = partial(self.dump, has_placeholders=has_placeholders, earlier=earlier, initial_memo=initial_memo)
+        return again(dumped, number_of, roots=roots)
 
     def _reduce_first(self, obj: Any, writing: _Writing) -> Any:
         """Returns the reduction of an object that needs a rule of this codec, or else `NotImplemented`. An ordinary
@@ -189,10 +203,11 @@ class StateCodec:
         if (reducers := reducers_of(cls)) is not None and reducers.is_users:
             kind = TypeKind.MUTABLE  # a `kv.TypeRule` also decides for a file or a thread
         match kind:
+            case TypeKind.ARRAY if cls not in writing.pickled.pickler.dispatch_table:
+                reduce: Any = writing.views.reduce_array if writing.is_state else _OWN_REDUCTION
+                return writing.reducers.setdefault(cls, reduce)(obj)
             case TypeKind.ARRAY | TypeKind.DICT_VIEW:
-                if kind is TypeKind.ARRAY and cls not in writing.pickled.pickler.dispatch_table:
-                    writing.array_class = cls
-                return _reduce_view(obj, writing)
+                return reduce_dict_view(obj) if kind is TypeKind.DICT_VIEW and writing.number_of else NotImplemented
             case TypeKind.PRIMITIVE | TypeKind.THREAD_SIGNAL:
                 return self._reduce_primitive(obj, writing)
             case _ if cls is type(self.actor):
@@ -203,7 +218,10 @@ class StateCodec:
                 return reduce_to_placeholder(obj, is_state=writing.is_state)
             case _:
                 writing.classes.add(cls)
-                return NotImplemented
+                reduce = _sharing_reducer(cls) if writing.is_state and not (reducers and reducers.is_users) else None
+                return (
+                    writing.reducers.setdefault(cls, partial(reduce, writing.views))(obj) if reduce else NotImplemented
+                )
 
     def _reduce_primitive(self, obj: Any, writing: _Writing) -> Any:
         if writing.number_of is not None:  # only the attributes are loaded during a start
@@ -350,7 +368,7 @@ class StateCodec:
         resolve = None if in_place is None else in_place.resolve
         token = LOAD_CONTEXT.set(LoadContext(self.actor, table_of, is_trial, self.references.load, resolve))
         try:
-            find = find or (None if self.allow_pickle else find_only_tables)
+            find = partial(_find_adapted, find or (None if self.allow_pickle else find_only_tables), {})
             return pickles.load_each(data, count, loaded, find, is_trial=is_trial, initial_memo=initial_memo)
         finally:
             LOAD_CONTEXT.reset(token)
@@ -376,26 +394,27 @@ def _reduce(obj: Any) -> Any:
     writing = _WRITING.get()
     if writing.codec._not_copied and id(obj) in writing.codec._not_copied:
         return _shared_object, (id(obj),)
-    if (cls := type(obj)) in writing.classes:
-        return NotImplemented
-    return _reduce_array(obj, writing) if cls is writing.array_class else writing.codec._reduce_first(obj, writing)
+    if reduce := writing.reducers.get(cls := type(obj)):
+        return reduce(obj)
+    return NotImplemented if cls in writing.classes else writing.codec._reduce_first(obj, writing)
 
 
-def _reduce_array(array: Any, writing: _Writing) -> Any:
-    """Reduces a NumPy array without looking up its rules. A replay buffer has thousands of arrays, and the look-up
-    takes longer than pickling a small array."""
-    if array.base is not None and writing.is_state:
-        if (reduction := _reduce_view(array, writing)) is not NotImplemented:
-            return reduction
-        if not pickles.IN_DEFINITION.get():
-            reject_mapped_array(array)
-    return array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+@lru_cache(CLASSES_MAX)
+def _sharing_reducer(cls: type) -> Callable[[ViewReducer, Any], Any] | None:
+    """Returns the reducer for a class whose objects may share memory, other than `numpy.ndarray` itself."""
+    if issubclass(cls, frames.holder_classes()):
+        return lambda views, holder: frames.reduce_holder(views.groups, views.copies, holder)
+    return ViewReducer.reduce_buffer if issubclass(cls, buffer_classes()) else None
 
 
-def _reduce_view(view: Any, writing: _Writing) -> Any:
-    """Keeps a view a view, but only in the attributes. An entry or a result is pickled alone, and would hold a whole
-    array for one row of that array."""
-    return NotImplemented if writing.number_of is None else reduce_view(view)
+def _find_adapted(find: pickles.Finder | None, groups: frames.Groups, module: str, name: str, import_: Any) -> Any:
+    """A `Finder` under which arrays own their memory, and frames know what they share. `find` decides first."""
+    if find is not None:
+        return find(module, name, lambda *names: _find_adapted(None, groups, names[0], names[1], import_))
+    if module.startswith("pandas.") and name in frames.HOLDER_MAKERS:
+        return frames.grouping(import_(module, name), groups, owner_of)
+    is_array = module.startswith("numpy.") and name == "_frombuffer"
+    return partial(owning, import_(module, name)) if is_array else import_(module, name)
 
 
 def _shared_object(key: int) -> Any:

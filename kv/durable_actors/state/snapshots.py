@@ -317,6 +317,8 @@ class ObjectSnapshots:
                 yield attributes[current]
 
         def number_of(table: Table[Any, Any]) -> int:
+            if id(table) in found:  # the codec pickles a second time
+                return found[id(table)].number
             entries = (known or self._tables).get(id(table))
             if entries is None:
                 entries = TableEntries(table, self._next_table, self._codec, self._chunks)

@@ -10,6 +10,7 @@ from collections import Counter, deque
 from collections.abc import Iterator
 from typing import Any
 
+import numpy as np
 import pytest
 import ray
 
@@ -17,6 +18,7 @@ from raft_actors import kv
 from raft_actors.kv import testing
 from raft_actors.kv.durable_actors import advice
 from tests.support.kv.boxes import Sketch, box
+from tests.support.kv.shared_memory import assert_writes_reach_the_same
 
 torch = pytest.importorskip("torch")
 gymnasium = pytest.importorskip("gymnasium")
@@ -168,6 +170,54 @@ def test_a_new_field_of_a_pydantic_model_gets_its_default(store: kv.Client, monk
     store.put("job", release()(name="a"))
     job = release(tries=(int, 3), tags=(list, pydantic.Field(default_factory=list)))
     assert store.get("job").model_dump() == job(name="a").model_dump()
+
+
+@pytest.mark.usefixtures("store")
+@pytest.mark.parametrize("place", ["attribute", "reversed", "entry"])
+@pytest.mark.parametrize(
+    "case",
+    [
+        "a = np.zeros(3); t = torch.from_numpy(a) => a += 1 => t += 1",
+        "a = np.zeros(4); t, u = torch.from_numpy(a[1:3]), torch.from_numpy(a[2:])[1:] => a += 1 => t += 1 => u += 1",
+        "_ = np.zeros(4); t, u = torch.from_numpy(_[:3]), torch.from_numpy(_[2:]) => t += 1 => u += 1",
+        "t = torch.zeros(2, 3); a, row = t.numpy(), t[1] => t += 1 => a += 1 => row += 1",
+        "_ = torch.zeros(3); a, tail = _.numpy(), _[1:].numpy() => a += 1 => tail += 1",
+        "p = torch.nn.Parameter(torch.zeros(2)); a = p.detach().numpy() => p.data += 1 => a += 1",
+        "raw = bytearray(4); t = torch.frombuffer(raw, dtype=torch.int16) => raw[0] = 1 => t += 1",
+    ],
+)
+def test_a_tensor_still_shares_its_memory_with_numpy(case: str, place: str) -> None:
+    assert_writes_reach_the_same(case, place, {"np": np, "torch": torch})
+
+
+@pytest.mark.usefixtures("store")
+@pytest.mark.parametrize("places", [("attribute", "entry"), ("entry", "attribute")])
+def test_an_entry_and_an_attribute_cannot_share_a_tensor_and_its_array(places: tuple[str, str]) -> None:
+    for value, view in ((np.zeros(2), torch.from_numpy), (torch.zeros(2), torch.Tensor.numpy)):
+        box().keep(value, places[0])
+        with pytest.raises(kv.errors.TypeMismatch, match=r"Box\.attribute shares a"):
+            box().run(lambda self, view=view: self.keep(view(self.kept(places[0])), places[1]))
+
+
+@pytest.mark.usefixtures("store")
+def test_a_once_call_may_be_repeated_with_an_equal_tensor() -> None:
+    @kv.durable
+    class Learner:
+        steps = 0
+
+        @kv.once(by="batch")
+        def learn(self, batch: int, _data: Any) -> int:
+            self.steps += 1
+            return self.steps
+
+    grid = torch.arange(6.0).reshape(2, 3)
+    forms = [torch.clone, torch.Tensor.bfloat16, torch.Tensor.to_sparse, torch.nn.Parameter, lambda x: {"x": x[1, 1]}]
+    for batch, form in enumerate([*forms, lambda x: x[:0].new_empty(0, int(x.sum())), torch.Tensor.untyped_storage]):
+        is_storage = form is torch.Tensor.untyped_storage
+        for equal in (grid, grid.clone()) if is_storage else (grid, grid.T.contiguous().T, grid.repeat(2, 1)[2:]):
+            assert Learner().learn(batch, form(equal)) == batch + 1
+        with pytest.raises(kv.InvalidArgument, match="other arguments"):
+            Learner().learn(batch, form(grid + 1))
 
 
 @pytest.mark.usefixtures("store")

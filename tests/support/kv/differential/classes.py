@@ -23,6 +23,7 @@ from decimal import Decimal
 from typing import NamedTuple
 
 import numpy as np
+import pandas as pd
 from ray.util.queue import _QueueActor
 
 from raft_actors import kv
@@ -290,6 +291,65 @@ class FlatParameters:
     def clip(self, n):
         self.layers[n % 2][0] = 0
         return self.flat.tolist()
+
+
+class Overlaps:
+    """Arrays and buffers that overlap, also read-only ones, and in a table's entry."""
+
+    def __init__(self, table):
+        self.grid, self.raw, self.shelf = np.zeros((3, 3)), bytearray(6), table()
+        self.views = {"a": self.grid.diagonal(), "b": memoryview(self.raw)[1:], "c": np.frombuffer(self.raw, "i1")}
+        self.shelve("a")
+
+    def add(self, n):
+        self.grid += n
+        self.raw[n + 1] += 1
+        for whole, _ in self.shelf.values():
+            whole += n
+        return self._report()
+
+    def look(self, key, n):
+        windows = np.lib.stride_tricks.sliding_window_view(self.grid[1], 2)
+        self.views[key] = [self.grid[::-1, 1], windows, memoryview(self.raw)[::2], np.frombuffer(self.raw, "i1")[2:]][n]
+
+    def write(self, key):
+        self.views[key][1] += 1
+        return self._report()
+
+    def detach(self, key):
+        self.views[key] = np.array(self.views[key])
+
+    def shelve(self, key):
+        self.shelf[key] = (whole := self.grid.copy()), whole[1:].T
+
+    def _report(self):
+        return [view.tolist() for view in self.views.values()], [
+            self.shelf[key][1].copy() for key in sorted(self.shelf)
+        ]
+
+
+class Prices:
+    """Frames that pandas derives from another, which share memory until the first write."""
+
+    def __init__(self):
+        self.frame = pd.DataFrame({"price": [1.0, 2.0, 3.0], "size": [4.0, 5.0, 6.0]})
+        self.frame["a"] = self.frame["price"]
+        self.derived = {"a": self.frame.dropna(), "b": self.frame["size"], "c": pd.Index(self.frame["price"])}
+
+    def copy_column(self, key):
+        self.frame[key] = self.frame["price"]
+
+    def derive(self, key, n):
+        frame = self.frame
+        self.derived[key] = [frame.rename(columns=str.upper), frame.assign(n=1), frame.iloc[1:], frame["size"]][n]
+
+    def write(self, n):
+        self.frame.iloc[n % 3, n % 2] += 1
+        return self.frame.copy(), [each.copy() for each in self.derived.values()]
+
+    def write_derived(self, key):
+        self.derived[key].iloc[1] += 1
+        return self.frame.copy()
 
 
 class Buffers:

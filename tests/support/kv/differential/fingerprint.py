@@ -18,6 +18,7 @@ from types import FunctionType, MemberDescriptorType, MethodType
 from typing import Any, Final
 
 import numpy as np
+import pandas as pd
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors.table import UnreadEntry
@@ -112,6 +113,10 @@ class _Walk:
                 return list(map(self.visit, value))
             case np.ndarray():
                 return [str(value.dtype), value.shape, value.flags.c_contiguous, zlib.crc32(value.tobytes())]
+            case pd.DataFrame():
+                return [list(value.columns), list(value.index), value.to_numpy().tolist()]
+            case pd.Series() | pd.Index() | memoryview():
+                return [value.tolist()]
             case array.array() | bytearray():
                 return [repr(value)]
             case random.Random():

@@ -107,6 +107,8 @@ SUBJECTS: Final = {
         Subject(classes.Scheduler),
         Subject(classes.Trainer),
         Subject(classes.FlatParameters),
+        Subject(classes.Overlaps),
+        Subject(classes.Prices),
         Subject(classes.Buffers),
         Subject(classes.Experience),
         Subject(classes.WordCounts),

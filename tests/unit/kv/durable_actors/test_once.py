@@ -9,13 +9,19 @@ from __future__ import annotations
 import threading
 import time
 import uuid
+from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from datetime import datetime
+from decimal import Decimal
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
+import pandas as pd
+import pyarrow as pa
 import pytest
 
 from raft_actors import UnknownStore, kv
@@ -23,6 +29,7 @@ from raft_actors.kv import discovery
 from raft_actors.kv.durable_actors.commit import committer
 from raft_actors.kv.durable_actors.layout import REPLACED_MAX, UNNAMED
 from raft_actors.kv.durable_actors.start import starting
+from raft_actors.kv.durable_actors.state.fingerprints import differ, fingerprint
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
 from raft_actors.kv.protocol.requests import Requests
 from tests.support import error_cases
@@ -127,6 +134,57 @@ def test_a_once_id_with_other_arguments_is_rejected() -> None:
     assert Counter().finish(amount({"b": np.ones(2), "a": {9, 1}})) == 1
     with pytest.raises(kv.InvalidArgument, match="other arguments"):
         Counter().finish(amount({"a": {1, 9}, "b": np.zeros(2)}))
+
+
+@dataclass
+class Order:
+    amount: int
+    trace: str = field(compare=False)
+
+
+GRID = np.arange(6.0).reshape(2, 3)
+FRAME = pd.DataFrame(
+    {"n": [1, 2], "m": [3, 4], "word": ["a", "b"], "list": [[], {1, 9}], "kind": pd.Categorical([1, 2])}
+)
+PADDED = np.dtype("i1,i4", align=True)
+EQUAL_AND_OTHER = {
+    "strides": (GRID, np.asfortranarray(GRID), GRID.reshape(3, 2)),
+    "objects": (GRID.astype(object), np.asfortranarray(GRID).astype(object), (GRID + 1).astype(object)),
+    "padding": (np.frombuffer(bytes(8), PADDED), np.frombuffer(b"\0\1" + bytes(6), PADDED), np.ones(1, PADDED)),
+    "masked": (np.ma.array([1, 2], mask=[0, 1]), np.ma.array([1, 3], mask=[0, 1]), np.ma.array([1, 2])),
+    "blocks": (FRAME, FRAME.assign(m=[3, 4]).set_axis([0, 1]), FRAME.assign(word=["a", "c"])),
+    "labels": (FRAME, pd.concat([FRAME[:1], FRAME[1:]]), FRAME.set_axis([1, 0])),
+    "missing": (pd.Series([1, None], dtype="Int64"), pd.Series([1, 2], dtype="Int64").mask([False, True]), FRAME["n"]),
+    "objects in a series": (pd.Series([1, "a"]), pd.Series([1, "a", 2])[:2], pd.Series(["1", "a"], dtype=object)),
+    "levels": (FRAME.set_index(["n", "m"])[:1], FRAME[:1].set_index(["n", "m"]), FRAME[:1].set_index(["m", "n"])),
+    "chunks": (pa.table({"n": [1, 2]}), pa.table({"n": pa.chunked_array([[1], [2]])}), pa.table({"n": [2, 1]})),
+    "memoryview": (memoryview(b"ac"), memoryview(b"abc")[::2], memoryview(b"ab")),
+    "defaultdict": (defaultdict(int, a=1, b=2), defaultdict(int, b=2, a=1), defaultdict(int, a=2, b=1)),
+    "decimal": (Decimal("1.0"), Decimal("1.00"), Decimal("1." + "0" * 40 + "1")),
+    "time zone": (*map(datetime.fromisoformat, ("2026-01-01T01+01", "2026-01-01T00Z", "2026-01-01T01Z")),),
+    "field": (Order(1, "first"), Order(1, "second"), Order(2, "first")),
+}
+
+
+class Taking(Counter):
+    @kv.once(by="task")
+    def take(self, task: str, _value: Any) -> int:
+        self.count += 1
+        return self.count
+
+
+@pytest.mark.parametrize(("first", "equal", "other"), EQUAL_AND_OTHER.values(), ids=EQUAL_AND_OTHER)
+def test_a_once_call_may_be_repeated_with_an_equal_value(first: Any, equal: Any, other: Any) -> None:
+    assert Taking().take("a", first) == Taking().take("a", equal)
+    for different in (other, 1):
+        with pytest.raises(kv.InvalidArgument, match="other arguments"):
+            Taking().take("a", different)
+
+
+def test_the_fingerprints_of_release_1_1_0_reject_no_repeat() -> None:
+    assert not differ("1e2b25e26c85d2917a86d3e71efe6bd6", fingerprint(np.ones(2)))
+    assert not differ("973f218699aa73aa9f9e5471c1247a06", fingerprint([1]))
+    assert differ("973f218699aa73aa9f9e5471c1247a06", fingerprint([2]))
 
 
 def test_a_once_id_with_another_long_list_is_rejected() -> None:

@@ -1,0 +1,114 @@
+"""Finds the arrays, buffers and tensors in a pickle that show the same memory, so that views.py can keep them together.
+
+For example, `self.raw` is a `bytearray`, and `self.header = memoryview(self.raw)[:4]`. The view is *loose*: it may show
+another object's memory. Its *owner*, the object that has allocated the memory, is `self.raw`.
+
+Addresses are slow to get, so only the objects with a common owner are compared. The exception is a tensor that
+`torch.from_numpy` may have made: such a tensor hides its owner, and is compared with every array and buffer.
+"""
+
+from __future__ import annotations
+
+import pickle
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from itertools import combinations
+from typing import Any, Final, NamedTuple
+
+from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors.state import frames
+from raft_actors.kv.durable_actors.state.kinds import imported
+
+COMPARED_MAX: Final = 32
+"""Up to this many arrays with interleaved addresses are compared item by item. More count as overlapping."""
+
+
+class Span(NamedTuple):
+    """The addresses of an object's memory."""
+
+    start: int
+    end: int
+    address: int
+    """Of the first item, which is not at the start if a stride is negative."""
+    shown: Any
+    """The object."""
+
+
+def is_array(obj: Any) -> bool:
+    """Unlike `TypeKind.ARRAY`, this includes subclasses."""
+    return isinstance(obj, getattr(sys.modules.get("numpy"), "ndarray", ()))
+
+
+def buffer_classes() -> tuple[type, ...]:
+    return memoryview, bytearray, *imported("numpy.ndarray", "torch.UntypedStorage", "array.array", "ctypes.Array")
+
+
+def is_loose(buffer: Any) -> bool:
+    """Whether an object of `buffer_classes` may show memory that it does not own."""
+    if hasattr(buffer, "data_ptr"):  # PyTorch forbids resizing a storage that it shares with NumPy
+        return bool(buffer.device.type == "cpu" and not buffer.resizable())
+    if not is_array(buffer) or buffer.base is None:
+        return type(buffer) is memoryview
+    if buffer.flags.writeable or (type(buffer.base) is type(buffer) and buffer.base.flags.writeable):
+        return True
+    # Nothing writes to `bytes`, or to Ray's object store, which holds the arrays among a call's arguments.
+    return not ((cls := type(owner_of(buffer))) is bytes or cls.__module__ == "ray._raylet")
+
+
+def owner_of(obj: Any) -> Any:
+    while (inner := obj.obj if type(obj) is memoryview else getattr(obj, "base", None)) is not None:
+        obj = inner
+    return obj.untyped_storage() if hasattr(obj, "untyped_storage") else obj  # each `numpy()` has a tensor of its own
+
+
+def span_of(obj: Any) -> Span:
+    if hasattr(obj, "data_ptr"):
+        return Span(obj.data_ptr(), obj.data_ptr() + obj.nbytes(), obj.data_ptr(), obj)
+    view, address = (obj, obj.ctypes.data) if is_array(obj) else (memoryview(obj), cpython.address_of(obj))
+    reaches = [(length - 1) * stride for length, stride in zip(view.shape, view.strides, strict=True)]
+    start = address + sum(each for each in reaches if each < 0)
+    return Span(start, start + (view.nbytes and sum(map(abs, reaches)) + view.itemsize), address, obj)
+
+
+def overlapping(loose: list[Any], saved: list[Any]) -> Iterator[list[Span]]:
+    """Yields the groups of objects in which a write to one object reaches another, each sorted by address.
+
+    `saved`: all objects of the pickle."""
+    owners, classes = list(map(owner_of, loose)), buffer_classes()
+    counts, compares_all = Counter(map(id, owners)), any(hasattr(cls, "data_ptr") for cls in set(map(type, loose)))
+    members = [each for each in saved if (compares_all or id(each) in counts) and issubclass(type(each), classes)]
+    counts.update(map(id, members))
+    members += [each for each, owner in zip(loose, owners, strict=True) if counts[id(owner)] > 1]
+    groups, end = list[list[Span]](), 0
+    for span in sorted(map(span_of, {id(each): each for each in members}.values()), key=lambda span: span.start):
+        if span.start < span.end:
+            groups += [[]] if span.start >= end else []
+            groups[-1].append(span)
+            end = max(end, span.end)
+    groups = [spans for spans in groups if len(spans) > 1 and _can_write_to_another([span.shown for span in spans])]
+    separated = frames.groups_by_array(saved) if groups else {}  # pandas copies these arrays before it writes
+    return (spans for spans in groups if len({separated.get(id(span.shown), id(span.shown)) for span in spans}) > 1)
+
+
+def _can_write_to_another(objects: list[Any]) -> bool:
+    """`a[::2]` and `a[1::2]` overlap by their addresses, and have no item in common."""
+    flags = (x.flags.writeable or x.flags.owndata if is_array(x) else not getattr(x, "readonly", 0) for x in objects)
+    if not any(flags):
+        return False
+    if len(objects) > COMPARED_MAX or not all(map(is_array, objects)):
+        return True
+    return any(sys.modules["numpy"].shares_memory(*pair) for pair in combinations(objects, 2))
+
+
+def overlapping_between(pickler: pickle.Pickler, loose: list[Any], others: list[Any]) -> list[Any]:
+    """Returns the pickler's objects that overlap with one of `others` which the pickler has not written.
+
+    `loose`: the pickler's loose objects."""
+    classes = buffer_classes()
+    buffers = [each for each in others if issubclass(type(each), classes)]
+    if not buffers or not (loose := [*loose, *filter(is_loose, buffers)]):
+        return []
+    foreign = set(map(id, buffers)).difference(map(id, written := cpython.written_by(pickler)))
+    mixed = [spans for spans in overlapping(loose, written + others) if any(id(x.shown) in foreign for x in spans)]
+    return [span.shown for spans in mixed for span in spans if id(span.shown) not in foreign]
