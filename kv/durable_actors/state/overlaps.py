@@ -24,13 +24,13 @@ COMPARED_MAX: Final = 32
 """Up to this many arrays with interleaved addresses are compared item by item. More count as overlapping."""
 
 
-class Span(NamedTuple):
+class Extent(NamedTuple):
     """The addresses of an object's memory."""
 
     start: int
     end: int
     address: int
-    """Of the first item, which is not at the start if a stride is negative."""
+    """The address of the first item, which is not at the start if a stride is negative."""
     shown: Any
     """The object."""
 
@@ -53,7 +53,7 @@ def is_loose(buffer: Any) -> bool:
     if buffer.flags.writeable or (type(buffer.base) is type(buffer) and buffer.base.flags.writeable):
         return True
     # Nothing writes to `bytes`, or to Ray's object store, which holds the arrays among a call's arguments.
-    return not ((cls := type(owner_of(buffer))) is bytes or cls.__module__ == "ray._raylet")
+    return not ((cls := type(owner_of(buffer))) is bytes or cls.__module__.startswith("ray."))
 
 
 def owner_of(obj: Any) -> Any:
@@ -62,16 +62,17 @@ def owner_of(obj: Any) -> Any:
     return obj.untyped_storage() if hasattr(obj, "untyped_storage") else obj  # each `numpy()` has a tensor of its own
 
 
-def span_of(obj: Any) -> Span:
+def extent_of(obj: Any) -> Extent:
     if hasattr(obj, "data_ptr"):
-        return Span(obj.data_ptr(), obj.data_ptr() + obj.nbytes(), obj.data_ptr(), obj)
-    view, address = (obj, obj.ctypes.data) if is_array(obj) else (memoryview(obj), cpython.address_of(obj))
+        return Extent(obj.data_ptr(), obj.data_ptr() + obj.nbytes(), obj.data_ptr(), obj)
+    view: Any = obj if is_array(obj) else memoryview(obj)
+    address = obj.ctypes.data if is_array(obj) else cpython.address_of(obj)
     reaches = [(length - 1) * stride for length, stride in zip(view.shape, view.strides, strict=True)]
     start = address + sum(each for each in reaches if each < 0)
-    return Span(start, start + (view.nbytes and sum(map(abs, reaches)) + view.itemsize), address, obj)
+    return Extent(start, start + (view.nbytes and sum(map(abs, reaches)) + view.itemsize), address, obj)
 
 
-def overlapping(loose: list[Any], saved: list[Any]) -> Iterator[list[Span]]:
+def overlapping(loose: list[Any], saved: list[Any]) -> Iterator[list[Extent]]:
     """Yields the groups of objects in which a write to one object reaches another, each sorted by address.
 
     `saved`: all objects of the pickle."""
@@ -80,21 +81,33 @@ def overlapping(loose: list[Any], saved: list[Any]) -> Iterator[list[Span]]:
     members = [each for each in saved if (compares_all or id(each) in counts) and issubclass(type(each), classes)]
     counts.update(map(id, members))
     members += [each for each, owner in zip(loose, owners, strict=True) if counts[id(owner)] > 1]
-    groups, end = list[list[Span]](), 0
-    for span in sorted(map(span_of, {id(each): each for each in members}.values()), key=lambda span: span.start):
-        if span.start < span.end:
-            groups += [[]] if span.start >= end else []
-            groups[-1].append(span)
-            end = max(end, span.end)
-    groups = [spans for spans in groups if len(spans) > 1 and _can_write_to_another([span.shown for span in spans])]
+    groups, end = list[list[Extent]](), 0
+    for extent in sorted(
+        map(extent_of, {id(each): each for each in members}.values()), key=lambda extent: extent.start
+    ):
+        if extent.start < extent.end:
+            groups += [[]] if extent.start >= end else []
+            groups[-1].append(extent)
+            end = max(end, extent.end)
+    groups = [
+        extents
+        for extents in groups
+        if len(extents) > 1 and _can_write_to_another([extent.shown for extent in extents])
+    ]
     separated = frames.groups_by_array(saved) if groups else {}  # pandas copies these arrays before it writes
-    return (spans for spans in groups if len({separated.get(id(span.shown), id(span.shown)) for span in spans}) > 1)
+    return (
+        extents
+        for extents in groups
+        if len({separated.get(id(extent.shown), id(extent.shown)) for extent in extents}) > 1
+    )
 
 
 def _can_write_to_another(objects: list[Any]) -> bool:
     """`a[::2]` and `a[1::2]` overlap by their addresses, and have no item in common."""
-    flags = (x.flags.writeable or x.flags.owndata if is_array(x) else not getattr(x, "readonly", 0) for x in objects)
-    if not any(flags):
+    can_write = (
+        x.flags.writeable or x.flags.owndata if is_array(x) else not getattr(x, "readonly", 0) for x in objects
+    )
+    if not any(can_write):
         return False
     if len(objects) > COMPARED_MAX or not all(map(is_array, objects)):
         return True
@@ -110,5 +123,7 @@ def overlapping_between(pickler: pickle.Pickler, loose: list[Any], others: list[
     if not buffers or not (loose := [*loose, *filter(is_loose, buffers)]):
         return []
     foreign = set(map(id, buffers)).difference(map(id, written := cpython.written_by(pickler)))
-    mixed = [spans for spans in overlapping(loose, written + others) if any(id(x.shown) in foreign for x in spans)]
-    return [span.shown for spans in mixed for span in spans if id(span.shown) not in foreign]
+    mixed = [
+        extents for extents in overlapping(loose, written + others) if any(id(x.shown) in foreign for x in extents)
+    ]
+    return [extent.shown for extents in mixed for extent in extents if id(extent.shown) not in foreign]

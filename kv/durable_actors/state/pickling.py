@@ -191,7 +191,8 @@ class StateCodec:
     def _reduce_first(self, obj: Any, writing: _Writing) -> Any:
         """Returns the reduction of an object that needs a rule of this codec, or else `NotImplemented`. An ordinary
         class is noted in `writing.classes`, so only its first object in each value comes here."""
-        cls, kind = type(obj), kind_of(obj)
+        cls: Any = type(obj)
+        kind = kind_of(obj)
         if kind is TypeKind.TABLE:
             if writing.number_of is not None:
                 return load_table, (writing.number_of(obj),)

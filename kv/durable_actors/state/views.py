@@ -16,14 +16,13 @@ This file imports NumPy only for a `memoryview` that Python alone cannot build.
 from __future__ import annotations
 
 import ctypes
-import importlib
 import pickle
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
 from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.state.kinds import TypeKind, kind_of
-from raft_actors.kv.durable_actors.state.overlaps import Span, is_array, is_loose, overlapping, owner_of, span_of
+from raft_actors.kv.durable_actors.state.overlaps import Extent, extent_of, is_array, is_loose, overlapping, owner_of
 from raft_actors.kv.protocol import pickles
 from raft_actors.kv.protocol.library_types import Rejected, reject_mapped_array
 from raft_actors.kv.protocol.stored_names import fill_array, new_array_view, new_buffer_view, set_attributes
@@ -103,31 +102,33 @@ class ViewReducer:
         if type(obj) is memoryview or is_array(obj):
             reject_mapped_array(obj)
         if type(obj) is memoryview and (obj.ndim != 1 or obj.format not in _NATIVE_FORMATS or is_array(obj.obj)):
-            return memoryview, (importlib.import_module("numpy").asarray(obj),)
+            import numpy as np  # noqa: PLC0415 - only for such a view
+
+            return memoryview, (np.asarray(obj),)
         self.loose.append(obj)
-        root, start = self.roots.get((span := span_of(obj))[:2], (obj, 0)) if self.roots else (obj, 0)
+        root, start = self.roots.get((extent := extent_of(obj))[:2], (obj, 0)) if self.roots else (obj, 0)
         if root is obj and type(obj) is memoryview:
             return new_buffer_view, ((bytes if obj.readonly else bytearray)(obj), 0, obj.nbytes, memoryview, obj.format)
         if root is obj:
             return NotImplemented
         if is_array(obj):
-            return _reduce_array_view(obj, root, span.address - start)
-        layout = (obj.format, obj.strides[0] // obj.itemsize, obj.readonly) if type(obj) is memoryview else ()
-        return new_buffer_view, (root, span.start - start, span.end - start, type(obj), *layout)
+            return _reduce_array_view(obj, root, extent.address - start)
+        layout = (obj.format, obj.strides[0] // obj.itemsize, obj.readonly) if hasattr(obj, "format") else ()
+        return new_buffer_view, (root, extent.start - start, extent.end - start, type(obj), *layout)
 
     def find_roots(self, pickler: pickle.Pickler) -> Roots:
         """Returns the roots for the loose objects that overlap."""
         groups = overlapping(self.loose, cpython.written_by(pickler))
-        return {span[:2]: root for spans in groups for root in [_root_of(spans)] for span in spans}
+        return {extent[:2]: root for extents in groups for root in [_root_of(extents)] for extent in extents}
 
 
-def _root_of(spans: list[Span]) -> tuple[Any, int]:
-    """Returns the saved object that owns the memory of these spans, or else just the memory that they cover."""
-    start, end = spans[0].start, max(span.end for span in spans)
-    for span in spans:
-        if owner_of(span.shown) is span.shown and not hasattr(span.shown, "data_ptr"):
-            return span.shown, span.start
-    if not (is_array(owner := owner_of(spans[0].shown)) and owner.dtype.hasobject):
+def _root_of(extents: list[Extent]) -> tuple[Any, int]:
+    """Returns the saved object that owns the memory of these extents, or else just the memory that they cover."""
+    start, end = extents[0].start, max(extent.end for extent in extents)
+    for extent in extents:
+        if owner_of(extent.shown) is extent.shown and not hasattr(extent.shown, "data_ptr"):
+            return extent.shown, extent.start
+    if not (is_array(owner := owner_of(extents[0].shown)) and owner.dtype.hasobject):
         # A load turns this buffer into a bytearray.
         return pickle.PickleBuffer((ctypes.c_ubyte * (end - start)).from_address(start)), start
     items = owner.ravel("K")
