@@ -89,25 +89,15 @@ def overlapping(loose: list[Any], saved: list[Any]) -> Iterator[list[Extent]]:
             groups += [[]] if extent.start >= end else []
             groups[-1].append(extent)
             end = max(end, extent.end)
-    groups = [
-        extents
-        for extents in groups
-        if len(extents) > 1 and _can_write_to_another([extent.shown for extent in extents])
-    ]
+    groups = [group for group in groups if len(group) > 1 and _can_write_to_another([each.shown for each in group])]
     separated = frames.groups_by_array(saved) if groups else {}  # pandas copies these arrays before it writes
-    return (
-        extents
-        for extents in groups
-        if len({separated.get(id(extent.shown), id(extent.shown)) for extent in extents}) > 1
-    )
+    return (group for group in groups if len({separated.get(id(x.shown), id(x.shown)) for x in group}) > 1)
 
 
 def _can_write_to_another(objects: list[Any]) -> bool:
     """`a[::2]` and `a[1::2]` overlap by their addresses, and have no item in common."""
-    can_write = (
-        x.flags.writeable or x.flags.owndata if is_array(x) else not getattr(x, "readonly", 0) for x in objects
-    )
-    if not any(can_write):
+    # The owner of an array's memory can be made writable again.
+    if not any(x.flags.writeable or x.base is None if is_array(x) else not getattr(x, "readonly", 0) for x in objects):
         return False
     if len(objects) > COMPARED_MAX or not all(map(is_array, objects)):
         return True
@@ -123,7 +113,5 @@ def overlapping_between(pickler: pickle.Pickler, loose: list[Any], others: list[
     if not buffers or not (loose := [*loose, *filter(is_loose, buffers)]):
         return []
     foreign = set(map(id, buffers)).difference(map(id, written := cpython.written_by(pickler)))
-    mixed = [
-        extents for extents in overlapping(loose, written + others) if any(id(x.shown) in foreign for x in extents)
-    ]
-    return [extent.shown for extents in mixed for extent in extents if id(extent.shown) not in foreign]
+    mixed = [group for group in overlapping(loose, written + others) if any(id(x.shown) in foreign for x in group)]
+    return [each.shown for group in mixed for each in group if id(each.shown) not in foreign]
