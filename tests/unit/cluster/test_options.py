@@ -30,7 +30,7 @@ from raft_actors.kv.lifecycle import A_STORE, store_options
 
 OWN_PARAMETERS = {
     kv.start: {"allow_pickle"},
-    raft_actors.start: {"state_machine", "sessions", "storage", "allow_unsafe_data_dir"},
+    raft_actors.start: {"state_machine", "sessions", "storage", "allow_unsafe_data_dir", "record_bytes_max"},
 }
 EXAMPLES: dict[str, Any] = {
     "members": 1,
@@ -100,6 +100,16 @@ def test_every_argument_reaches_the_keeper(start: Callable[..., Any]) -> None:
     options, binding = intercept(start, **EXAMPLES)
     assert {name: options.request()[name] for name in PARAMETERS} == EXAMPLES | {"restore_again": False}
     assert binding == EXAMPLES.keys() - ONE_START
+
+
+@each_start
+def test_the_limit_of_a_recording_reaches_the_options(start: Callable[..., Any]) -> None:
+    limit: dict[str, Any] = {"record_bytes_max": 2**20}
+    options, binding = intercept(
+        start, record_dir="/runs", **({"config": kv.Config(**limit)} if start is kv.start else limit)
+    )
+    assert (options.record_bytes_max, "record_bytes_max" in binding) == (2**20, True)
+    assert intercept(start)[0].record_bytes_max == 2 * 2**30
 
 
 @each_start
