@@ -12,8 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from collections.abc import Iterator
 from typing import Any
 
 from ray.exceptions import RayActorError, RayTaskError
@@ -26,7 +25,7 @@ from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.calls.methods import target_of
 from raft_actors.kv.durable_actors.calls.ray_methods import CONFIRM
 from raft_actors.kv.durable_actors.errors import block_not_committed
-from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, Blocking, Suspending
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Suspending, submit_once
 from raft_actors.kv.errors import InvalidArgument, UseAio
 from raft_actors.network.actors import head_timeout, result_of
 
@@ -94,7 +93,7 @@ class committed:
     def _ask(self, object_id: str | None) -> Any:
         with self._explaining_errors(is_exit=object_id is not None):
             if (local := self._local) is not None:  # in a thread, because a commit cannot be interrupted
-                answer = _submit_once(lambda: run(local.confirm(Blocking(), object_id)))
+                answer = submit_once(lambda: run(local.confirm(Blocking(), object_id)))
                 return answer.result(finite_s(self._timeout_s))
             with head_timeout(self._timeout_s):
                 return result_of(getattr(self._actor, CONFIRM).remote(object_id), self._timeout_s)
@@ -125,9 +124,3 @@ class committed:
                 "store with `raft-kv status`, or allow a longer timeout_s",
                 outcome="unknown" if is_exit else "not_done",
             ) from None
-
-
-def _submit_once(job: Callable[[], Any]) -> Future[Any]:
-    """Runs the job in a thread that ends with the job."""
-    (thread := BackgroundThread()).stop_lingering()
-    return thread.submit(job)

@@ -18,8 +18,8 @@ from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors import probing
 from raft_actors.kv.durable_actors.calls import nested
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
-from raft_actors.kv.durable_actors.calls.methods import is_generator, target_of
-from raft_actors.kv.durable_actors.calls.wrappers import MARKS, make_durable
+from raft_actors.kv.durable_actors.calls.methods import MARKS, is_generator, target_of
+from raft_actors.kv.durable_actors.calls.wrappers import make_durable
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import OutgoingItem
 from raft_actors.kv.durable_actors.errors import DurableActorError

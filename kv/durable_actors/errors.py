@@ -10,7 +10,7 @@ from raft_actors.errors import OperationError, Outcome
 class DurableActorError(OperationError):
     """A durable actor's class does not fit its stored state, or does something that would not survive a restart.
 
-    A call that has killed the actor's process three times raises this error too.
+    A call that has killed the actor's process repeatedly raises this error too.
 
     What to do: Change the actor's code as the message says.
     """

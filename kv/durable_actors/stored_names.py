@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.hosts import ray_host, ray_objects
+from raft_actors.kv.durable_actors.hosts import placement_groups, ray_host, ray_objects
+from raft_actors.network import ray_internals
 
 
 @dataclass(slots=True)
@@ -80,11 +80,27 @@ def load_handle(name: str, namespace: str | None) -> object:
     return AbsentActor(name, namespace)
 
 
+def load_group(position: int, group_id: str) -> object:
+    """Returns the placement group that this process's `__init__` has made in place of the saved one. A reader from
+    outside, and an `__init__` that makes fewer groups, get the saved one."""
+    made = placement_groups.MADE if (context := LOAD_CONTEXT.get(None)) and context.actor is not None else []
+    return ray_internals.placement_group_with(made[position] if position < len(made) else group_id)
+
+
 def new_primitive(cls: Any, base: Any, *arguments: Any) -> Any:
     """Returns a lock, event or queue without waiters. `base`: the standard library's class among the bases of `cls`."""
     primitive = cls.__new__(cls)
     base.__init__(primitive, *arguments)
     return primitive
+
+
+def _dead_method(name: str) -> Any:
+    """Returns a method whose calls fail with `RayActorError`, as those of a dead actor do."""
+    if name.startswith("__") and name != "__call__" and not ray_internals.is_rays_name(name):  # pickle probes for these
+        raise AttributeError(name)
+    dead = SimpleNamespace(remote=lambda *_, **__: ray_objects.call_of_a_dead_actor())
+    dead.options = lambda **_: dead
+    return dead
 
 
 class AbsentActor:
@@ -94,9 +110,11 @@ class AbsentActor:
         self._name = name, namespace
 
     def __getattr__(self, method: str) -> Any:
-        if method.startswith("__"):
-            raise AttributeError(method)
-        return getattr(ray_host.find_actor(*self._name), method)
+        dead = _dead_method(method)
+        try:
+            return getattr(ray_host.find_actor(*self._name), method)
+        except ValueError:
+            return dead
 
     def __reduce__(self) -> tuple[Any, ...]:
         return load_handle, self._name
@@ -111,16 +129,7 @@ class GoneActor:
     _data: bytes
 
     def __getattr__(self, method: str) -> Any:
-        if method.startswith("__"):
-            raise AttributeError(method)
-        if self._cluster != ray_objects.cluster_name():
-            raise DurableActorError(
-                f"the handle of the actor {self._id} was saved on another Ray cluster, and the actor has no name to "
-                "find it by: replace the handle, and give a name to an actor that a later cluster has to find"
-            )
-        dead = SimpleNamespace(remote=lambda *_, **__: ray_objects.call_of_a_dead_actor())
-        dead.options = lambda **_: dead
-        return dead
+        return _dead_method(method)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return load_unnamed_handle, (self._cluster, self._id, self._data)

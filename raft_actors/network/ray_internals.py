@@ -308,6 +308,33 @@ def find_actor_row(handle: Any) -> ActorTableRow | None:
     return None if ACTOR_TABLE.find() is None else actor_row(actor_id_of(handle))
 
 
+PLACEMENT_GROUPS: Final = Ability(
+    "ray.util.placement_group:PlacementGroup",
+    "ray._private.state:state._connect_and_get_accessor",
+    "ray.core.generated.gcs_pb2:PlacementGroupTableData",
+    "ray._raylet:GlobalStateAccessor.get_placement_group_table",
+    *_fields("PlacementGroupTableData", "placement_group_id", "creator_actor_id", "is_detached", "state", "stats"),
+    *_fields("PlacementGroupStats", "creation_request_received_ns"),
+    loss="each restart of a durable actor leaves the placement groups of its __init__ over",
+)
+
+
+def placement_groups_of(actor_id: str) -> list[str]:
+    """Returns the ids of the placement groups that this actor has made, oldest first, without those that are detached
+    or removed."""
+    if (found := PLACEMENT_GROUPS.find()) is None:
+        return []
+    _, tables, message, *_ = found
+    rows = map(message.FromString, ask_head(lambda: tables().get_placement_group_table()))
+    own = [x for x in rows if x.creator_actor_id.hex() == actor_id and not x.is_detached and x.state != message.REMOVED]
+    return [row.placement_group_id.hex() for row in sorted(own, key=lambda row: row.stats.creation_request_received_ns)]
+
+
+def placement_group_with(group_id: str) -> Any:
+    group_class, *_ = PLACEMENT_GROUPS.require()
+    return group_class(ray.PlacementGroupID.from_hex(group_id))
+
+
 HANDLES: Final = Ability(
     "ray.actor:ActorHandle._serialization_helper",
     "ray.actor:ActorHandle._deserialization_helper",
@@ -411,7 +438,12 @@ METHOD_OPTIONS: Final = Ability(
 def method_options(method: object) -> dict[str, Any]:
     """Returns the attributes in which `ray.method` has stored a method's options."""
     METHOD_OPTIONS.find()  # only to warn if Ray has dropped a name that is used below
-    return {name: value for name, value in vars(method).items() if name.startswith("__ray_")}
+    return {name: value for name, value in vars(method).items() if is_rays_name(name)}
+
+
+def is_rays_name(name: str) -> bool:
+    """Whether Ray adds an attribute of this name, such as `__ray_ready__`, to an actor's class or methods."""
+    return name.startswith("__ray_")
 
 
 @cache
@@ -521,9 +553,9 @@ CALL_OPTIONS: Final = Ability(
 )
 
 
-def drop_retries_if_exceptions_retry(method: Callable[..., Any], retries: int) -> None:
-    """Hooks into every call of this method, through any handle: if the call has `retry_exceptions`, and its
-    `max_task_retries` equals `retries`, then `max_task_retries` becomes 0."""
+def resolve_default_retries(method: Callable[..., Any], retries: int) -> None:
+    """Hooks into every call of this method, through any handle. If the call's `max_task_retries` equals `retries`, it
+    becomes 0 for a call with `retry_exceptions`, and otherwise -1, which Ray's messages show as "infinite"."""
     function = inspect.unwrap(method)
     users_hook = getattr(function, "__ray_invocation_decorator__", None)
 
@@ -532,8 +564,8 @@ def drop_retries_if_exceptions_retry(method: Callable[..., Any], retries: int) -
         # Ray creates `submit` for each call, and has the call's options only in that closure.
         cells = dict(zip(submit.__code__.co_freevars, submit.__closure__ or (), strict=True))
         count, exceptions = cells.get("max_task_retries"), cells.get("retry_exceptions")
-        if count and exceptions and count.cell_contents == retries and exceptions.cell_contents not in (None, False):
-            count.cell_contents = 0
+        if count and exceptions and count.cell_contents == retries:
+            count.cell_contents = -1 if exceptions.cell_contents in (None, False) else 0
         return submit if users_hook is None else users_hook(submit)
 
     is_new = getattr(users_hook, "__name__", None) != drop_default_retries.__name__

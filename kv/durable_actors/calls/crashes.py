@@ -9,11 +9,16 @@ against each suspect. A first attempt is not noted, so its death has to be assum
     process 3    finds the suspect: 2 deaths             notes the suspect, runs, and dies
     process 4    finds the suspect: 3 deaths             the call raises instead of running
 
+An async actor differs in two ways. Ray does not say which of its calls are retries, so a restarted process notes its
+first calls, among which the retries are. And its calls overlap, so a death counts against every open call, and the
+limit is ten instead of three. Running each suspect alone would deadlock calls that wait for each other.
+
 Any other crash loop is only slowed down, because no call can be blamed for it. A *series* is a run of restarts in which
 no process has lived for a minute. From the fifth restart of a series on, each start pauses, for up to 30 s.
 
 With write-behind, the history also says why answered calls were lost, until a caller has been told. And it says
 whether the actor has ever loaded a state, because only its first load asks about another job (start/inheritance.py).
+It also names the placement groups that the next process has to remove (hosts/placement_groups.py).
 
 The host keeps the history outside the store, and may lose it. No state depends on it.
 """
@@ -36,8 +41,9 @@ from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
 DEATHS_MAX: Final = 3
-COUNTED_CALLS_MAX: Final = 256
-"""The most calls whose deaths the history keeps."""
+ASYNC_DEATHS_MAX: Final = 10
+COUNTED_CALLS_MAX: Final = 1000
+"""The most calls whose deaths the history keeps, and that an async actor notes. Ray runs that many at once."""
 CAUSE_LENGTH_MAX: Final = 2000
 QUICK_RESTARTS: Final = 4
 """So many restarts in a row have no pause."""
@@ -50,9 +56,12 @@ STABLE_AFTER_S: Final = 60.0
 class CrashHistory:
     """The history as one process knows it. Thread-safe."""
 
-    def __init__(self, host: Host, class_name: str) -> None:
+    def __init__(self, host: Host, class_name: str, *, is_async: bool) -> None:
         self._host = host
         self._class_name = class_name
+        self._is_async = is_async
+        self._begun = 0
+        """How many bodies have begun in this process."""
         self._lock = threading.Lock()
         self.is_restarted: Final = host.has_own_process and host.is_restarted()
         found = json.loads((self.is_restarted and host.read_history()) or "{}")
@@ -64,6 +73,8 @@ class CrashHistory:
         """Whether `note_load` was called in any process of the actor."""
         self.loss: str | None = found.get("loss")
         """Why answered calls could not be committed. None: there were none, or a caller has been told."""
+        self.groups: dict[str, list[str]] | None = found.get("groups", {}) if self.is_restarted else None
+        """The record of hosts/placement_groups.py. None: this is the actor's first process, and it has no record."""
         self._restarts_in_series: int = found.get("restarts", 0) + self.is_restarted
         """The number of restarts in the present series, this one included."""
         self.restarts_s: Final = (
@@ -120,6 +131,11 @@ class CrashHistory:
             self._clear_ended_suspects()
             self._save()
 
+    def note_groups(self, record: dict[str, list[str]]) -> None:
+        with self._lock:
+            self.groups = record
+            self._save()
+
     def exit_as_planned(self) -> None:
         """Restarts the process, without counting a death against any call."""
         with self._lock:
@@ -130,21 +146,23 @@ class CrashHistory:
     # -- calls --------------------------------------------------------------------------------------------------------
 
     def before_body(self, call: ActorCall, method: str, *, has_progress: bool) -> DurableActorError | None:
-        """Notes that a body of a sync actor begins, or returns the error of a call that must not run again.
+        """Notes that a body begins in a restarted process, or returns the error of a call that must not run again.
         `has_progress`: whether a part of the call is committed."""
-        task_id = self._host.call_id(method) if self._host.is_retry() else None  # None: the call is no suspect
+        self._begun += 1
+        may_be_retry = self._begun <= COUNTED_CALLS_MAX if self._is_async else self._host.is_retry()
+        task_id = self._host.call_id(method) if may_be_retry else None  # None: the call is no suspect
         if task_id is None and not self._suspects:
             return None
         with self._lock:
             must_save = self._clear_ended_suspects()
             deaths = 0 if task_id is None else self._deaths.get(task_id, self._unexplained_deaths)
-            may_run = deaths < DEATHS_MAX
+            may_run = deaths < (ASYNC_DEATHS_MAX if self._is_async else DEATHS_MAX)
             if task_id is not None and may_run:
                 call.on_progress = self._note_progress
                 self._suspects[call], must_save = (task_id, deaths), True
             if must_save:
                 self._save()
-        return None if may_run else _deadly(call.name, has_progress=has_progress)
+        return None if may_run else _deadly(call.name, deaths, has_progress=has_progress)
 
     def _note_progress(self, call: ActorCall) -> None:
         """A change of this open call was committed. A long loop may be preempted many times, so its count restarts."""
@@ -203,13 +221,14 @@ class CrashHistory:
             "deaths": self._deaths,
             "loss": self.loss,
             "has_loaded": self.has_loaded,
+            "groups": self.groups or {},
         }
         self._host.write_history(json.dumps(history))
 
 
-def _deadly(name: str, *, has_progress: bool) -> DurableActorError:
+def _deadly(name: str, deaths: int, *, has_progress: bool) -> DurableActorError:
     message = (
-        f"the actor's process has died {DEATHS_MAX} times during this call of {name}, so the call was not run again, "
+        f"the actor's process has died {deaths} times during this call of {name}, so the call was not run again, "
         f"and {'only its earlier progress is' if has_progress else 'none of its changes are'} saved: remove the cause, "
         "such as a lack of memory, and make a new call"
     )

@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import AsyncGeneratorType, GeneratorType
 from typing import Any, Final
 
@@ -64,9 +64,7 @@ class DurableInstance(ObjectLifecycle):
         super().__init__(construction, settings, host, on_built)
         self._concurrency_hint = ConcurrencyHint(self._class_name)
         self._sharing = SharingPolicy()
-        self._counts_deaths = self._crashes.is_restarted and not construction.is_async
-        """Whether retried calls are noted in the crash history (crashes.py). Only a sync actor can recognise a
-        retry."""
+        self.has_own_process: Final = host.has_own_process
         self._open_calls: dict[str, Latch] = {}
         """By id, the open calls that may release the mutex before their end. Each latch opens when its call has
         ended."""
@@ -139,6 +137,17 @@ class DurableInstance(ObjectLifecycle):
                 if (reply := await emit(self._host.failed_item(method.name, ending.failure))).failure is not None:
                     return reply
         return ending
+
+    @contextlib.contextmanager
+    def counting_deaths(self, name: str, *, is_stream: bool) -> Iterator[None]:
+        """Applies the limit on deaths to a block that Ray has invoked and that is no call, such as a static method."""
+        call = ActorCall(f"{self._class_name}.{name}")
+        if self._crashes.is_restarted and (deadly := self._crashes.before_body(call, name, has_progress=False)):
+            raise self._host.failed_stream(deadly) if is_stream else deadly
+        try:
+            yield
+        finally:
+            call.close()
 
     async def _call(self, waiter: CallWaiter, method: Method, call: ActorCall, arguments: Arguments) -> BodyEnding:
         """Runs the call until it is committed, or fails. A pass whose checkpoint is not committed ends in the first of
@@ -251,7 +260,7 @@ class DurableInstance(ObjectLifecycle):
                     self._crashes.raise_loss(f"this call of {call.name}", is_in_doubt=call.earlier_runs.may_have_part)
                 _require_runnable(call, arguments)
                 assert arguments is not None
-                if self._counts_deaths and (
+                if self._crashes.is_restarted and (
                     deadly := self._crashes.before_body(call, method.name, has_progress=recorded is not None)
                 ):
                     return BodyEnding(failure=deadly), live.checkpoint(call)

@@ -28,6 +28,7 @@ from raft_actors.kv.durable_actors.commit.owner import OUTAGES
 from raft_actors.kv.durable_actors.commit.shared import SharingObject
 from raft_actors.kv.durable_actors.errors import DurableActorError, StateRejected
 from raft_actors.kv.durable_actors.hosts.host import Host
+from raft_actors.kv.durable_actors.hosts.placement_groups import InitGroups
 from raft_actors.kv.durable_actors.layout import UNNAMED_OBJECTS
 from raft_actors.kv.durable_actors.monitoring.monitor import ActorMonitor
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, own_copy
@@ -66,9 +67,10 @@ class ObjectLifecycle:
         self._host = host
         self._on_built = on_built
         self._is_async = construction.is_async
-        self._crashes = CrashHistory(host, self._class_name)
+        self._crashes = CrashHistory(host, self._class_name, is_async=construction.is_async)
+        groups = InitGroups(host, self._crashes.groups, self._crashes.note_groups)
         self._builder = ObjectBuilder(
-            self._object_class, construction, settings, host, is_new=not self._crashes.has_loaded
+            self._object_class, construction, settings, host, groups, is_new=not self._crashes.has_loaded
         )
         self._monitor = ActorMonitor(settings, host, self._class_name, construction.key, self._builder.meter)
         self._build_mutex = BodyMutex(is_used_on_a_loop=construction.is_async)

@@ -12,11 +12,14 @@ A wrapper has one of four forms: function, coroutine, generator and async genera
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 from collections.abc import AsyncGenerator, Callable, Generator
+from contextvars import ContextVar
 from typing import Any, Final
 
+from raft_actors.kv import cpython
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls import nested
 from raft_actors.kv.durable_actors.calls.generators import AsyncItems, SyncItems
@@ -27,9 +30,14 @@ from raft_actors.kv.durable_actors.settings import Method
 
 WRAPPED: Final = "_kv_durable_method"
 """The attribute of a wrapper that holds its `Method`."""
+MARKS: Final = "_kv_durable_marks"
+"""The attribute in which a decorator such as `kv.once` leaves its *mark* on a function: a dict of fields of
+`Method`."""
 
 INSTANCES: Final[dict[int, DurableInstance]] = {}
 """By the id of the facade."""
+IS_INSPECTING: Final = ContextVar("Ray inspects the actor", default=False)
+"""True while Ray takes the facade's `repr` or truth value. The methods that this invokes are no calls."""
 
 
 def is_generator(function: object) -> bool:
@@ -38,6 +46,19 @@ def is_generator(function: object) -> bool:
 
 def is_async_function(function: object) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+
+
+def method_of(name: str, definition: Any, function: Callable[..., Any] | None = None) -> Method:
+    """`definition`: the function that the user wrote. `function`: what a call invokes, if that is another one."""
+    return Method(
+        name=name,
+        function=function or definition,
+        is_async=is_async_function(definition),
+        may_suspend=cpython.may_suspend(definition),
+        is_generator=is_generator(definition),
+        names_atomic=cpython.uses_name(definition, "atomic"),
+        **getattr(definition, MARKS, {}),
+    )
 
 
 def wrap(method: Method, *, is_async: bool) -> Callable[..., Any]:
@@ -53,8 +74,8 @@ def wrap(method: Method, *, is_async: bool) -> Callable[..., Any]:
 
 def target_of(actor: object) -> DurableInstance | LiveObject | None:
     """Returns the instance if a method of this object is a new call, and the live object if it is part of one. None:
-    the object is a copy, or has been discarded, and is an ordinary object."""
-    if (instance := INSTANCES.get(id(actor))) is None:
+    the object is a copy, is discarded or is being inspected, and is an ordinary object."""
+    if (instance := INSTANCES.get(id(actor))) is None or IS_INSPECTING.get():
         return live_object_of(actor)
     live = instance.live
     return live if live is not None and live.scheduler.has_scope else instance
@@ -122,3 +143,30 @@ def _suspending_stream(method: Method) -> Callable[..., Any]:
                 step = items.athrow(failure)
 
     return stream
+
+
+def within(block: Callable[..., contextlib.AbstractContextManager[None]], function: Any) -> Callable[..., Any]:
+    """Returns a function that runs `function` inside `with block(args, kwargs):`. Ray decides from the form of a
+    function how to call it, so the result has the form of `function`."""
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        with block(args, kwargs):
+            return function(*args, **kwargs)
+
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        with block(args, kwargs):
+            return await function(*args, **kwargs)
+
+    def stream(*args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
+        with block(args, kwargs):
+            return (yield from function(*args, **kwargs))
+
+    async def stream_async(*args: Any, **kwargs: Any) -> AsyncGenerator[Any, Any]:
+        with block(args, kwargs):
+            async with contextlib.aclosing(function(*args, **kwargs)) as items:
+                async for item in items:
+                    yield item
+
+    if is_generator(function):
+        return functools.wraps(function)(stream_async if is_async_function(function) else stream)
+    return functools.wraps(function)(call_async if is_async_function(function) else call)

@@ -34,9 +34,7 @@ async def commit_block(live: LiveObject, call: ActorCall) -> None:
     blocks_the_loop = live.is_async and not waiter.may_call_store
     async with contextlib.nullcontext() if blocks_the_loop else letting_others_run(live, waiter, call):
         with call.in_phase(COMMIT):
-            is_committed = await live.committer.wait(waiter, checkpoint)
-        if is_committed and call.on_progress and call in checkpoint.authors:
-            call.on_progress(call)
+            await live.committer.wait(waiter, checkpoint)
     if live.is_discarded or live.committer.is_closed:
         raise ObjectDiscarded
 

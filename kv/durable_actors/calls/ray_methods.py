@@ -1,41 +1,126 @@
-"""Adds or wraps three methods of a durable Ray actor that the user has not written.
+"""Adapts the subclass that Ray makes of a durable class, so that whatever Ray lets a caller call is a durable call.
+
+Ray reaches an actor's code in two ways, which need different forms of one method:
+
+- For `actor.add.remote()`, Ray invokes the function that it has found in its subclass: the method's *entry*. In an
+  async actor every entry is async, so that a sync method can wait for the mutex and the commit.
+- A compiled graph, a function of `__ray_call__`, `len` and `repr` look the method up on the object, the *facade*
+  (wrappers.py), and need the result at once. So the facade has a class of its own, with the forms that the user wrote.
+
+Three methods are added or wrapped, although the user may not have written them:
 
 - `__kv_committed__` answers the entry and the exit of a caller's `kv.committed` block.
 - `__ray_call__`, with which Ray runs any function on the actor, commits what the function has changed.
 - `__ray_shutdown__` commits the calls that write-behind has already answered, and then runs the user's own hook.
 
-The methods belong to the subclass that Ray makes of the user's class, and get the *facade* (wrappers.py) as `self`. Ray
-pickles them by value, so they reach this process's instances only through functions that can be imported.
+Ray pickles its subclass by value, so the entries reach this process's instances only through importable functions.
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import functools
+import inspect
 from collections.abc import Callable
+from contextvars import copy_context
+from types import MethodType
 from typing import Any, Final
 
 from raft_actors.kv.calls import run
-from raft_actors.kv.durable_actors.calls.methods import INSTANCES
-from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
+from raft_actors.kv.durable_actors.calls import methods
+from raft_actors.kv.durable_actors.calls.methods import INSTANCES, IS_INSPECTING, WRAPPED, method_of, within, wrap
+from raft_actors.kv.durable_actors.hosts.ray_host import HANDLE_ATTRIBUTES
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending, submit_once
 from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.network import ray_internals
 
 CONFIRM: Final = "__kv_committed__"
 """The name of the method that `kv.committed` calls."""
+RAYS_CLASS: Final = "_kv_durable_rays_class"
+"""The attribute of a facade's class that holds Ray's subclass."""
+_UNREACHABLE: Final = frozenset({"__annotate__", "__annotate_func__", *HANDLE_ATTRIBUTES})
+"""No caller can call these: `actor.__repr__` is the handle's own method. The first two are Python's annotations."""
 
 
-def add_ray_methods(cls: Any, *, is_async: bool) -> None:
+def reachable_members(cls: type) -> dict[str, Any]:
+    """Returns the attributes of the class that a caller could call through a handle, if they are methods."""
+    return {name: inspect.getattr_static(cls, name, None) for name in dir(cls) if name not in _UNREACHABLE}
+
+
+def adapt(cls: Any, *, is_async: bool) -> None:
+    """Gives Ray's subclass its entries, and makes it create objects of the facade's class."""
+
     def confirm_sync(self: Any, object_id: str | None) -> str | None:
         return run(confirm(self, Blocking(), object_id))
 
     async def confirm_async(self: Any, object_id: str | None) -> str | None:
         return await confirm(self, Suspending(), object_id)
 
+    def new(wanted: type, /, *args: Any, **kwargs: Any) -> Any:
+        create, wanted = cls.__base__.__new__, facade_class(cls) if wanted is cls else wanted
+        return create(wanted) if create is object.__new__ else create(wanted, *args, **kwargs)
+
+    for name, member in reachable_members(cls.__base__).items():
+        is_entry = hasattr(member, WRAPPED) and methods.is_async_function(member) == is_async
+        if inspect.isfunction(member) and not is_entry and name not in vars(cls):
+            setattr(cls, name, wrap(getattr(member, WRAPPED, None) or method_of(name, member), is_async=is_async))
+        elif isinstance(member, staticmethod | classmethod) and inspect.isfunction(function := member.__func__):
+            setattr(cls, name, type(member)(_counted(name, function)))
     method = confirm_async if is_async else confirm_sync
     method.__name__ = CONFIRM
     setattr(cls, CONFIRM, method)
-    ray_internals.wrap_function_calls(cls, lambda ray_call: _committing(ray_call, is_async=is_async))
-    cls.__ray_shutdown__ = _shutdown_hook(getattr(cls, "__ray_shutdown__", None))
+    ray_internals.wrap_function_calls(cls, lambda each: _counted(each.__name__, _committing(each, is_async=is_async)))
+    cls.__new__ = staticmethod(new)
+
+
+@functools.lru_cache(256)
+def facade_class(cls: Any) -> type:
+    """Returns the class of the objects that Ray, or a test, creates from Ray's subclass."""
+    own: dict[str, Any] = {name: x for name, x in reachable_members(cls.__base__).items() if inspect.isfunction(x)}
+    own_hook = own.pop("__ray_shutdown__", None)
+    special = [method_of(name, each) for name, each in own.items() if not hasattr(each, WRAPPED)]
+    calls = {method.name: wrap(method, is_async=method.is_async) for method in special}
+
+    def look_up(self: Any, name: str) -> Any:
+        """A compiled graph gets `__iadd__` by its name, which makes a call. An operator does not come here."""
+        return MethodType(calls[name], self) if name in calls else cls.__getattribute__(self, name)
+
+    def shut_down(self: Any) -> Any:
+        before_exit(self)  # first, because the user's hook may take the attributes apart
+        return None if own_hook is None else own_hook(self)
+
+    own |= {"__getattribute__": look_up, "__ray_shutdown__": shut_down, "__module__": cls.__module__, RAYS_CLASS: cls}
+    own["__init__"] = cls.__base__.__init__
+    own["__repr__"] = functools.partialmethod(inspected, cls.__base__.__repr__, cls.__name__)
+    if "__bool__" in own or "__len__" in own:
+        own["__bool__"] = functools.partialmethod(inspected, own.get("__bool__", lambda self: len(self) > 0), True)
+    return type(cls.__name__, (cls,), own)
+
+
+def inspected(facade: object, method: Callable[[Any], Any], fallback: object) -> Any:
+    """Runs `__repr__` or `__bool__` without making a call, and returns `fallback` instead of raising.
+
+    Ray takes the actor's `repr` after a start, and its truth value after any exception, and an error there ends the
+    process. But the store may be down, and if the state could not be loaded yet, the object has no attributes."""
+    token = IS_INSPECTING.set(True)
+    try:
+        return method(facade)
+    except Exception:  # the user's method may raise anything
+        return fallback
+    finally:
+        IS_INSPECTING.reset(token)
+
+
+def _counted(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wraps what Ray runs without a durable call, such as a static method, so that its deaths are counted too."""
+    return within(functools.partial(counting_deaths, name, methods.is_generator(function)), function)
+
+
+def counting_deaths(name: str, is_stream: bool, *_: object) -> contextlib.AbstractContextManager[None]:
+    """A static method has no `self`, so the instance is the one to which this process belongs."""
+    instance = next((each for each in reversed(INSTANCES.copy().values()) if each.has_own_process), None)
+    return contextlib.nullcontext() if instance is None else instance.counting_deaths(name, is_stream=is_stream)
 
 
 async def confirm(facade: object, waiter: CallWaiter, object_id: str | None) -> str | None:
@@ -43,16 +128,6 @@ async def confirm(facade: object, waiter: CallWaiter, object_id: str | None) -> 
     not durable, as in the run of a crash test that uses the plain class."""
     instance = INSTANCES.get(id(facade))
     return None if instance is None else await instance.confirm(waiter, object_id)
-
-
-def _shutdown_hook(users_hook: Callable[[Any], Any] | None) -> Callable[[Any], Any]:
-    """The commit comes first, because the user's hook may take the attributes apart."""
-
-    def __ray_shutdown__(self: Any) -> Any:
-        before_exit(self)
-        return None if users_hook is None else users_hook(self)
-
-    return __ray_shutdown__
 
 
 def before_exit(facade: object) -> None:
@@ -65,7 +140,8 @@ def before_exit(facade: object) -> None:
 def _committing(ray_call: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:
     """Wraps `__ray_call__`, whose function may change attributes directly, so that those changes are committed.
 
-    The function does not run as one call, because a compiled graph sends a function that loops over calls for ever."""
+    The function does not run as one call, because a compiled graph sends a function that loops over calls for ever. In
+    an async actor it runs beside the event loop, as in the plain class, so that its sync methods can block."""
 
     @functools.wraps(ray_call)
     def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -79,11 +155,16 @@ def _committing(ray_call: Callable[..., Any], *, is_async: bool) -> Callable[...
     async def call_async(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         await before_direct_changes(self, Suspending())
         try:
-            return ray_call(self, *args, **kwargs)
+            return await in_own_thread(functools.partial(ray_call, self, *args, **kwargs))
         finally:
             await commit_direct_changes(self, Suspending())
 
     return call_async if is_async else call
+
+
+async def in_own_thread(job: Callable[[], Any]) -> Any:
+    """`asyncio.to_thread` would wait for a free thread of the user's pool, and a compiled graph would keep one."""
+    return await asyncio.shield(asyncio.wrap_future(submit_once(functools.partial(copy_context().run, job))))
 
 
 async def commit_direct_changes(facade: object, waiter: CallWaiter) -> None:

@@ -23,33 +23,27 @@ import inspect
 import weakref
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raft_actors.errors import ConfigError
-from raft_actors.kv import cpython
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors import probing
+from raft_actors.kv.durable_actors.calls import ray_methods
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
-from raft_actors.kv.durable_actors.calls.methods import INSTANCES, WRAPPED, is_async_function, is_generator, wrap
-from raft_actors.kv.durable_actors.calls.ray_methods import add_ray_methods
+from raft_actors.kv.durable_actors.calls.methods import INSTANCES, MARKS, WRAPPED, is_async_function, method_of, wrap
 from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.hosts import creation, libraries, ray_host
 from raft_actors.kv.durable_actors.hosts.host import Host, LocalHost
 from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
-from raft_actors.kv.durable_actors.settings import DurableSettings, Method
+from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.start.inheritance import chosen_key
 from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.network import ray_internals
 
-T = TypeVar("T")
-
 SETTINGS: Final = "_kv_durable_settings"
 """The attribute of a durable class that holds its `DurableSettings`."""
-MARKS: Final = "_kv_durable_marks"
-"""The attribute in which a decorator such as `kv.once` leaves its *mark* on a function: a dict of fields of
-`Method`."""
 FORWARDS: Final = "_kv_durable_forwards"
 """The attribute of a forwarder (`_forwarder`), and of its wrapper, that holds the inherited method."""
 FINALIZED: Final = "_kv_durable_finalized"
@@ -57,7 +51,7 @@ FINALIZED: Final = "_kv_durable_finalized"
 SPECIAL_METHODS: Final = frozenset(
     {"__call__", "__getitem__", "__setitem__", "__delitem__", "__next__", "__setstate__"}
 )
-"""The special methods that can be calls. Ray itself invokes some of the others, such as `__len__` and `__repr__`."""
+"""The special methods that are calls of any durable object. The others are calls only through Ray (ray_methods.py)."""
 
 
 def instance_of(facade: object) -> DurableInstance | None:
@@ -106,51 +100,11 @@ def _adapt_subclass(cls: Any) -> None:
     user's own, or the subclass that Ray instantiates in the actor's process."""
     if ray_host.is_actor_factory(cls):
         creation.adapt_factory(cls)
-        return
-    if not ray_internals.is_actor_class(cls):
+    elif not ray_internals.is_actor_class(cls):
         _wrap_methods(cls)
-        return
-    creation.limit_default_retries(cls)
-    if cls.__repr__ is not object.__repr__:
-        cls.__repr__ = _with_fallback(cls.__repr__, cls.__base__.__name__)
-    if hasattr(cls, "__bool__") or hasattr(cls, "__len__"):
-        cls.__bool__ = _with_fallback(getattr(cls, "__bool__", _has_length), True)
-    add_ray_methods(cls, is_async=_is_async(cls))
-    if _is_async(cls):
-        # Ray would run a plain method on the event loop, where it could wait neither for the mutex nor for its commit.
-        methods = {name: each for name, each in _functions(cls).items() if hasattr(each, WRAPPED)}
-        plain = {name: each for name, each in methods.items() if not is_async_function(each)}
-        for name, wrapper in plain.items():
-            setattr(cls, name, wrap(getattr(wrapper, WRAPPED), is_async=True))
-
-
-@functools.lru_cache(256)
-def _with_sync_methods(cls: type) -> type:
-    """For a test that creates Ray's subclass directly. Returns a subclass whose plain methods are sync again."""
-    subclass = type(cls.__name__, (cls,), {"__module__": cls.__module__})
-    for name, function in _functions(ray_internals.users_class(cls)).items():
-        if not (inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)):
-            setattr(subclass, name, function)
-    return subclass
-
-
-def _with_fallback(method: Callable[[Any], T], fallback: T) -> Callable[[Any], T]:
-    """Wraps `__repr__` or `__bool__`, so that it returns `fallback` if an attribute is missing.
-
-    Ray takes the actor's `repr` after a start, and its truth value after any exception, and an error there ends the
-    process. But if the state could not be loaded yet, the object has no attributes."""
-
-    def guarded(self: Any) -> T:
-        try:
-            return method(self)
-        except AttributeError:
-            return fallback
-
-    return guarded
-
-
-def _has_length(actor: Any) -> bool:
-    return len(actor) > 0
+    elif ray_internals.users_class(cls) is not cls:  # and not the facade's class, which derives from Ray's subclass
+        ray_methods.adapt(cls, is_async=_is_async(cls))
+        creation.hook_default_retries(cls)
 
 
 def _functions(cls: type) -> dict[str, Any]:
@@ -172,7 +126,7 @@ def _is_async(cls: type) -> bool:
 def _wrap_methods(cls: type[Any]) -> None:
     _require_saveable(cls)
     _replace_descriptors(cls)
-    creation.limit_default_retries(cls)
+    creation.hook_default_retries(cls)
     finalizer = getattr(cls, "__del__", None)
     if inspect.isfunction(finalizer) and not (hasattr(finalizer, WRAPPED) or inspect.iscoroutinefunction(finalizer)):
         cls.__del__ = _finalizer(finalizer)
@@ -184,24 +138,15 @@ def _wrap_methods(cls: type[Any]) -> None:
         if name == "__init__":
             setattr(cls, name, _constructor(function, is_async=inspect.iscoroutinefunction(definition)))
         else:
-            method = Method(
-                name=name,
-                function=function,
-                is_async=is_async_function(definition),
-                may_suspend=cpython.may_suspend(definition),
-                is_generator=is_generator(definition),
-                names_atomic=cpython.uses_name(definition, "atomic"),
-                **getattr(definition, MARKS, {}),
-            )
+            method = method_of(name, definition, function)
             setattr(cls, name, wrap(method, is_async=method.is_async))
 
 
 def _replace_descriptors(cls: type) -> None:
     """Replaces each descriptor that Ray would take as a method, such as a `functools.partialmethod`, by a real
     function, which can then be wrapped."""
-    for name in dir(cls):
-        member = inspect.getattr_static(cls, name, None)
-        if name.startswith("__") or inspect.isfunction(member) or isinstance(member, staticmethod | classmethod):
+    for name, member in ray_methods.reachable_members(cls).items():
+        if inspect.isfunction(member) or isinstance(member, staticmethod | classmethod):
             continue
         is_static = isinstance(getattr(member, "func", None), staticmethod | classmethod)
         if is_static or not hasattr(type(member), "__get__"):
@@ -301,7 +246,7 @@ def _is_facade(new: object) -> bool:
 async def _start(
     facade: Any, waiter: CallWaiter, init: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> None:
-    cls: type = type(facade)
+    cls: type = vars(type(facade)).get(ray_methods.RAYS_CLASS, type(facade))
     settings, host = getattr(cls, SETTINGS), choose_host(facade)
     construction = Construction(
         cls=ray_internals.users_class(cls),
@@ -312,8 +257,6 @@ async def _start(
         preset=dict(vars(facade)) if cls.__dictoffset__ else {},
         key=chosen_key(settings, host, args, kwargs),
     )
-    if construction.is_async and construction.cls is not cls and type(host) is LocalHost:  # Ray makes no call
-        object.__setattr__(facade, "__class__", _with_sync_methods(cls))
     try:
         reference: Callable[[], Any] = weakref.ref(facade)
         weakref.finalize(facade, INSTANCES.pop, id(facade), None).atexit = False

@@ -371,6 +371,8 @@ class Committer:
                 for call_id, ending in checkpoint.endings.items():
                     if self._queued_endings.get(call_id) is ending:
                         del self._queued_endings[call_id]
+        for author in (x for checkpoint in checkpoints for x in checkpoint.authors if x.on_progress and x.is_open):
+            author.on_progress(author)  # type: ignore[misc]
         _wake(checkpoints)
         return None
 

@@ -17,22 +17,29 @@ from raft_actors.network import ray_internals
 LOG: Final = logging.getLogger("raft_actors.kv")
 
 DEFAULT_RETRIES: Final = 2_000_000_057
-"""Unlimited in practice. Unlike -1, this number shows every holder of the handle that the user has not chosen it."""
+"""Shows every holder of the handle that the user has not chosen the retries. A call replaces this number by -1 or 0."""
 DEFAULT_OPTIONS: Final = {"max_restarts": -1, "max_task_retries": DEFAULT_RETRIES}
 
 
-def adapt_factory(factory_class: type) -> None:
-    """`factory_class`: the class of what `ray.remote` returns for a durable class."""
+def adapt_factory(factory_class: Any) -> None:
+    """`factory_class`: the class of what `ray.remote` returns for a durable class.
+
+    That class inherits the user's methods, although its object has none of the user's attributes. A task that refers
+    to the class pickles this object, which must not run the user's `__getstate__` or `__setstate__`."""
     ray_internals.wrap_creation(factory_class, _create)
+    factory_class.__reduce_ex__ = lambda self, _: (object.__new__, (type(self),), dict(vars(self)))
+    factory_class.__setstate__ = lambda self, state: object.__setattr__(self, "__dict__", state)
+    factory_class.__bool__, factory_class.__repr__ = lambda _: True, object.__repr__
 
 
-def limit_default_retries(cls: type) -> None:
-    """Gives no default retries to a call with `retry_exceptions`: a method that always raises would run for ever."""
+def hook_default_retries(cls: type) -> None:
+    """Gives a call unlimited retries by default, but none if it has `retry_exceptions`: a method that always raises
+    would run for ever."""
     for name in dir(cls):
         member = inspect.getattr_static(cls, name, None)
         function = member.__func__ if isinstance(member, staticmethod | classmethod) else member
         if inspect.isfunction(function):
-            ray_internals.drop_retries_if_exceptions_retry(function, DEFAULT_RETRIES)
+            ray_internals.resolve_default_retries(function, DEFAULT_RETRIES)
 
 
 def _create(

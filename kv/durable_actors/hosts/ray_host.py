@@ -16,7 +16,7 @@ import threading
 from typing import Any, Final
 
 import ray
-from ray.actor import ActorClass
+from ray.actor import ActorClass, ActorHandle
 from ray.exceptions import RayError, RayTaskError
 
 from raft_actors.errors import HeadUnreachable
@@ -30,6 +30,8 @@ ANONYMOUS_NAMESPACE: Final = re.compile("[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[8
 """Ray gives a job without a namespace a random UUID."""
 FREE_NAME_S: Final = 2.0
 """Seconds for which a creation waits for Ray's head, which `get_if_exists` does not always need."""
+HANDLE_ATTRIBUTES: Final = dir(ActorHandle)
+"""These names of a handle hide the actor's methods of the same name."""
 END_AFTER_S: Final = 5.0
 """Seconds for which a replaced actor still answers its calls with `ActorReplaced`. Ray does not say when an answer has
 left, and on a busy node that takes a while."""

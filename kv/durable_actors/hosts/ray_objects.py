@@ -111,6 +111,12 @@ def _own_processes(worker_id: str) -> Collection[bytes]:
     return {bytes.fromhex(worker_id), *(row.ended_worker_ids if row else ())}
 
 
+@head_timeout()
+def is_alive(handle: Any) -> bool:
+    """An actor that the head does not know yet has just been created. Raises `HeadUnreachable`."""
+    return (row := ray_internals.actor_row(ray_internals.actor_id_of(handle))) is None or row.state != "DEAD"
+
+
 def encode_handle(handle: Any) -> tuple[str | None, str, bytes]:
     """Returns the cluster's name, the actor's id, and the argument for `decode_handle`."""
     return cluster_name(), ray_internals.actor_id_of(handle), ray_internals.handle_to_bytes(handle)

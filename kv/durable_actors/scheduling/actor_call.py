@@ -121,7 +121,7 @@ class ActorCall:
     checkpoints: int = 0
     """How many checkpoints have held a part of the call while it was open."""
     on_progress: Callable[[ActorCall], None] | None = None
-    """Called when a block of a sync resumable call has committed a change."""
+    """Called when a commit has saved a change of the call while the call is open."""
 
     @property
     def is_open(self) -> bool:

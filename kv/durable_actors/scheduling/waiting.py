@@ -112,6 +112,12 @@ class BackgroundThread:
             del job, future  # a result may be a whole state
 
 
+def submit_once(job: Callable[[], Any]) -> Future[Any]:
+    """Runs the job in a thread that ends with the job."""
+    (thread := BackgroundThread()).stop_lingering()
+    return thread.submit(job)
+
+
 class CallWaiter(Protocol):
     """The way in which one call waits."""
 

@@ -27,7 +27,7 @@ from raft_actors.kv.durable_actors.state.attributes import all_attributes, set_a
 from raft_actors.kv.durable_actors.state.in_place import InPlaceLoad
 from raft_actors.kv.durable_actors.state.kinds import RESOURCES, TypeKind, is_constant, is_read_only, kind_of
 from raft_actors.kv.durable_actors.state.parts import reachable, saved_among
-from raft_actors.kv.durable_actors.state.resources import ResourceAttributes, releases_something
+from raft_actors.kv.durable_actors.state.resources import ResourceAttributes, releases_something, revive
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
 from raft_actors.kv.durable_actors.stored_names import EndedTask
 from raft_actors.kv.protocol.conditions import MISSING
@@ -51,7 +51,7 @@ class StateInstaller:
         live.made_again = ResourceAttributes(self._class_name, live.attributes())
         # Pickle the attributes once, only to raise now if one of them cannot be saved.
         ObjectSnapshots(self._class_name, live.codec, {}).take(live.attributes(), is_trial=True)
-        self.created: Final = CreatedState.of(live.attributes(), live.made_again.names)
+        self.created: Final = CreatedState.of(live.attributes(), live.made_again)
         self._holders = HolderSearch(live, threads, arguments)
 
     # -- the first start ----------------------------------------------------------------------------------------------
@@ -117,10 +117,16 @@ class StateInstaller:
             new = self._not_replaced(attributes)
             self._require_released(_without(self.created.attributes, new), _without(attributes, new), is_restart=True)
 
+    def revived(self, attributes: dict[str, Any]) -> dict[str, Any]:
+        """For a new actor's first load: returns the attributes, with the live handles of `__init__` in place of dead
+        ones. A restart gets the constructor's old arguments, which would undo a method's switch to another actor."""
+        return {name: revive(value, self.created.attributes.get(name)) for name, value in attributes.items()}
+
     def install_saved(self, attributes: dict[str, Any], snapshots: ObjectSnapshots) -> None:
         """`snapshots`: from which the attributes were loaded. Raises `DurableActorError`, and whatever `__setstate__`
         raises."""
         live, created = self._live, self.created.attributes
+        live.made_again.cancel_replaced(attributes)
         live.kept_alive = [
             part
             for part in parts_of(created.values(), live.actor).values()

@@ -34,6 +34,7 @@ from raft_actors.kv.durable_actors.commit.remembered_calls import RememberedCall
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atomically
 from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
 from raft_actors.kv.durable_actors.hosts.host import Host
+from raft_actors.kv.durable_actors.hosts.placement_groups import InitGroups
 from raft_actors.kv.durable_actors.layout import FORMAT, UNNAMED, ActorManifest, Changes
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter, CommitMeasurement, stored_bytes
 from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording
@@ -98,6 +99,7 @@ class ObjectBuilder:
         construction: Construction,
         settings: DurableSettings,
         host: Host,
+        groups: InitGroups,
         *,
         is_new: bool,
     ) -> None:
@@ -110,6 +112,7 @@ class ObjectBuilder:
         self._class_name = construction.cls.__name__
         self._settings = settings
         self._host = host
+        self._groups = groups
         self._scope = stand_ins.scope_of(settings.store)
         """Set in a test. An object whose first connection has failed must not connect to the next test's store."""
         self.timers: Final = Timers()
@@ -139,8 +142,9 @@ class ObjectBuilder:
         of `__init__`. `waits`: whether to wait through any outage. Raises `ClassFailed`, `DurableActorError`, and the
         store's errors."""
         while True:
-            await self._in_store(waiter, lambda: self._loader().admit(), waits=waits)
+            admission = await self._in_store(waiter, lambda: self._loader().admit(), waits=waits)
             await before_init(waiter)
+            self._groups.before_init(has_had_state=admission.manifest is not None and admission.predecessor is None)
             assert self.current is not None
             live = self._object_class(
                 self._construction.cls, self._settings, self.current, self.timers, is_async=self._construction.is_async
@@ -172,12 +176,15 @@ class ObjectBuilder:
             new_threads = [thread for thread in threading.enumerate() if thread not in threads]
             arguments = (*self._construction.args, *self._construction.kwargs.values())
             installer = StateInstaller(live, self._settings.transient, new_threads, arguments)
+        self._groups.after_init()
         created = installer.created
         with live.scheduler.hold():  # steps 2 to 4
             trial = partial(self._try_state, live, installer)
             stored = await self._in_store(waiter, lambda: self._loader().load(trial), waits=waits)
             if stored.exists:
                 snapshots, attributes = self._load_attributes(live, installer, stored.manifest, stored.attributes)
+                if stored.is_inherited or (is_first and not self._host.is_restarted()):
+                    attributes = installer.revived(attributes)
             with _blaming_the_class(has_state=stored.exists, is_inherited=stored.is_inherited):
                 if stored.exists:
                     installer.install_saved(attributes, snapshots)

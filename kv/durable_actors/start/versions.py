@@ -18,8 +18,9 @@ from raft_actors.kv.durable_actors.errors import MigrationFailed, StateRejected
 from raft_actors.kv.durable_actors.layout import ActorManifest
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.state.fingerprints import differ, fingerprint
+from raft_actors.kv.durable_actors.state.kinds import TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.parts import saved_among
-from raft_actors.kv.durable_actors.state.resources import holds_only_resources
+from raft_actors.kv.durable_actors.state.resources import ResourceAttributes
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Encoded
@@ -55,11 +56,11 @@ class CreatedState:
     attributes: dict[str, Any]
     fingerprints: dict[str, str]
     """A hash of each attribute's value, or `A_TABLE`."""
-    made_again: frozenset[str]
+    made_again: ResourceAttributes
     """The further attributes, which hold only resources and are not saved."""
 
     @staticmethod
-    def of(attributes: dict[str, Any], made_again: frozenset[str]) -> CreatedState:
+    def of(attributes: dict[str, Any], made_again: ResourceAttributes) -> CreatedState:
         return CreatedState(attributes, {name: _fingerprint(value) for name, value in attributes.items()}, made_again)
 
     def differences(self, manifest: ActorManifest) -> list[str]:
@@ -72,12 +73,14 @@ class CreatedState:
         it is now a table. A migration resets all hashes."""
         if has_to_migrate(manifest, settings):
             return self.fingerprints
-        unsaved = settings.transient | self.made_again
+        unsaved = settings.transient | self.made_again.names
         earlier = {name: each for name, each in manifest.initial.items() if name not in unsaved}
         return earlier | {name: x for name, x in self.fingerprints.items() if x == A_TABLE or not earlier.get(name)}
 
 
 def _fingerprint(value: Any) -> str:
+    if kind_of(value) is TypeKind.PLACEMENT_GROUP:  # each `__init__` makes another one, and no load ignores that one
+        return ""
     return A_TABLE if type(value) is Table else fingerprint(value)
 
 
@@ -90,9 +93,8 @@ def fit(
     deleted = manifest.initial.keys() - saved.keys()
     if has_to_migrate(manifest, settings):
         saved = _migrated(saved, created, manifest, settings)
-    for name in created.made_again:
-        if holds_only_resources(saved.get(name)):  # release 1.0.0 saved metrics
-            del saved[name]
+    # Release 1.0.0 saved metrics, and release 1.1.0 an empty pool of children.
+    saved = {name: value for name, value in saved.items() if not created.made_again.is_unsaved(name, value)}
     for name, value in created.attributes.items():
         if type(value) is Table and isinstance(saved.get(name), dict) and manifest.initial.get(name) != A_TABLE:
             saved[name] = _as_table(name, saved, actor)

@@ -30,6 +30,8 @@ class TypeKind(Enum):
     """Ray's `ObjectRef`. It is saved as its value or error (references.py)."""
     HANDLE = auto()
     """The handle of a Ray actor. It is saved as the actor's name or id, unless the actor is a child (resources.py)."""
+    PLACEMENT_GROUP = auto()
+    """It is saved as its id, unless `__init__` has made it (hosts/placement_groups.py)."""
 
     TUPLE = auto()
     """A tuple or a frozenset. It is constant if its items are."""
@@ -98,7 +100,7 @@ _ROWS: Final = (
     (TypeKind.CONSTANT, "pyarrow", "DataType+ Field Schema"),
     (TypeKind.CONSTANT, "torch", "device dtype Size"),
     (TypeKind.CONSTANT, "ray", "ActorID JobID NodeID PlacementGroupID TaskID WorkerID"),
-    (TypeKind.CONSTANT, "ray.util.placement_group", "PlacementGroup"),
+    (TypeKind.PLACEMENT_GROUP, "ray.util.placement_group", "PlacementGroup"),
     (TypeKind.CODE, "builtins", "type+"),
     (TypeKind.CODE, "types", "ModuleType+ CodeType MethodDescriptorType WrapperDescriptorType"),
     (TypeKind.REFERENCE, "ray", "ObjectRef+"),
@@ -132,7 +134,14 @@ _ROWS: Final = (
     (TypeKind.PROCESS, "contextvars", "Context"),
     (TypeKind.PROCESS, "logging", "Logger+"),
 )
-ALWAYS_CONSTANT: Final = (TypeKind.SCALAR, TypeKind.CONSTANT, TypeKind.CODE, TypeKind.REFERENCE, TypeKind.HANDLE)
+ALWAYS_CONSTANT: Final = (
+    TypeKind.SCALAR,
+    TypeKind.CONSTANT,
+    TypeKind.CODE,
+    TypeKind.REFERENCE,
+    TypeKind.HANDLE,
+    TypeKind.PLACEMENT_GROUP,
+)
 RESOURCES: Final = (TypeKind.THREAD, TypeKind.TASK, TypeKind.EXECUTOR, TypeKind.EVENT_LOOP, TypeKind.RESOURCE)
 FROZEN: Final = (TypeKind.TUPLE, TypeKind.RECORD, TypeKind.FUNCTION)
 """These values cannot change themselves, but may hold something that can."""

@@ -213,6 +213,8 @@ class StateCodec:
                 return self._reduce_primitive(obj, writing)
             case _ if cls is type(self.actor):
                 return (load_actor, ()) if obj is self.actor and writing.is_state else NotImplemented
+            case TypeKind.PLACEMENT_GROUP if writing.is_state:
+                return resources.reduce_group(obj)
             case _ if kind in _OF_THE_PROCESS:
                 return self._reduce_process_object(obj, is_state=writing.is_state)
             case _ if writing.has_placeholders and has_finalizer(cls):

@@ -10,18 +10,25 @@ The table of types (kinds.py) says which classes are resources.
 from __future__ import annotations
 
 import io
+import threading
 import weakref
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
 from types import FunctionType
 from typing import Any, Final
 
 from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.durable_actors.advice import warn_once
-from raft_actors.kv.durable_actors.hosts import ray_objects
+from raft_actors.kv.durable_actors.hosts import placement_groups, ray_objects
 from raft_actors.kv.durable_actors.state.attributes import WHOLE
 from raft_actors.kv.durable_actors.state.kinds import RESOURCES, TypeKind, is_constant, kind_of
 from raft_actors.kv.durable_actors.state.parts import reachable
-from raft_actors.kv.durable_actors.stored_names import load_handle, load_unnamed_handle
+from raft_actors.kv.durable_actors.stored_names import (
+    AbsentActor,
+    GoneActor,
+    load_group,
+    load_handle,
+    load_unnamed_handle,
+)
 from raft_actors.kv.protocol.library_types import Rejected
 
 _SAVE_AN_INDEX: Final = (
@@ -62,19 +69,28 @@ class ResourceAttributes:
         self._class_name = class_name
         self._initial_keys = {name: set(created[name]) for name in self.names if _has_threads_or_tasks(created[name])}
         """The keys that `__init__` has put into each dict of threads or tasks."""
-        for name in sorted(self.names):
-            if any(map(_is_child, _members(created[name]))):
-                warn_once(
-                    "%s holds child actors, which end with this actor's process, so after a crash the attribute "
-                    "returns to what __init__ makes: if the children have state, make them durable too, each with its "
-                    "own key=; listing the attribute in transient= silences this warning",
-                    f"{class_name}.{name}",
-                )
+        members = [(name, each) for name in self.names for each in _members(created[name])]
+        self._cancellable = [(name, each) for name, each in members if _can_be_cancelled(each)]
+        self._with_threads = {name for name, x in members if kind_of(x) is TypeKind.THREAD and not _can_be_cancelled(x)}
+        self._pools = {name for name, each in members if _is_child(each)}
+        for name in sorted(self._pools):
+            warn_once(
+                "%s holds child actors, which end with this actor's process, so after a crash the attribute "
+                "returns to what __init__ makes: if the children have state, make them durable too, each with its "
+                "own key=; listing the attribute in transient= silences this warning",
+                f"{class_name}.{name}",
+            )
+
+    def is_unsaved(self, name: str, value: Any) -> bool:
+        """Whether a restart keeps what its `__init__` makes, if the attribute has this value. A pool that has lent out
+        all its children counts too, because those end with the process."""
+        is_empty_pool = name in self._pools and not _members(value)
+        return name in self.names and (is_empty_pool or holds_only_resources(value))
 
     def leave_out(self, attributes: dict[str, Any]) -> None:
-        """Removes from `attributes` each of `names` that still holds only resources."""
+        """Removes from `attributes` each of `names` that is not to be saved."""
         for name in self.names:
-            if holds_only_resources(value := attributes.get(name)):
+            if self.is_unsaved(name, value := attributes.get(name)):
                 del attributes[name]
                 if (
                     name in self._initial_keys
@@ -86,6 +102,24 @@ class ResourceAttributes:
                         "__init__ makes: keep those that methods start in another dict, which __init__ leaves empty",
                         f"{self._class_name}.{name}",
                     )
+            elif name in self._with_threads:
+                warn_once(
+                    "%s no longer holds the thread that __init__ has put there, but after a crash __init__ starts "
+                    "that thread again, and nothing can cancel it: start the thread in __setstate__ instead, and only "
+                    "if a saved attribute says that it should run",
+                    f"{self._class_name}.{name}",
+                )
+
+    def cancel_replaced(self, saved: Container[str]) -> None:
+        """Cancels the tasks and timers of `__init__` in the attributes that get a saved value, as after a `stop()` that
+        has set the attribute to None."""
+        for name, each in self._cancellable:
+            if name in saved:
+                each.cancel()
+
+
+def _can_be_cancelled(value: Any) -> bool:
+    return kind_of(value) is TypeKind.TASK or isinstance(value, threading.Timer)
 
 
 def _has_threads_or_tasks(value: Any) -> bool:
@@ -101,6 +135,39 @@ def reduce_handle(handle: Any, *, is_state: bool) -> tuple[Any, ...]:
     if actor.is_owned and is_state:
         raise Rejected("it holds a child actor, which ends with this actor's process", _SAVE_AN_INDEX)
     return load_unnamed_handle, ray_objects.encode_handle(handle)
+
+
+def reduce_group(group: Any) -> Any:
+    """Saves a placement group that `__init__` has made by its position, and any other one by the ordinary rules."""
+    made = placement_groups.MADE
+    return (load_group, (made.index(key), key)) if (key := group.id.hex()) in made else NotImplemented
+
+
+def revive(saved: Any, created: Any) -> Any:
+    """Returns an attribute's saved value, with the live handle or placement group of `__init__` in place of a dead one.
+    In a list, tuple or dict, that is the one with the same index or key. Raises `HeadUnreachable`."""
+
+    def choose(old: Any, new: Any) -> Any:
+        return new if _is_alive(new) and _is_alive(old) is False else old
+
+    if type(saved) is not type(created) or type(saved) not in (list, tuple, dict):
+        return choose(saved, created)
+    keys = saved.keys() & created.keys() if type(saved) is dict else range(min(len(saved), len(created)))
+    changes = {key: new for key in keys if (new := choose(saved[key], created[key])) is not saved[key]}
+    if type(saved) is tuple and changes:
+        return tuple(changes.get(index, each) for index, each in enumerate(saved))
+    for key, new in changes.items():
+        saved[key] = new  # in place, because another attribute may share the container
+    return saved
+
+
+def _is_alive(value: Any) -> bool | None:
+    """None: the value is neither a handle nor a placement group."""
+    if kind_of(value) is TypeKind.HANDLE:
+        return ray_objects.is_alive(value)
+    if kind_of(value) is TypeKind.PLACEMENT_GROUP:
+        return placement_groups.is_alive(value)
+    return False if type(value) in (AbsentActor, GoneActor) else None
 
 
 def rejection(value: Any) -> Rejected:

@@ -16,12 +16,11 @@ import logging
 import os
 import reprlib
 import signal
-from collections.abc import AsyncIterator, Callable, Generator, Iterator
-from contextvars import ContextVar
+from collections.abc import Iterator
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors import probing
-from raft_actors.kv.durable_actors.calls.methods import WRAPPED, is_generator
+from raft_actors.kv.durable_actors.calls.methods import WRAPPED, is_generator, within
 from raft_actors.kv.durable_actors.calls.wrappers import SETTINGS, instance_of
 from raft_actors.kv.durable_actors.errors import Interrupted
 from raft_actors.kv.durable_actors.state.attributes import saved_attributes
@@ -32,7 +31,6 @@ from raft_actors.network import ray_internals
 from raft_actors.network.actors import find_actor, result_of, runtime_context
 
 MONITOR_TIMEOUT_S: Final = 120.0
-_IS_IN_CALL: Final = ContextVar("in a reported call", default=False)
 
 
 def monitor_name(store: str) -> str:
@@ -101,17 +99,10 @@ def _installed_probe(is_plain: bool) -> _Probe:
 
 
 @contextlib.contextmanager
-def _reporting(
-    is_plain: bool, name: str, facade: object, args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> Iterator[None]:
+def _reporting(is_plain: bool, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[None]:
     """Reports the start and the end of one call to the monitor. The process may be killed at the end."""
-    # On a plain object, `self.helper()` comes here too, perhaps millions of times. It is no call of the actor.
-    if is_plain and _IS_IN_CALL.get():
-        yield
-        return
-    _IS_IN_CALL.set(True)
     probe = _installed_probe(is_plain)
-    probe.facade = facade
+    probe.facade, args = args[0], args[1:]
     number, is_interrupted = next(probe.call_numbers), False
     _send_event("call", number, _call_text(name, args, kwargs))
     try:
@@ -120,7 +111,6 @@ def _reporting(
         is_interrupted = True
         raise
     finally:
-        _IS_IN_CALL.set(False)
         probe.pass_point("answer", number, is_interrupted)
 
 
@@ -133,42 +123,9 @@ def _call_text(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
 
 def attach_probe(rays_class: type, *, is_plain: bool) -> None:
     """Makes the actors of Ray's subclass report to the monitor. `is_plain`: they also ignore `kv.durable`."""
-    for name, own in inspect.getmembers(ray_internals.users_class(rays_class), inspect.isfunction):
-        if not hasattr(own, WRAPPED) or name == "__del__":
-            continue
-        if is_plain:
-            # A plain object calls these methods on itself. So it needs a sync method as such, where Ray's subclass of
-            # a durable class may have an async form, and a generator that takes `asend`.
-            setattr(rays_class, name, own if is_generator(own) else _reported(own, name, is_plain=True))
-        else:
-            setattr(rays_class, name, _reported(getattr(rays_class, name), name, is_plain=False))
-
-
-def _reported(method: Callable[..., Any], name: str, *, is_plain: bool) -> Callable[..., Any]:
-    """Ray decides from the kind of a function how to call it, so the wrapper is of the method's kind."""
-    reporting = functools.partial(_reporting, is_plain, name)
-
-    def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        with reporting(self, args, kwargs):
-            return method(self, *args, **kwargs)
-
-    async def call_async(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        with reporting(self, args, kwargs):
-            return await method(self, *args, **kwargs)
-
-    def stream(self: Any, /, *args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
-        with reporting(self, args, kwargs):
-            return (yield from method(self, *args, **kwargs))
-
-    async def stream_async(self: Any, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-        with reporting(self, args, kwargs):
-            async with contextlib.aclosing(method(self, *args, **kwargs)) as items:
-                async for item in items:
-                    yield item
-
-    wraps = functools.wraps(method)
-    if inspect.isasyncgenfunction(method):
-        return wraps(stream_async)
-    if inspect.isgeneratorfunction(method):
-        return wraps(stream)
-    return wraps(call_async) if inspect.iscoroutinefunction(method) else wraps(call)
+    for name, entry in inspect.getmembers(rays_class, inspect.isfunction):
+        if hasattr(entry, WRAPPED) and name != "__del__":
+            # Ray's subclass of a durable class may have an async form of a sync method, which a plain object lacks.
+            method = getattr(ray_internals.users_class(rays_class), name) if is_plain else entry
+            reported = within(functools.partial(_reporting, is_plain, name), method)
+            setattr(rays_class, name, method if is_plain and is_generator(method) else reported)

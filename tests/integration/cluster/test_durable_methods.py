@@ -1,8 +1,9 @@
-"""Loops, streams and early warnings of durable actors on real Ray."""
+"""Special methods, loops, streams and early warnings of durable actors on real Ray."""
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import signal
 from collections.abc import AsyncIterator, Iterator
@@ -11,6 +12,7 @@ from typing import Any
 
 import pytest
 import ray
+from ray.dag import InputNode
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors.calls import watchdog
@@ -201,3 +203,80 @@ def test_the_four_early_warnings_come_while_the_calls_run(tmp_path: Path) -> Non
     for gate in gates:
         gate.touch()
     get(calls)
+
+
+def operator_class(is_async: bool, farewell: Path) -> Any:
+    class Operators(advised.Observed):
+        def __init__(self) -> None:
+            self.items: list[Any] = []
+
+        def __iadd__(self, item: Any) -> Any:
+            self.add(item)
+            return self
+
+        def __enter__(self) -> int:
+            return self.add("entered")
+
+        def __contains__(self, item: Any) -> bool:
+            self.add(item)
+            return True
+
+        def __len__(self) -> int:
+            return self.size()
+
+        def __repr__(self) -> str:
+            return f"{self.size():d} items"
+
+        def __ray_shutdown__(self) -> None:
+            farewell.with_suffix(".new").write_text(str(self.add("farewell")))
+            farewell.with_suffix(".new").rename(farewell)
+
+        def add(self, item: Any) -> int:
+            self.items.append(item)
+            return self.size()
+
+        def size(self) -> int:
+            return len(self.items)
+
+        if is_async:
+
+            async def idle(self) -> None:
+                """Makes Ray use an event loop."""
+
+    return Operators
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_async", [pytest.param(False, marks=pytest.mark.slow_cluster), True])
+def test_special_methods_are_calls_and_a_sync_method_returns_its_value_to_anyone(
+    tmp_path: Path, is_async: bool
+) -> None:
+    actor, pid = create(operator_class(is_async, tmp_path / "farewell"))
+    with pytest.raises(AttributeError):  # Ray now takes the actor's truth value
+        get(actor.get.remote("missing"))
+    assert get(actor.__ray_call__.remote(lambda self: (self.add(0), len(self), repr(self)))) == (1, 1, "1 items")
+    assert get(actor.pid.remote()) == pid
+    assert (get(actor.__iadd__.remote(1)).items, get(actor.__enter__.remote())) == ([0, 1], 3)
+    os.kill(pid, signal.SIGKILL)
+    assert (get(actor.__len__.remote()), get(actor.add.remote(4))) == (3, 4)
+    del actor
+    gc.collect()  # the traceback refers to the handle
+    eventually((tmp_path / "farewell").exists)
+    assert (tmp_path / "farewell").read_text() == "5"
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("is_async", [False, True])
+def test_each_step_of_a_compiled_graph_is_a_call(store: kv.Client, tmp_path: Path, is_async: bool) -> None:
+    cls = advised.durable(operator_class(is_async, tmp_path / "farewell"), store=STORE, key=f"graph-{is_async}")
+    actor = ray.remote(num_cpus=0)(cls).remote()
+    with InputNode() as item:
+        graph = actor.__contains__.bind(actor.add.bind(item)).experimental_compile()
+    try:
+        assert [get(graph.execute(item)) for item in "ab"] == [True, True]
+        assert kv.read_durable(store, f"graph-{is_async}") == {"items": ["a", 1, "b", 3]}
+        assert get(actor.size.remote()) == 4
+    finally:
+        graph.teardown()
+    ray.kill(actor)

@@ -21,7 +21,8 @@ from typing import Any
 import pytest
 import ray
 from ray.exceptions import ActorDiedError, RayActorError
-from ray.util import ActorPool, metrics
+from ray.util import ActorPool, metrics, placement_group, placement_group_table, remove_placement_group
+from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors import advice
@@ -171,7 +172,7 @@ def test_the_error_is_short_and_complete_and_its_advice_works(store: kv.Client) 
     server = create("listener", "port", "pool")
     assert get(server.serve.remote()) == 1
     assert "Server.pool" not in warnings_of(server)
-    borrowed = do(server, lambda self: self.idle.pop())
+    borrowed = do(server, lambda self: (self.idle.pop(), self.idle.clear())[0])  # the restart fills the empty pool
     crash(server)
     assert get(server.serve.remote()) == 2
     if ray_internals.EARLIER_PROCESSES.problem() is None:
@@ -275,8 +276,8 @@ def test_an_unnamed_handle_loads_when_its_actor_is_gone_and_raises_on_another_cl
     local().do(lambda self: vars(self).update(peers={peer: 1}))
     with monkeypatch.context() as patch:
         patch.setattr(ray_objects, "cluster_name", lambda: "another")
-        with pytest.raises(kv.errors.DurableActorError, match="another Ray cluster"):
-            local().do(lambda self: [each.open.remote("soon") for each in self.peers])
+        with pytest.raises(RayActorError):
+            get([each.open.remote("soon") for each in local().peers])
     assert local().peers == {peer: 1}
     ray.kill(peer)
     eventually(lambda: ray_internals.find_actor_row(peer).state == "DEAD")
@@ -284,3 +285,81 @@ def test_an_unnamed_handle_loads_when_its_actor_is_gone_and_raises_on_another_cl
         with pytest.raises(RayActorError):
             get([each.open.options(name="a").remote("soon") for each in local().peers])
         monkeypatch.setattr(ray_internals, "actor_row", lambda _: None)  # Ray forgets old dead actors
+
+
+@pytest.mark.slow_cluster
+def test_a_dead_handle_raises_rays_error_and_only_a_new_actor_replaces_it(store: kv.Client) -> None:
+    @restarting
+    @kv.durable(STORE, key="proxy")
+    class Proxy(Doing):
+        def __init__(self, backend: Any) -> None:
+            self.switch(backend)
+
+        def switch(self, backend: Any) -> None:
+            self.backend, self.pair, self.by_name, self.listed = backend, (1, backend), {"a": backend}, [backend]
+
+        def health(self) -> list[bool]:
+            def is_healthy(backend: Any) -> bool:
+                try:
+                    return bool(ray.get([backend.__ray_ready__.remote(), backend.open.remote("soon")])[0])
+                except RayActorError:
+                    return False
+
+            return list(map(is_healthy, (self.backend, self.pair[1], self.by_name["a"], self.listed[0])))
+
+    first, second = Gates.remote(), Gates.options(name="second-backend").remote()
+    proxy = Proxy.remote(first)
+    get(proxy.switch.remote(second))
+    ray.kill(second)
+    eventually(lambda: "second-backend" not in ray.util.list_named_actors())
+    crash(proxy)
+    assert get(proxy.health.remote()) == [False] * 4
+    ray.kill(proxy)
+    proxy = Proxy.remote(first)
+    assert get(proxy.health.remote()) == [True] * 4
+    ray.kill(proxy)
+
+
+@pytest.mark.slow_cluster
+def test_a_restart_replaces_the_placement_groups_of_init_and_keeps_a_methods(store: kv.Client, tmp_path: Path) -> None:
+    @restarting
+    @kv.durable(STORE, key="groups")
+    class Reserving(Doing):
+        def __init__(self) -> None:
+            self.group, unsaved, inner = (placement_group([{"memory": 1000 + n}]) for n in range(3))
+            self.strategy = PlacementGroupSchedulingStrategy(inner)
+            ray.get(unsaved.ready())
+            if (tmp_path / "deadly").exists():
+                (tmp_path / "deadly").unlink()
+                os.kill(os.getpid(), signal.SIGKILL)
+
+    def alive() -> dict[str, int]:
+        rows = placement_group_table().items()
+        return {key: int(x["bundles"][0].get("memory", 0)) - 1000 for key, x in rows if x["state"] != "REMOVED"}
+
+    def held(actor: Any) -> list[int]:
+        groups = do(actor, lambda self: [self.group, self.strategy.placement_group, self.later])
+        return [alive()[each.id.hex()] for each in groups]
+
+    earlier = alive().keys()
+    (tmp_path / "deadly").touch()
+    actor = Reserving.remote()
+    do(actor, lambda self: setattr(self, "later", placement_group([{"memory": 1003}])))
+    for _ in range(2):
+        crash(actor)
+        assert (held(actor), sorted(n for key, n in alive().items() if key not in earlier)) == ([0, 2, 3], [0, 1, 2, 3])
+        (tmp_path / "deadly").touch()
+    (tmp_path / "deadly").unlink()
+
+    def remove_all() -> None:
+        for key in alive().keys() - earlier:
+            remove_placement_group(ray_internals.placement_group_with(key))
+
+    do(actor, lambda self: setattr(self, "group", self.later))  # saved by its id, as release 1.1.0 saved every group
+    ray.kill(actor)
+    remove_all()  # as on a new cluster
+    actor = Reserving.remote()
+    groups = do(actor, lambda self: [self.group, self.strategy.placement_group])
+    assert [alive()[each.id.hex()] for each in groups] == [0, 2]
+    ray.kill(actor)
+    remove_all()

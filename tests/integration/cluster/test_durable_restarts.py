@@ -16,12 +16,14 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import ray
 from ray.exceptions import RayActorError
 
 from raft_actors import UnknownStore, kv
+from raft_actors.kv.durable_actors.calls import crashes
 from raft_actors.kv.durable_actors.hosts import kept_arguments
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 
@@ -214,6 +216,48 @@ def test_other_crash_loops_slow_down(store: kv.Client, tmp_path: Path, place: st
 
     actor: Any = ray.remote(Looping).remote()
     assert "Looping is in a crash loop, so this restart waits 1 s" in get(actor.read_log.remote())
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.parametrize(("way", "deaths"), [("static", 3), ("function", 3), ("async", 10)])
+def test_every_deadly_call_ends_with_an_error(store: kv.Client, tmp_path: Path, way: str, deaths: int) -> None:
+    def die(_: object = None) -> None:
+        (tmp_path / str(os.getpid())).touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    def key_without_pauses() -> str:
+        setattr(crashes, "PAUSE_S_MAX", 0.01)  # noqa: B010
+        return f"deadly-{way}"
+
+    @kv.durable(STORE, key=key_without_pauses)
+    class Deadly:
+        static = staticmethod(die)
+
+        if way == "async":
+
+            async def run(self) -> None:
+                die()
+
+    actor: Any = ray.remote(Deadly).remote()
+    pid_of(actor)
+    method = {"static": "static", "function": "__ray_call__", "async": "run"}[way]
+    deadly = getattr(actor, method).remote(*[die] * (way == "function"))
+    with pytest.raises(kv.errors.DurableActorError, match=f"died {deaths} times"):
+        ray.get(deadly, timeout=deaths * PATIENCE_S)
+    assert len(list(tmp_path.iterdir())) == deaths
+    assert pid_of(actor)
+    ray.kill(actor)
+
+
+def test_ray_gets_unlimited_retries_as_minus_one(store: kv.Client) -> None:
+    """Ray prints the number at each crash, and "infinite" for -1."""
+    counter = counter_class().options(resources={"none": 1}).remote()
+    methods = counter.add, counter.__ray_call__, counter.__kv_committed__, counter.add.options(max_task_retries=5)
+    with mock.patch.object(type(counter), "_actor_method_call") as submit:
+        for method in methods:
+            method.remote(1)
+    assert [each.kwargs["max_task_retries"] for each in submit.call_args_list] == [-1, -1, -1, 5]
+    ray.kill(counter)
 
 
 @pytest.mark.slow_cluster

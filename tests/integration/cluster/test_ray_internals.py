@@ -95,6 +95,7 @@ USES: dict[internals.Ability, Callable[[], object]] = {
     internals.HEAD_STORAGE: lambda: kv.start(STORE),
     internals.ACTOR_TABLE: lambda: nodes.state_of(find_actor(keeper_name(STORE))),
     internals.EARLIER_PROCESSES: lambda: memory.memory_kill(keeper_name(STORE)),
+    internals.PLACEMENT_GROUPS: lambda: internals.placement_groups_of(""),
     internals.HANDLES: lambda: internals.handle_from_bytes(b""),
     internals.WORKER_TABLE: lambda: internals.out_of_memory_kill(ray.WorkerID.from_random().binary()),
     internals.PROCESS_MODE: connection,

@@ -54,7 +54,7 @@ class PlayedHost(LocalHost):
         return self._is_restarted
 
     def call_id(self, method: str) -> str | None:
-        return _call_id.get()
+        return _call_id.get() if method else None  # the commit after `__ray_call__` has no name, and no id
 
     def failed_item(self, name: str, failure: Exception) -> object:
         return failure
@@ -64,6 +64,15 @@ class PlayedHost(LocalHost):
 
     def end(self) -> None:
         self.has_ended = True
+
+
+def rays_subclass(cls: type) -> Any:
+    """Derives a class as `ray.remote` does, but leaves the signatures of the methods alone."""
+
+    def __ray_call__(self: object, function: Callable[..., Any], *args: Any) -> Any:
+        return function(self, *args)
+
+    return type(cls.__name__, (cls,), {"__ray_actor_class__": cls, "__ray_call__": __ray_call__})
 
 
 def call(call_id: str, method: Callable[..., Any], *args: Any) -> Any:

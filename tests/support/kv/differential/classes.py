@@ -50,6 +50,48 @@ class Tally:
         return self.count
 
 
+class Operators:
+    """Has special methods. Those that Ray itself invokes use an ordinary method."""
+
+    def __init__(self):
+        self.items, self.entered = [], 0
+
+    def __iadd__(self, n):
+        self.items.append(n)
+        return self.items
+
+    def __enter__(self):
+        self.entered += 1
+        return self.entered
+
+    def __contains__(self, n):
+        return n in self.items
+
+    def __len__(self):
+        return self.size()
+
+    def __repr__(self):
+        return "Operators" + "." * self.size()
+
+    def __ray_shutdown__(self):
+        self.add(self.size())
+
+    def add(self, n):
+        self.items.append(n)
+
+    def size(self):
+        return len(self.items)
+
+    def take(self):
+        return self.items.pop()
+
+
+class AsyncOperators(Operators):
+    async def add_later(self, n, delay):
+        await asyncio.sleep(delay)
+        return self.__iadd__(n)
+
+
 class Aliases:
     """One object is in two containers."""
 

@@ -1,10 +1,14 @@
 """Runs a script on a durable class, and records the history. It plays Ray, and the network to a store in memory.
 
 The event loop and the instance's background thread take turns, so a script gives the same history each time.
+
+The driver invokes an actor as Ray does: a call arrives in one of the `WAYS`, the actor's `repr` is taken after a start,
+and its truth value after an exception.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import copy
 import inspect
@@ -18,8 +22,8 @@ from unittest import mock
 from hypothesis import strategies as st
 
 from raft_actors import RaftActorsError, kv
-from raft_actors.kv.calls import Calls
-from raft_actors.kv.durable_actors.calls import wrappers
+from raft_actors.kv.calls import Calls, discard_coroutine
+from raft_actors.kv.durable_actors.calls import ray_methods, wrappers
 from raft_actors.kv.durable_actors.layout import ActorManifest
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread
 from raft_actors.kv.durable_actors.state.attributes import saved_attributes
@@ -41,12 +45,16 @@ PATIENCE_S: Final = 60.0
 WAIT_WITHOUT_FAULTS: Final = Calls.wait
 CRASHES: Final = ("crash before", "crash after", "crash, and it arrives late")
 FAULTS: Final = (*CRASHES, "answer lost", "request lost", "rejected")
+WAYS: Final = ("task", "function", "graph")
+"""`actor.method.remote()` runs the function that Ray has found in the class. A function of `__ray_call__` and a
+compiled graph look the method up on the object, and so does Ray for `__ray_shutdown__`."""
 
 
 @dataclass(frozen=True)
 class Send:
     method: str
     arguments: tuple[Any, ...] = ()
+    way: str = WAYS[0]
 
 
 @dataclass(frozen=True)
@@ -80,7 +88,12 @@ Step: TypeAlias = Send | Resume | Tick | Crash | Fault | Literal["hold", "releas
 
 def scripts(subject: Subject, steps_max: int) -> st.SearchStrategy[list[Step]]:
     sends = st.sampled_from(sorted(subject.methods)).flatmap(
-        lambda name: st.builds(Send, st.just(name), st.tuples(*map(st.sampled_from, subject.methods[name])))
+        lambda name: st.builds(
+            Send,
+            st.just(name),
+            st.tuples(*map(st.sampled_from, subject.methods[name])),
+            st.sampled_from((WAYS[0], *WAYS)),
+        )
     )
     kinds: dict[str, Any] = {
         "send": sends,
@@ -112,7 +125,8 @@ class Driver:
     def __init__(self, subject: Subject, cls: type, seen: Counter[str]) -> None:
         self.history: list[Epoch] = []
         self._subject, self._seen = subject, seen
-        self._class = type(cls.__name__, (cls,), {"__ray_actor_class__": cls, "__ray_ready__": None})  # as Ray does
+        self._class = durable.rays_subclass(cls)
+        self._ways: dict[int, str] = {}
         self._processes: list[Process] = []
         self._calls: list[Call] = []
         self._open: list[Call] = []
@@ -121,6 +135,8 @@ class Driver:
         self._fault: Fault | None = None
         self._late: list[Callable[[], Any]] = []
         self._is_held = self._is_starting = False
+        self._is_blocked = False
+        """Whether the driver's thread is in a blocking call, and so cannot give the background thread its turn."""
         self._rejected_in: Epoch | None = None
         self._changed = threading.Condition()
         self._thread = threading.current_thread()
@@ -192,6 +208,7 @@ class Driver:
     def _begin(self, step: Send) -> None:
         self._calls.append(call := Call(len(self._calls), step.method, step.arguments))
         self._seen["calls that overlap"] += bool(self._open)
+        self._ways[call.number] = step.way
         self._open.append(call)
         self._send(call)
 
@@ -207,6 +224,7 @@ class Driver:
             self._is_held, self._is_starting = False, True
             with contextlib.suppress(durable.Exited), self._as_ray(process):
                 process.actor = self._class(*self._subject.constructor_arguments(is_durable=True))
+                repr(process.actor)
             self._settle()
             self._is_starting = False
             while self._late and not process.is_dead:
@@ -248,14 +266,26 @@ class Driver:
     def _send(self, call: Call) -> None:
         process = self._processes[-1]
         self.history[-1].events.append(call)
-        method, arguments = getattr(type(process.actor), call.method), copy.deepcopy(call.arguments)
+        arguments, way = copy.deepcopy(call.arguments), self._way_of(call)
+        self._seen[f"calls as a {way}"] += 1
+
+        def look_up_and_call(actor: object) -> Any:
+            with mock.patch.object(self, "_is_blocked", True):
+                result = getattr(actor, call.method)(*arguments)
+            return "a coroutine, which has not run" if discard_coroutine(result) else result
 
         async def run() -> None:
             try:
-                result = method(process.actor, *arguments)
+                if way == "task":
+                    result = getattr(self._class, call.method)(process.actor, *arguments)
+                elif way == "function":
+                    result = self._class.__ray_call__(process.actor, look_up_and_call)
+                else:
+                    result = _beside_the_loop(look_up_and_call, process.actor)
                 answer = oracle.returned(await result if inspect.isawaitable(result) else result)
             except Exception as error:
                 answer = self._answer_of(error)
+                bool(process.actor)
             self._deliver(process, call, answer)
 
         if self._subject.is_async:
@@ -263,6 +293,11 @@ class Driver:
         else:
             with contextlib.suppress(StopIteration, durable.Exited):
                 durable.call(f"task-{call.number}", run().send, None)
+
+    def _way_of(self, call: Call) -> str:
+        """The other ways need a sync method, and block the driver's thread, so nothing else may be waiting for it."""
+        is_sync = not inspect.iscoroutinefunction(getattr(self._subject.cls, call.method, None))
+        return self._ways.get(call.number, WAYS[0]) if is_sync and self._open == [call] and not self._jobs else WAYS[0]
 
     def _answer_of(self, error: Exception) -> oracle.Answer:
         if isinstance(error, kv.Interrupted):
@@ -319,7 +354,7 @@ class Driver:
 
     def _wait_for_turn(self, process: Process, what: Literal["job", "request"]) -> None:
         with self._changed:
-            if not (process.is_dead or self._is_starting):
+            if not (process.is_dead or self._is_starting or self._is_blocked):
                 self._waiting = what
                 self._changed.notify_all()
                 self._changed.wait_for(lambda: self._waiting is None)
@@ -389,11 +424,22 @@ class Driver:
         raise durable.Exited
 
 
+async def _beside_the_loop(function: Callable[..., Any], *args: Any) -> Any:
+    """Plays another thread, while the loop stands still."""
+    loop = asyncio._get_running_loop()
+    asyncio._set_running_loop(None)
+    try:
+        return function(*args)
+    finally:
+        asyncio._set_running_loop(loop)
+
+
 @contextlib.contextmanager
 def _driving(driver: Driver) -> Iterator[None]:
     hosts = durable.DurableRig(None)
     with (
         memory_store(),
+        mock.patch.object(ray_methods, "in_own_thread", _beside_the_loop),
         mock.patch.object(wrappers, "choose_host", hosts.choose_host),
         mock.patch.object(Calls, "wait", driver.intercepting(Calls.wait)),
         mock.patch.object(BackgroundThread, "submit", driver.submitting(BackgroundThread.submit)),

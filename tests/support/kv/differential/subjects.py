@@ -25,6 +25,8 @@ VALUES: Final[Mapping[str, list[Any]]] = {
     "name": ["1", 1, -1, (1,), ("a", 1), "", "a/b"],
 }
 """The values of a parameter, by its name."""
+SPECIAL_METHODS: Final = ("__iadd__", "__enter__", "__contains__", "__len__", "__ray_shutdown__")
+"""Those that the classes define and that a handle can call."""
 
 
 @dataclass(frozen=True)
@@ -45,12 +47,12 @@ class Subject:
 
     @cached_property
     def methods(self) -> dict[str, list[list[Any]]]:
-        """The values of each parameter of each public method."""
+        """The values of each parameter of each method that a caller can call."""
         functions = inspect.getmembers(self.cls, inspect.isfunction)
         return {
             name: [VALUES[parameter] for parameter in _parameters(function)]
             for name, function in functions
-            if not name.startswith("_")
+            if not name.startswith("_") or name in SPECIAL_METHODS
         }
 
     @cached_property
@@ -97,6 +99,8 @@ SUBJECTS: Final = {
     repr(subject): subject
     for subject in (
         Subject(classes.Tally, (7,)),
+        Subject(classes.Operators),
+        Subject(classes.AsyncOperators),
         Subject(classes.Aliases),
         Subject(classes.Tree),
         Subject(classes.Dispatcher),

@@ -20,7 +20,7 @@ from raft_actors.kv.durable_actors.commit import staging
 from raft_actors.kv.durable_actors.scheduling import sharing
 from raft_actors.kv.durable_actors.state import entries
 from tests.support.kv import diffs
-from tests.support.kv.differential.driver import FAULTS, Fault, Send, Step, history_of, scripts
+from tests.support.kv.differential.driver import FAULTS, WAYS, Crash, Fault, Send, Step, history_of, scripts
 from tests.support.kv.differential.fingerprint import fingerprint
 from tests.support.kv.differential.oracle import INTERRUPTED, NOT_DONE, Call, Epoch, Idle, Tick, check, returned
 from tests.support.kv.differential.subjects import SUBJECTS, Subject
@@ -101,6 +101,16 @@ def test_a_fault_at_each_write_of_a_staged_compaction(fault: str, monkeypatch: p
         seen: Counter[str] = Counter()
         check(subject, history_of(subject, [*before, Fault(fault, skip), compacting], seen))
         assert seen[f"{fault}, at a write"] == 1
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("name", ["Operators", "AsyncOperators"])
+def test_each_way_of_calling_gives_the_plain_results(name: str, way: str) -> None:
+    methods = {"take": (), "__iadd__": (1,), "__enter__": (), "add": (2,), "__len__": (), "__ray_shutdown__": ()}
+    script: list[Step] = [step for each in methods.items() for step in (Send(*each, way), Crash())]
+    seen: Counter[str] = Counter()
+    check(SUBJECTS[name], history_of(SUBJECTS[name], script, seen))
+    assert seen[f"calls as a {way}"] >= len(methods)
 
 
 # -- the test can fail ------------------------------------------------------------------------------------------------

@@ -292,7 +292,7 @@ def test_the_crash_history_keeps_the_times_of_all_restarts() -> None:
     history: list[str | None] = [None]
     host = mock.Mock(is_restarted=lambda: True, read_history=lambda: history[-1], write_history=history.append)
     for count in (1, 2, 3):
-        crashes = CrashHistory(host, "Shelf")
+        crashes = CrashHistory(host, "Shelf", is_async=False)
         assert len(crashes.restarts_s) == count
         crashes._end_series()
 

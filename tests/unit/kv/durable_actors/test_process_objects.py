@@ -26,7 +26,7 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from tests.support.kv.durable import DurableRig, after, live, on_a_loop
+from tests.support.kv.durable import DurableRig, after, live, on_a_loop, settle
 from tests.support.kv.waiters import LONG_S, until
 
 pytestmark = pytest.mark.usefixtures("rig")
@@ -235,6 +235,45 @@ def test_such_an_attribute_is_saved_while_it_holds_something_else() -> None:
     assert restart().pool._max_workers == 1
     with pytest.raises(kv.errors.TypeMismatch, match=r"Subject\.pool .*ThreadPoolExecutor"):
         restart().set(pool=[ThreadPoolExecutor(), 1])
+
+
+@pytest.mark.parametrize("hook", [None, id])
+@on_a_loop
+async def test_a_restart_cancels_the_tasks_and_timers_that_the_saved_state_has_replaced(hook: Any) -> None:
+    async def work(name: str) -> None:
+        ran.append(name)
+
+    def create(_: Any) -> Any:
+        made.update({name: asyncio.create_task(work(name)) for name in ("stopped", "emptied", "awaited", "kept")})
+        made["timer"] = threading.Timer(LONG_S, id)
+        return made | {"emptied": [made["emptied"]]}
+
+    ran, made = list[str](), dict[str, Any]()
+    first = start(create, hook)
+    await settle()
+    first.set(stopped=None, emptied=[], awaited="its result", timer=None)
+    ran.clear()
+    restarted = start(create, hook)
+    await settle()
+    assert (ran, restarted.awaited, made["timer"].finished.is_set()) == (["kept"], "its result", True)
+
+
+def test_dropping_a_thread_of_init_warns_and_the_advice_keeps_it_stopped(
+    block: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    def start_if_wanted(self: Any) -> None:
+        self.thread = running(block) if self.is_wanted else None
+
+    def advised() -> Any:
+        return start(lambda _: {"is_wanted": True}, start_if_wanted, key="advised")
+
+    assert advised().thread.is_alive()
+    advised().set(is_wanted=False, thread=None)
+    assert advised().thread is None
+    actor = start(lambda _: {"thread": running(block)})
+    assert "no longer holds" not in caplog.text
+    actor.set(thread=None)
+    assert re.search(r"Subject\.thread no longer holds the thread.*start the thread in __setstate__", caplog.text)
 
 
 def test_a_resource_that_an_earlier_class_has_saved_gives_way_to_that_of_init(block: Any) -> None:

@@ -24,7 +24,7 @@ from raft_actors.kv.durable_actors.hosts import ray_host
 from raft_actors.kv.durable_actors.layout import ActorKeys, ActorManifest
 from raft_actors.kv.durable_actors.start import cleanup, starting
 from raft_actors.kv.testing import memory_store
-from tests.support.kv.durable import DurableRig, Exited, PlayedHost, call, die, down
+from tests.support.kv.durable import DurableRig, Exited, PlayedHost, begin, call, die, down, live, rays_subclass
 from tests.support.kv.waiters import until
 
 
@@ -62,6 +62,36 @@ class Worker:
 
     def count(self) -> int:
         return len(self.jobs)
+
+
+@kv.durable
+class Deadly:
+    @staticmethod
+    def static() -> None:
+        raise Exited
+
+    @classmethod
+    def of_class(cls) -> None:
+        raise Exited
+
+    @staticmethod
+    def stream() -> Iterator[int]:
+        yield 1
+        raise Exited
+
+
+@kv.durable
+class AsyncDeadly:
+    done = 0
+
+    @kv.resumable
+    async def step_and_die(self, steps: int | None) -> int:
+        if steps is None:
+            return self.done
+        async with kv.atomic(self):
+            if self.done < steps:
+                self.done += 1
+        raise Exited
 
 
 def pauses_ms(caplog: pytest.LogCaptureFixture) -> list[float]:
@@ -110,6 +140,38 @@ class TestCrashes:
                 call("loop", Worker().step_and_die, 5)
         with pytest.raises(kv.Interrupted, match="died 3 times"):
             call("loop", Worker().step_and_die, 5)
+
+    @pytest.mark.parametrize("way", ["static", "of_class", "stream", "function"])
+    def test_three_deaths_also_end_what_is_no_durable_call(self, way: str, monkeypatch: pytest.MonkeyPatch) -> None:
+        def run(actor: Any) -> None:
+            if way == "function":
+                cls.__ray_call__(actor, die)
+            list(getattr(cls, way)())
+
+        monkeypatch.setattr(PlayedHost, "failed_stream", ray_host.RayHost.failed_stream)
+        cls = rays_subclass(Deadly)
+        for _ in range(3):
+            with pytest.raises(Exited):
+                call("deadly", run, cls())
+        with pytest.raises(ray_host.StreamFailed if way == "stream" else kv.errors.DurableActorError, match="3 times"):
+            call("deadly", run, cls())
+
+    @pytest.mark.long
+    @pytest.mark.parametrize(("steps", "error"), [(0, kv.errors.DurableActorError), (3, kv.Interrupted)])
+    def test_an_async_call_raises_after_ten_deaths_without_progress(self, steps: int, error: Any) -> None:
+        async def run(call_id: str, steps: int | None) -> int:
+            actor = AsyncDeadly()
+            try:
+                return int(await begin(call_id, actor.step_and_die, steps))
+            finally:
+                live(actor).discard()
+
+        for _ in range(max(steps - 1, 0) + 10):
+            with pytest.raises(Exited):
+                asyncio.run(run("deadly", steps))
+        with pytest.raises(error, match=r"died 10 times.*make a new call"):
+            asyncio.run(run("deadly", steps))
+        assert asyncio.run(run("new", None)) == steps
 
     def test_pauses_grow_until_the_actor_answers(self, caplog: pytest.LogCaptureFixture) -> None:
         for _ in range(8):
@@ -250,3 +312,45 @@ def test_rays_subclass_can_be_created_directly(key: str | None) -> None:
         gc.collect()
         until(lambda: len(kv.list_durable(store)) == 1)
         assert second.add() == (3 if key else 1)
+
+
+def test_the_users_pickle_hooks_do_not_run_on_what_ray_remote_returns() -> None:
+    @ray.remote
+    @kv.durable
+    class Hooked:
+        def __getstate__(self) -> Any:
+            raise AssertionError("__getstate__ has run")
+
+        def __setstate__(self, state: Any) -> None:
+            raise AssertionError("__setstate__ has run")
+
+        def __reduce__(self) -> Any:
+            raise AssertionError("__reduce__ has run")
+
+        async def __len__(self) -> int:
+            return len([Hooked])  # the class refers to itself, as one that creates further actors does
+
+    factory: Any = Hooked
+    copied = ray.cloudpickle.loads(ray.cloudpickle.dumps(factory))
+    assert copied
+    assert copied.__ray_metadata__.class_name == factory.__ray_metadata__.class_name
+
+
+def test_rays_own_repr_and_truth_test_make_no_call_and_never_raise(rig: DurableRig) -> None:
+    class Sized(Worker):
+        def __len__(self) -> int:
+            return 1 // self.count()
+
+        def __repr__(self) -> str:
+            return f"{self.count()} jobs"
+
+        async def idle(self) -> None:
+            """Makes the class async."""
+
+    cls = rays_subclass(Sized)
+    assert (repr(unborn := cls.__new__(cls)), bool(unborn)) == ("Sized", True)
+    actor = cls()
+    assert actor  # although `__len__` raises
+    assert (actor.add(), actor.add()) == (1, 2)
+    rig.sent.clear()
+    assert (repr(actor), bool(actor), rig.sent) == ("2 jobs", False, [])
