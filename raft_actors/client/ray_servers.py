@@ -49,6 +49,7 @@ from raft_actors.network.actors import (
     require_ray,
     this_node_id,
 )
+from raft_actors.network.disconnecting import IN_USE
 from raft_actors.network.head import SILENCE_S_MIN, check_head
 from raft_actors.network.lookups import REFRESH_S, Lookups
 from raft_actors.network.names import check_group, keeper_name, server_name
@@ -93,6 +94,7 @@ class _Server:
         self._asked_s = 0.0
         self._backoff = Backoff(RETRY_S_MIN, REFRESH_S)
 
+    @IN_USE
     def call(self, method: str, data: bytes) -> Future[Any]:
         """Call through the server's socket if possible, else through the relay, else through Ray. Fault injection may
         delay the call of this method. Raises `_ConnectionOver`."""
@@ -361,6 +363,7 @@ class RayServers:
 
     # -- sockets --------------------------------------------------------------------------------------------------
 
+    @IN_USE
     def _poll(self, now_s: float) -> float:
         """Runs in the lookup thread between lookups. Returns when it is due again."""
         relays_due_s = [

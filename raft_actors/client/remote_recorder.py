@@ -28,6 +28,7 @@ from ray.exceptions import ActorDiedError, RayError
 from raft_actors.client.shared_client import close_at_exit
 from raft_actors.errors import RecorderUnreachable
 from raft_actors.network.actors import connection, find_actor, result_of
+from raft_actors.network.disconnecting import before_disconnect
 from raft_actors.network.names import recorder_name
 from raft_actors.recording.recorder import RowBuffer, RunClock, compare
 from raft_actors.recording.schema import Row
@@ -194,10 +195,10 @@ _RECORDERS: WeakSet[RemoteRecorder] = WeakSet()
 """The recorders of this process. A process that completes a run flushes them first."""
 
 
-def close_recorders(group: str) -> None:
-    """Sends this process's remaining rows for the group, and closes its recorders."""
+def close_recorders(group: str | None = None) -> None:
+    """Sends this process's remaining rows for the group, and closes its recorders. None: for every group."""
     for recorder in list(_RECORDERS):
-        if recorder.group == group:
+        if recorder.group == group or (group is None and not recorder.closed):
             recorder.close()
 
 
@@ -232,5 +233,6 @@ def find_recorder(group: str, timeout_s: float = ANSWER_TIMEOUT_S) -> RemoteReco
         ) from failure
 
 
+before_disconnect(close_recorders)
 atexit.register(_flush_at_exit)  # runs before Ray's exit handler, which was registered on import
 os.register_at_fork(after_in_child=_RECORDERS.clear)  # the parent keeps the recorders' threads and rows

@@ -28,6 +28,7 @@ from ray.exceptions import GetTimeoutError, RayError, RayTaskError
 from raft_actors.core.types import MemberId
 from raft_actors.errors import HeadUnreachable, Outcome, UnknownStore, UnsupportedEnvironment
 from raft_actors.network import ray_internals
+from raft_actors.network.disconnecting import IN_USE, IS_DISCONNECTING, around_disconnect
 from raft_actors.network.head import SILENCE_S_MIN, Head, ask_head, scope, slices
 from raft_actors.network.names import NAMESPACE, member_of
 from raft_actors.system import require_supported_system
@@ -93,8 +94,14 @@ def connection() -> str | None:
     """Returns the name of the current connection, or None. The name changes after `ray.shutdown()` and `ray.init()`.
 
     Never use a handle from an ended connection: Ray would kill this process. The name includes the session, because the
-    first driver of every Ray cluster has the same worker id.
+    first driver of every Ray cluster has the same worker id. A background thread calls Ray only inside the
+    `with IN_USE:` block in which it has checked the connection (disconnecting.py).
     """
+    with IN_USE:
+        return None if IS_DISCONNECTING.is_set() else _connection()
+
+
+def _connection() -> str | None:
     global _worker_connection  # noqa: PLW0603 - what the process is, and stays
     if _is_forked_from_ray or _has_left_ray or not ray.is_initialized():
         return None
@@ -265,6 +272,7 @@ def _forked() -> None:
 
 
 os.register_at_fork(after_in_child=_forked)
+ray_internals.wrap_disconnect(around_disconnect())
 
 
 # -- calls that may stay unanswered -----------------------------------------------------------------------------------

@@ -27,9 +27,11 @@ from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from raft_actors.errors import HeadUnreachable, Outcome, UnsupportedEnvironment
+from raft_actors.network.disconnecting import IN_USE
 
 T = TypeVar("T")
 
@@ -83,7 +85,7 @@ class Head:
         with self._lock:
             sent_s, answer = self._probe
             if answer.done() and time.monotonic() - sent_s >= PROBE_INTERVAL_S:
-                self._probe = time.monotonic(), _in_thread("raft-head-probe", self._request_probe)
+                self._probe = time.monotonic(), _in_thread("raft-head-probe", partial(self.run, self._request_probe))
 
     def notice_silence(self, seconds: float) -> bool:
         """Returns whether the probe has been unanswered for this long. If so, logs a warning, once for each probe.
@@ -103,17 +105,22 @@ class Head:
         return True
 
     def begin(self, request: Callable[[], T]) -> Future[T] | None:
-        """Runs the request in a thread; None if no slot is free within `POLL_S`. Raises `UnsupportedEnvironment`."""
+        """Runs the request in a thread; None if no slot is free within `POLL_S`."""
         if not self._slots.acquire(timeout=POLL_S):
             return None
         try:
-            self._require_connection()
-            answer = _in_thread("raft-head-request", request)
+            answer = _in_thread("raft-head-request", partial(self.run, request))
         except BaseException:
             self._slots.release()
             raise
         answer.add_done_callback(lambda _: self._slots.release())
         return answer
+
+    @IN_USE
+    def run(self, request: Callable[[], T]) -> T:
+        """Runs the request in this thread. Raises `UnsupportedEnvironment`."""
+        self._require_connection()
+        return request()
 
     def error(self, outcome: Outcome, silent_s: float = 0.0) -> HeadUnreachable:
         """Returns the error for the present silence, or for `silent_s` if that is longer."""
@@ -245,7 +252,7 @@ def ask_head(request: Callable[[], T], *, once: bool = False) -> T:
         if present.head.has_answered_since(began_s + STALLED_S) and may_run_here:
             if once:
                 note_change()
-            return request()
+            return present.head.run(request)
         check_head()
         if once and (waited_s := time.monotonic() - began_s) > 2 * SILENCE_S_MAX:  # Ray's own limit for a request
             raise present.head.error(present.outcome, waited_s)

@@ -395,6 +395,17 @@ def is_worker_process() -> bool:
     return (found := PROCESS_MODE.find()) is not None and found[0].mode == ray.WORKER_MODE
 
 
+DISCONNECT: Final = Ability(
+    "ray._private.worker:disconnect", loss="a driver may end with exit code 1 when it shuts Ray down"
+)
+
+
+def wrap_disconnect(decorator: Callable[[Any], Any]) -> None:
+    """Decorates the step of `ray.shutdown` that ends the connection. Ray has no hook for its shutdown."""
+    if (found := DISCONNECT.find()) is not None:
+        _load("ray._private.worker").disconnect = decorator(found[0])
+
+
 RAY_CLIENT: Final = Ability(
     "ray.util.client:ray",
     "ray.util.client:ray.is_connected",

@@ -2,7 +2,7 @@
 
 Ray copies small arguments into the actor's description. It puts an argument of 200 kB into the object store instead,
 and frees that object when the first `__init__` returns. So the creator puts such arguments itself, and holds on to the
-references until the actor is dead.
+references until the actor is dead, or the creator shuts Ray down.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import ray
 from raft_actors.errors import RaftActorsError
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection, head_timeout
+from raft_actors.network.disconnecting import IN_USE, before_disconnect
 
 POLL_S: Final = 2.0
 """Seconds between the checks whether an actor is dead. They begin when its creator has dropped the handle."""
@@ -26,14 +27,15 @@ POLL_S: Final = 2.0
 
 class _Kept(NamedTuple):
     handle: weakref.ref[Any]
-    connection: str | None
-    """This process's connection to Ray when the actor was created. The references end with that connection."""
     references: list[Any]
 
 
 _KEPT: Final[dict[str, _Kept]] = {}
-"""By the actor's id. One thread runs `_release_all` while this is not empty."""
+"""By the actor's id."""
+_RUNNING: Final = threading.Event()
+"""Set while the one thread runs `_release_all`, which ends when `_KEPT` is empty."""
 _LOCK: Final = threading.Lock()
+before_disconnect(_KEPT.clear)
 
 
 def put_large(values: Iterable[Any]) -> tuple[list[Any], list[Any]]:
@@ -59,9 +61,10 @@ def has_reference(values: Iterable[Any]) -> bool:
 
 def keep(handle: Any, references: list[Any]) -> None:
     """Holds the references while this handle exists, and after that while copies of it keep the actor alive."""
-    actor_id, kept = ray_internals.actor_id_of(handle), _Kept(weakref.ref(handle), connection(), references)
+    actor_id, kept = ray_internals.actor_id_of(handle), _Kept(weakref.ref(handle), references)
     with _LOCK:
-        if not _KEPT:
+        if not _RUNNING.is_set():
+            _RUNNING.set()
             threading.Thread(target=_release_all, name="kv-durable-arguments", daemon=True).start()
         _KEPT[actor_id] = kept
 
@@ -69,18 +72,17 @@ def keep(handle: Any, references: list[Any]) -> None:
 def _release_all() -> None:
     while True:
         time.sleep(POLL_S)
-        ended = [actor_id for actor_id, kept in _KEPT.copy().items() if _has_ended(actor_id, kept)]
+        with IN_USE:  # dropping a reference is a call of Ray too
+            for actor_id in [actor_id for actor_id, kept in _KEPT.copy().items() if _has_ended(actor_id, kept)]:
+                _KEPT.pop(actor_id, None)
         with _LOCK:
-            for actor_id in ended:
-                del _KEPT[actor_id]
             if not _KEPT:
+                _RUNNING.clear()
                 return
 
 
 def _has_ended(actor_id: str, kept: _Kept) -> bool:
-    if kept.connection != connection():
-        return True
-    if kept.handle() is None:
+    if kept.handle() is None and connection() is not None:
         with contextlib.suppress(RaftActorsError, ray.exceptions.RayError), head_timeout():
             return (row := ray_internals.actor_row(actor_id)) is not None and row.state == "DEAD"
     return False

@@ -19,7 +19,8 @@ from ray.exceptions import ActorDiedError, AsyncioActorExit, GetTimeoutError, Ra
 
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.network import ray_internals
-from raft_actors.network.actors import head_timeout, runtime_context
+from raft_actors.network.actors import connection, head_timeout, runtime_context
+from raft_actors.network.disconnecting import IN_USE
 
 REGISTRATION_S: Final = 10.0
 """Seconds within which Ray's head must learn of an actor that this process has created."""
@@ -39,8 +40,11 @@ def cluster_name() -> str | None:
 # -- references -------------------------------------------------------------------------------------------------------
 
 
+@IN_USE
 def ready_among(references: list[Any]) -> Collection[Any]:
     """Does not wait. A value counts as ready on whichever node it is."""
+    if connection() is None:  # a timer still polls, and `ray.wait` would start a new cluster
+        return ()
     return set(ray.wait(references, num_returns=len(references), timeout=0, fetch_local=False)[0])
 
 

@@ -15,6 +15,7 @@ import pytest
 import ray
 
 from raft_actors.core.types import MemberId
+from raft_actors.network import disconnecting
 from raft_actors.storage.directory import open_data_directory
 from raft_actors.storage.files import Files
 from tests.support import process_threads
@@ -56,8 +57,7 @@ def end_the_drivers_threads() -> Iterator[None]:
     yield
     process_threads.end_durable_objects()
     process_threads.end_the_loop_of_blocking_calls()
-    process_threads.end_recorders()
-    process_threads.release_kept_arguments()
+    disconnecting.run_hooks()
 
 
 @pytest.fixture(scope="session")

@@ -11,6 +11,8 @@ import gc
 import os
 import re
 import signal
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -369,3 +371,40 @@ def test_exit_actor_commits_the_answered_calls(store: kv.Client, kind: str, meth
     with pytest.raises(kv.ChangesLost, match="has died"), kv.committed(actor):
         add_and_exit()
     eventually(lambda: kv.read_durable(store, kind + method) == {"words": ["a"]})
+
+
+DRIVER = """
+import atexit, sys, threading, time
+atexit.register(time.sleep, 0.2)  # older than Ray's handler, so the threads run on after the shutdown
+import ray
+from raft_actors import kv
+from raft_actors.kv.durable_actors.hosts import kept_arguments
+from raft_actors.network.actors import find_actor, head_timeout
+
+kept_arguments.POLL_S = 0.001
+ray.init(address=sys.argv[1], log_to_driver=False)
+cls = ray.remote(resources={"none": 1})(kv.durable(type("Unplaced", (), {"__init__": lambda self, other: None})))
+actor = cls.remote(cls.remote(None))
+has_begun = threading.Event()
+
+def slow_get_actor(*args, **kwargs):
+    has_begun.set()
+    time.sleep(1)
+    print("connected:", ray.is_initialized(), flush=True)
+
+if sys.argv[2] == "shutdown":
+    ray.get_actor = slow_get_actor
+    threading.Thread(target=head_timeout(60)(find_actor), args=["any"], daemon=True).start()
+    has_begun.wait()
+    ray.shutdown()
+"""
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.usefixtures("ray_cluster")
+@pytest.mark.parametrize("end", ["exit", "shutdown"])
+def test_no_thread_uses_ray_during_a_drivers_shutdown(end: str) -> None:
+    command = [sys.executable, "-c", DRIVER, ray.get_runtime_context().gcs_address, end]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=3 * PATIENCE_S, check=False)
+    assert ended.returncode == 0, ended.stderr
+    assert set(re.findall("connected: (.*)", ended.stdout)) == ({"True"} if end == "shutdown" else set())

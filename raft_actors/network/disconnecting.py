@@ -1,0 +1,65 @@
+"""Keeps this package's threads away from Ray while `ray.shutdown()` runs, which it also does at exit.
+
+Ray ends the process with exit code 1 if any thread uses it during its shutdown. Even dropping an `ObjectRef` counts,
+and a thread that has just checked the connection may be interrupted before its call. So `around_disconnect` takes three
+steps before Ray disconnects:
+
+1. Run the hooks of `before_disconnect`, which still have Ray. They drop references and end threads.
+2. Make `connection()` return None (actors.py).
+3. Wait for the threads that are inside `with IN_USE:`.
+
+A background thread enters `IN_USE`, checks `connection()`, and only then calls Ray. If the thread has entered before
+step 2, step 3 waits for it. Otherwise the thread finds no connection. Nothing here takes a lock, because a signal
+handler may call the store.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Final
+
+WAIT_S: Final = 5.0
+"""The most seconds that a shutdown waits for other threads. A request to a lost head may never return."""
+
+IS_DISCONNECTING: Final = threading.Event()
+_HOOKS: Final[list[Callable[[], None]]] = []
+_USES: Final[list[None]] = []
+"""One item for each open `IN_USE` block."""
+
+
+class _InUse(contextlib.ContextDecorator):
+    def __enter__(self) -> None:
+        _USES.append(None)
+
+    def __exit__(self, *_: object) -> None:
+        _USES.pop()
+
+
+IN_USE: Final = _InUse()
+"""A block, or a decorator, whose end a shutdown of Ray waits for."""
+
+
+def before_disconnect(hook: Callable[[], None]) -> None:
+    """Runs `hook` at each shutdown of Ray in this process."""
+    _HOOKS.append(hook)
+
+
+def run_hooks() -> None:
+    for hook in _HOOKS:
+        hook()
+
+
+@contextlib.contextmanager
+def around_disconnect() -> Iterator[None]:
+    run_hooks()
+    IS_DISCONNECTING.set()
+    try:
+        until_s = time.monotonic() + WAIT_S
+        while _USES and time.monotonic() < until_s:
+            time.sleep(0.001)
+        yield
+    finally:
+        IS_DISCONNECTING.clear()

@@ -1,0 +1,34 @@
+"""What happens just before Ray disconnects. tests/integration/cluster/test_durable_restarts.py has real drivers."""
+
+from __future__ import annotations
+
+import threading
+from unittest import mock
+
+import pytest
+import ray
+
+from raft_actors.kv.durable_actors.hosts import kept_arguments
+from raft_actors.network import actors, disconnecting
+from tests.support.kv.waiters import until
+
+
+def test_a_shutdown_drops_the_kept_arguments_hides_the_connection_and_waits_for_its_users(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(actors, "_connection", lambda: "a connection")
+    monkeypatch.setitem(kept_arguments._KEPT, "an actor", mock.Mock())
+    shutdown = threading.Thread(target=ray._private.worker.disconnect)
+    with mock.patch.object(ray._private.worker.global_worker, "set_is_connected") as disconnect:
+        with disconnecting.IN_USE:
+            shutdown.start()
+            until(lambda: actors.connection() is None)
+            assert (kept_arguments._KEPT, disconnect.called) == ({}, False)
+        shutdown.join()
+    assert (disconnect.called, actors.connection()) == (True, "a connection")
+
+
+def test_a_thread_that_hangs_in_ray_does_not_hold_the_shutdown_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disconnecting, "WAIT_S", 0.01)
+    with disconnecting.IN_USE, disconnecting.around_disconnect():
+        assert disconnecting.IS_DISCONNECTING.is_set()
