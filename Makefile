@@ -259,5 +259,6 @@ build/docs/.installed: pyproject.toml constraints.txt | $(STAMP)
 	touch $@
 
 release-data: $(STAMP) ## Write this release's archive, backup, crashed data directory and pickles, which later releases must read.
+	rm -f tests/support/releases/*.dev*  # or a development version would count as the release before
 	$(BIN)/python -m tests.support.releases
 	$(BIN)/python -m tests.support.releases.pickles
