@@ -103,6 +103,7 @@ def compared_count(board: Board) -> int:
 
 CONSTANTS = [UUID(int=1), datetime(2026, 1, 1, tzinfo=UTC), Path("a"), Decimal(1), np.float32(1), np.dtype("f4"), len]
 CONSTANTS += [Frozen(Frozen((UUID(int=1), "a"))), Pair(1), frozenset({(1,)}), pd.Timestamp(0), Job, saved_steps]
+CONSTANTS += [np.longdouble(1), pd.offsets.MonthEnd()]
 MUTABLES = [Job(), (Job(),), Frozen(Job()), Pair([]), frozenset({Job()}), FrozenSubclass(), FrozenWithCache()]
 MUTABLES += [Job().step, [].append, type("Text", (str,), {})(), type("Id", (UUID,), {})(int=1), np.zeros(1, "i,i")[0]]
 
