@@ -227,6 +227,19 @@ class TestTheOverdraft:
         with pytest.raises(kv.StoreFull):
             call("a", depot.answer, 1)
 
+    def test_beyond_it_an_actor_restarts_but_a_new_one_needs_a_higher_quota(
+        self, rig: DurableRig, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(keyspace, "OVERDRAFT_BYTES_MIN", 0)
+        Depot().fill(1)
+        store.set_quota(1)
+        assert Depot().do(lambda self: self.count) == 1
+        rig.actor += 1
+        with pytest.raises(kv.StoreFull, match="raise the quota"):
+            (new := Depot()).do(lambda self: self.count)
+        store.set_quota(MIB)
+        assert new.do(lambda self: self.count) == 1
+
 
 def test_a_small_state_takes_little_of_the_quota(store: kv.Client) -> None:
     call("a" * 48, Depot().answer, 1)
