@@ -280,12 +280,12 @@ class StateCodec:
         Otherwise a call could succeed and every later start fail. Raises `Unsaveable`.
 
         `objects`: those that were pickled. `is_whole`: whether tables were pickled with their entries. `changed`: the
-        positions of the pickles that have changed."""
+        positions of the values that have changed."""
         if pickled.classes <= self._plain_classes:
             return
         untried = pickled.classes - self._loadable_classes
-        classes = {cls for position in changed for cls in pickled.classes_by_value[position]}
-        if not (untried or runs_hooks(classes, pickled.pickler, pickled.initial_memo)):
+        classes = (cls for position in changed for cls in pickled.classes_by_value[position])
+        if not (untried or runs_hooks(set(classes), pickled.pickler, pickled.initial_memo)):
             return
         if len(self._tried_classes) < CLASSES_MAX:
             self._tried_classes |= untried

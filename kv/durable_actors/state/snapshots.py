@@ -26,7 +26,7 @@ import json
 import pickle
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final, TypeAlias
 
 from raft_actors.kv.durable_actors.advice import warn_once
@@ -39,6 +39,7 @@ from raft_actors.kv.durable_actors.state.diffs.tracking import TrackedContainers
 from raft_actors.kv.durable_actors.state.entries import Comparison, TableEntries
 from raft_actors.kv.durable_actors.state.in_place import InPlaceLoad
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.load_hooks import is_built_by_user
 from raft_actors.kv.durable_actors.state.losses import LossCheck, warn_of_losses
 from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec
 from raft_actors.kv.durable_actors.state.pieces import Pieces, same_bytes, size_of
@@ -107,6 +108,8 @@ class ObjectSnapshots:
         the form in which they are stored. A full store accepts changes without growth (commit/committer.py)."""
         self._slow_count = 0
         """How many snapshots in a row were slow."""
+        self._tried_hashes: dict[str, object] = {}
+        """For some attributes with hooks (load_hooks.py), the result of `_hash_alone` that has passed a trial."""
         self._loss_check = LossCheck()
         self.has_new_fields = False
         """Whether the load has given an object the default of a new field."""
@@ -334,11 +337,33 @@ class ObjectSnapshots:
             raise self._error(attributes, order[failure.position], failure) from None
 
     def _require_loadable(self, pickled: Pickled, attributes: Mapping[str, Any], order: list[str]) -> None:
-        changed = (at for at, name in enumerate(order) if pickled.values[at] != self._pickles.get(name))
+        hashes = {name: each for name, each in self._tried_hashes.items() if name in attributes}
+
+        def changed() -> Iterator[int]:
+            is_after_change = False
+            for position, name in enumerate(order):
+                if pickled.values[position] != self._pickles.get(name):
+                    is_after_change = True
+                    yield position
+                # An unchanged pickle may refer to a list in an earlier one, and give the changed list to a hook.
+                elif is_after_change and any(map(is_built_by_user, pickled.classes_by_value[position])):
+                    hashes[name] = self._hash_alone(attributes[name], pickled)
+                    if hashes[name] != self._tried_hashes.get(name):
+                        yield position
+
         try:
-            self._codec.require_loadable(pickled, map(attributes.get, order), is_whole=False, changed=changed)
+            self._codec.require_loadable(pickled, map(attributes.get, order), is_whole=False, changed=changed())
         except Unsaveable as failure:
             raise self._error(attributes, order[failure.position], failure) from None
+        self._tried_hashes = hashes
+
+    def _hash_alone(self, value: Any, pickled: Pickled) -> object:
+        """Returns a hash of an attribute, including what it shares with other attributes."""
+        try:
+            alone = self._codec.dump([value], lambda _: 0, earlier=pickled.values, initial_memo=pickled.initial_memo)
+        except Unsaveable:  # on its own, a chain of objects can be too deep
+            return object()
+        return hash(tuple(alone.values[0]))
 
     def _error(self, attributes: Mapping[str, Any], failed: str, failure: Unsaveable) -> Exception:
         """Returns the error for the attribute that has failed, and for every other one that would."""

@@ -64,6 +64,15 @@ class Rebuilt:
         return Rebuilt, (self.value,)
 
 
+class Index:
+    def __init__(self, words: list[Any]) -> None:
+        self.words = words
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.words = state["words"]
+        assert all(self.words)
+
+
 class Ruled:
     value = 1
 
@@ -111,6 +120,17 @@ class TestATrialIsRepeated:
         with pytest.raises(kv.errors.TypeMismatch, match="loaded again, ZeroDivisionError"):
             graph.run(lambda at: setattr(at["k"], "value", 0), place)
         assert with_rule().run(lambda at: type(at["k"]), place) is cls
+
+    def test_a_hook_that_reads_what_an_earlier_attribute_holds(self) -> None:
+        (graph := Graph()).run(lambda places: places.update(words=["a"], other=0))
+        graph.run(lambda log: log.append(Index(graph.places["words"])), "log")
+        graph.run(lambda places: places["words"].append("b"))
+        with mock.patch.object(StateCodec, "_try_load") as trial:
+            graph.run(lambda places: places.update(other=2))
+        assert not trial.called
+        with pytest.raises(kv.errors.TypeMismatch, match=r"Graph\.log cannot be saved.*AssertionError"):
+            graph.run(lambda places: places["words"].append(None))
+        assert Graph().run(lambda log: log[0].words, "log") == ["a", "b"]
 
     def test_not_for_an_unchanged_attribute_or_an_exempt_class(self) -> None:
         exempt = [{Colour.RED, Path("a"), UUID(int=1), Pair()}, Counter("a"), deque(), np.zeros(1), Point()]
