@@ -21,6 +21,7 @@ Begin with `help(kv.start)` and `help(kv.Client)`. The main names, grouped by pu
 - Persist an actor's state: `durable` and `Table`. Its methods can use `once`, `stale`, `exclusive`, `resumable`,
   `atomic` and `enqueue`. Access the state from outside the actor with `list_durable`, `read_durable` and
   `delete_durable`.
+- Keep one durable object for each user or id, many in each process: `entities`.
 - Read and write: `Client`, and `AsyncClient` (`store.aio`) for coroutines.
 - Store a class that has moved, or whose pickle loses something: `TypeRule`, `register_types`.
 - Change several keys at once: `Transaction`; `version_of` and `value_of` build the conditions of a commit.
@@ -95,6 +96,7 @@ if TYPE_CHECKING:
     from raft_actors.kv.durable_actors.decorator import once as once
     from raft_actors.kv.durable_actors.decorator import resumable as resumable
     from raft_actors.kv.durable_actors.decorator import stale as stale
+    from raft_actors.kv.durable_actors.entities.deployment import entities as entities
     from raft_actors.kv.durable_actors.errors import ChangesLost as ChangesLost
     from raft_actors.kv.durable_actors.errors import Interrupted as Interrupted
     from raft_actors.kv.durable_actors.inspection import delete_durable as delete_durable

@@ -16,6 +16,7 @@ The files at the top are what users or stored data depend on:
 
 Each folder imports only from the folders below it in this list:
 
+- entities: many durable objects in one process, and their handles. collection_keys.py has their keys.
 - calls: the path of a call, from the method's wrapper to the answer.
 - start: building the object from `__init__` and the stored state.
 - monitoring: what the actor tells its operator: restarts, warnings and metrics. Its measuring.py alone is below

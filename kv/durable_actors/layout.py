@@ -131,7 +131,8 @@ class ActorHead(NamedTuple):
     serial: int
     """Counts the instance's writes of the head, modulo `SERIALS`."""
     committed_s: int = 0
-    """The time of the last commit, in seconds since 1970; 0: unknown. Only listings read it."""
+    """The time of the last commit, in seconds since 1970; 0: unknown. An entity's horizon depends on it
+    (commit/expiring_calls.py)."""
 
     @property
     def is_of_this_release(self) -> bool:

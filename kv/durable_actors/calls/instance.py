@@ -34,6 +34,7 @@ from raft_actors.kv.durable_actors.calls.streams import StreamBody
 from raft_actors.kv.durable_actors.commit.committer import ANSWER_NOW, StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.shared import SharingObject
+from raft_actors.kv.durable_actors.errors import Interrupted
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.monitoring.measuring import CallEvents
@@ -131,7 +132,8 @@ class DurableInstance(ObjectLifecycle):
             # retry, even an error, and the caller would see a normal end. So the loop sends the error five times before
             # it is raised. If the call has failed before it could look up that count (`is_admitted`), and may be a
             # retry, the whole Ray task fails instead.
-            if not items.is_admitted and self._crashes.is_restarted and self._host.call_id(method.name) is not None:
+            may_be_retry = self._crashes.is_restarted or self._is_entity
+            if not items.is_admitted and may_be_retry and self._host.call_id(method.name) is not None:
                 return BodyEnding(failure=self._host.failed_stream(ending.failure))
             for _ in range(items.sent, items.earlier):
                 if (reply := await emit(self._host.failed_item(method.name, ending.failure))).failure is not None:
@@ -242,6 +244,8 @@ class DurableInstance(ObjectLifecycle):
                 recorded, is_committed = (None, False) if call.id is None else live.find(call.id)
                 if live.is_discarded:
                     return BodyEnding(), live.checkpoint(call)  # fails, so this empty ending never leaves
+                if recorded is None and self._is_too_late(live, call):
+                    return BodyEnding(failure=_too_late(call.name)), live.checkpoint(call)
                 if recorded is not None and call.items is not None:
                     call.items.earlier = call.items.covered = recorded.item_count or 0
                     call.items.is_admitted = True
@@ -276,6 +280,11 @@ class DurableInstance(ObjectLifecycle):
             finally:
                 live.close_call(call)
                 scheduler.leave()
+
+    def _is_too_late(self, live: LiveObject, call: ActorCall) -> bool:
+        """Whether this call of an entity may be a retry whose record has expired (commit/expiring_calls.py)."""
+        has_task_id = call.id is not None and call.arguments is None
+        return has_task_id and (sent_s := self._host.sent_s()) is not None and live.committer.may_have_forgotten(sent_s)
 
     async def _run_body(
         self, waiter: CallWaiter, live: LiveObject, method: Method, call: ActorCall, arguments: Arguments
@@ -347,7 +356,8 @@ def _may_run_again(call: ActorCall, recorded: RecordedEnding) -> bool:
 
 def _note_raised(live: LiveObject, call: ActorCall, ending: BodyEnding) -> None:
     """Marks the call's committed record if this process is about to raise its exception, for `_may_run_again`."""
-    if ending.failure is not None and call.id is not None:
+    # A call of an entity never has `retry_exceptions`. Its repeat comes from a host that has forwarded it, and died.
+    if ending.failure is not None and call.id is not None and not live.current.is_entity:
         recorded, is_committed = live.committer.find(call.id)
         if recorded is None or not is_committed:
             return
@@ -360,6 +370,14 @@ def _require_runnable(call: ActorCall, arguments: Arguments | None) -> None:
     it has no id, so no record could tell."""
     if arguments is None or (call.id is None and call.earlier_runs.may_have_part):
         raise _final_error(call)
+
+
+def _too_late(name: str) -> Interrupted:
+    return Interrupted(
+        f"this call of {name} was sent so long ago that the record of an earlier attempt may have expired, so it was "
+        "not run: read the entity's state before you call again. If the call is new, check that the clocks of the "
+        "cluster's nodes agree"
+    )
 
 
 def _final_error(call: ActorCall) -> Exception:

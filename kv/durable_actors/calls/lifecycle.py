@@ -67,6 +67,7 @@ class ObjectLifecycle:
         self._host = host
         self._on_built = on_built
         self._is_async = construction.is_async
+        self._is_entity = construction.shared is not None
         self._crashes = CrashHistory(host, self._class_name, is_async=construction.is_async)
         groups = InitGroups(host, self._crashes.groups, self._crashes.note_groups)
         self._builder = ObjectBuilder(
@@ -124,6 +125,17 @@ class ObjectLifecycle:
             _build_later(weakref.ref(self), self._builder.timers, cpython.running_loop() if self._is_async else None)
         if not self._builder.has_left_resources:
             self._start_failure = None
+
+    @property
+    def is_rejected(self) -> bool:
+        """Whether the instance has ended because its class may not use the stored state."""
+        return self._rejection is not None
+
+    def close(self) -> None:
+        """Lets an entity fall asleep: ends the object and its timers. No call may be open, and none may follow."""
+        self._builder.timers.close()
+        if self.live is not None:
+            self.live.discard()
 
     def _report_start(self, failure: Exception | None = None) -> None:
         self._monitor.report_start(self._crashes.restarts_s, self._crashes.was_planned, failure)
@@ -257,7 +269,8 @@ class ObjectLifecycle:
         watchdog.watch(self.live)
         self._monitor.follow(self.live)
         has_gone_back, self.live.current.has_gone_back = self.live.current.has_gone_back, False
-        if old is not None and (old.committer.has_head_changed or has_gone_back):
+        # Deleting an entity is routine, and so is its move to another host and back.
+        if old is not None and (old.committer.has_head_changed or has_gone_back) and not self._is_entity:
             warn_of_event(
                 "the state %r was restored or deleted, or replaced by a copy, under the running %s, which has run "
                 "__init__ again and continues from what the store holds now",

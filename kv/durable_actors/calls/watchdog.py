@@ -126,6 +126,6 @@ def _check_all() -> bool:
     for reference, each in list(_WATCHES.items()):
         if (live := reference()) is None or live.is_discarded:
             del _WATCHES[reference]
-        else:
+        elif live.running or live.has_background_work:  # a host has thousands of idle entities
             each.check(live, time.monotonic())
     return bool(_WATCHES)

@@ -36,7 +36,7 @@ from raft_actors.kv.durable_actors.hosts import creation, libraries, ray_host
 from raft_actors.kv.durable_actors.hosts.host import Host, LocalHost
 from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
-from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 from raft_actors.kv.durable_actors.start.inheritance import chosen_key
 from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.durable_actors.table import Table
@@ -103,7 +103,7 @@ def _adapt_subclass(cls: Any) -> None:
     elif not ray_internals.is_actor_class(cls):
         _wrap_methods(cls)
     elif ray_internals.users_class(cls) is not cls:  # and not the facade's class, which derives from Ray's subclass
-        ray_methods.adapt(cls, is_async=_is_async(cls))
+        ray_methods.adapt(cls, is_async=is_async_class(cls))
         creation.hook_default_retries(cls)
 
 
@@ -116,7 +116,12 @@ def _functions(cls: type) -> dict[str, Any]:
     return {name: member for name, member in members.items() if inspect.isfunction(member)}
 
 
-def _is_async(cls: type) -> bool:
+def methods_of(cls: type) -> dict[str, Method]:
+    """Returns the methods of a durable class that can be calls, by name."""
+    return {name: getattr(function, WRAPPED) for name, function in _functions(cls).items() if hasattr(function, WRAPPED)}
+
+
+def is_async_class(cls: type) -> bool:
     """Whether Ray runs the class on an event loop."""
     members = [inspect.getattr_static(cls, name, None) for name in dir(cls)]
     functions = [getattr(member, "__func__", member) for member in members]
@@ -250,7 +255,7 @@ async def _start(
     settings, host = getattr(cls, SETTINGS), choose_host(facade)
     construction = Construction(
         cls=ray_internals.users_class(cls),
-        is_async=_is_async(cls),
+        is_async=is_async_class(cls),
         init=init,
         args=args,
         kwargs=kwargs,

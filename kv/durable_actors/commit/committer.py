@@ -189,6 +189,11 @@ class Committer:
             found = self._remembered.find(call_id)
             return found, found is not None
 
+    def may_have_forgotten(self, sent_s: float) -> bool:
+        """Whether a call that was sent at this time of day may have taken effect, although `find` has not found it."""
+        with self._lock:
+            return self._remembered.may_have_forgotten(sent_s)
+
     def admit_answer(self, age_s_max: float) -> bool:
         """For write-behind: returns whether a call may answer before its commit, and if so counts the call as part of
         the next checkpoint. A call may not if an earlier answer has waited for its commit for more than `age_s_max`."""

@@ -149,7 +149,7 @@ class LiveObject:
     def discard(self) -> None:
         """Ends this object, whose memory no longer matches the store. Any thread may call this."""
         self.is_discarded = True
-        self.scheduler.cancel_all(self.constructor)
+        self.scheduler.cancel_all(self.constructor, has_neighbours=self.current.is_entity)
 
     @property
     def saved_names(self) -> list[str]:
@@ -159,6 +159,15 @@ class LiveObject:
     @property
     def has_background_work(self) -> bool:
         return self.scheduler.has_tasks or self.has_threads()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether discarding the object now would lose no change, and would stop no call, task or thread."""
+        if self.running or self.committer.is_busy:
+            return False
+        has_unsaved_work = self._is_autosave_scheduled or self.unsent.writes or self.scheduler.has_tasks
+        has_thread = self._in_threads or any(thread.is_alive() for thread in self._threads.running)
+        return self.is_discarded or not (has_unsaved_work or has_thread)
 
     @property
     def is_costly_to_pickle(self) -> bool:

@@ -45,15 +45,16 @@ from raft_actors.errors import (
     UnknownStore,
 )
 from raft_actors.kv import discovery
+from raft_actors.kv.durable_actors.commit.rounds import EncodedCommit, Expiring
+from raft_actors.kv.durable_actors.commit.shared_parts import SharedParts, StoreClients
 from raft_actors.kv.durable_actors.errors import ActorReplaced
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import SERIALS, ActorHead, ActorKeys, new_instance_id
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.errors import AnswerMalformed, VersionMismatch
-from raft_actors.kv.protocol.conditions import MISSING, Condition, version_of
+from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Encoded, Versioned
-from raft_actors.kv.protocol.requests import NOTHING
 from raft_actors.retry import Backoff
 
 if TYPE_CHECKING:
@@ -85,13 +86,6 @@ class OutgoingItem(NamedTuple):
     delay_s: float
 
 
-class Expiring(NamedTuple):
-    """A value that the store removes after `ttl_s` seconds."""
-
-    value: bytes
-    ttl_s: float
-
-
 def add_changes(transaction: Transaction, changes: Mapping[str, Any]) -> None:
     for key, value in changes.items():
         if value is MISSING:
@@ -120,21 +114,23 @@ class OutageWait:
 class CurrentInstance:
     """This process's connection to the store, and what the process has last written to the head."""
 
-    def __init__(self, settings: DurableSettings, host: Host, key: str, meter: ActorMeter) -> None:
-        """Raises what `kv.connect` does."""
+    def __init__(
+        self, settings: DurableSettings, host: Host, key: str, meter: ActorMeter, shared: SharedParts | None
+    ) -> None:
+        """`shared`: None unless the object is an entity. Raises what `kv.connect` does."""
         self.key: Final = key
         self.meter: Final = meter
         self.keys: Final = ActorKeys(key)
         self._settings = settings
         self._host = host
-        self.store: Final = discovery.connect(settings.store, timeout_s=settings.timeout_s, allow_pickle=False)
+        self.is_entity: Final = shared is not None
+        self._clients = StoreClients(settings) if shared is None else shared.clients()
+        self.store: Final = self._clients.store
         """The client for all reads and writes. It leaves pickles unopened: only the call that takes a value opens
         it."""
-        self._encoder = discovery.connect(settings.store, allow_pickle=settings.allow_pickle)
-        """A second client, which only encodes queue items, and may pickle them if the class allows that."""
         self.instance_id: Final = new_instance_id()
         self.committed_s = 0
-        """The time of the last commit, in seconds since 1970. The next write of the head stores it for listings."""
+        """The time of the last commit, in seconds since 1970. The next write of the head stores it."""
         self._last_sent = ActorHead(self.instance_id, host.actor_id, began=0, serial=0)
         """The head that this instance has sent last, applied or not. Its `began` is 0 until `take` first succeeds."""
         self._last_applied = Versioned("", 0)
@@ -160,7 +156,7 @@ class CurrentInstance:
 
     def encode_item(self, item: Any) -> Encoded:
         """Encodes an item for a queue. Any thread may call this."""
-        return self._encoder.encode(item)
+        return self._clients.encoder.encode(item)
 
     def require_store(self) -> None:
         """Raises `UnknownStore` if the store is not merely down, but gone."""
@@ -220,8 +216,9 @@ class CurrentInstance:
         """Ends this instance, because `successor` has taken the state.
 
         If the successor is another process of the same Ray actor, this process exits at once. Otherwise the whole Ray
-        actor ends, and this method raises `ActorReplaced`."""
-        if successor.actor == self._last_sent.actor:
+        actor ends, and this method raises `ActorReplaced`. An entity has only moved to another host, which is no cause
+        for a log line, and its host handles that error (entities/residents.py)."""
+        if successor.actor == self._last_sent.actor and not self.is_entity:
             LOG.warning(
                 "another process of the durable actor %r has taken over its state, so this process exits and Ray "
                 "retries its calls",
@@ -232,15 +229,16 @@ class CurrentInstance:
             f"a later actor has taken over the durable state {self.key!r}, so this one has ended: call the later one, "
             "or give each actor a name or key of its own"
         )
-        LOG.error("%s", self._replaced_message)
+        LOG.log(logging.DEBUG if self.is_entity else logging.ERROR, "%s", self._replaced_message)
         self._host.end()
         raise ActorReplaced(self._replaced_message)
 
     def take(self, head_version: int | None, manifest: Versioned[Any] | None) -> None:
         """Writes this instance's id to the head. Raises `HeadChanged` if a key that the write compares has changed.
 
-        `head_version` is the result of `require_latest`; None: this instance has never held the head. `manifest` has
-        the value to write, and the version that the caller has read; None: no state is stored.
+        `head_version` is the result of `require_latest`, or for an entity the version that its start has read; None:
+        this instance has never held the head. `manifest` has the value to write, and the version that the caller has
+        read; None: no state is stored.
 
         The write always compares the manifest's version, and rewrites a stored manifest. Suppose that B reads the
         manifest at version 11, and B's write is delayed. C takes the head, which moves the manifest to version 21. B's
@@ -255,13 +253,13 @@ class CurrentInstance:
         - It has not, and no state is stored: yes. Without a state, no predecessor can be busy with calls."""
         if manifest is None and head_version is None:
             head_version = _version(self.store.get_versioned(self.keys.head))
-        conditions = [version_of(self.keys.manifest) == _version(manifest)]
+        versions = {self.keys.manifest: _version(manifest)}
         if head_version is not None:
-            conditions.append(version_of(self.keys.head) == head_version)
+            versions[self.keys.head] = head_version
         changes = {} if manifest is None else {self.keys.manifest: manifest.value}
         try:
             # The manifest may list one more replaced actor, and a full store must not keep a state from loading.
-            self._commit_if(conditions, self._next_head(), changes, may_overdraw=manifest is not None)
+            self._commit_if(versions, self._next_head(), changes, may_overdraw=manifest is not None)
         except OperationError as failure:
             if failure.outcome == "unknown":
                 # Note the manifest's version, as in the example of `note_attempt`. If there is no manifest and the head
@@ -279,10 +277,20 @@ class CurrentInstance:
         return self._last_sent.encode()
 
     def _commit_if(
-        self, conditions: list[Condition], head: str, changes: Mapping[str, Any], *, may_overdraw: bool = False
+        self,
+        versions: Mapping[str, int],
+        head: str,
+        changes: Mapping[str, Any],
+        *,
+        may_overdraw: bool = False,
+        may_share: bool = False,
     ) -> None:
-        commit = self.store._requests.commit(conditions, {self.keys.head: head, **changes}, NOTHING)
-        committed = self.store._calls.wait(self.store._requests.overdrawing(commit, may_overdraw=may_overdraw))
+        """Commits if the keys have these `versions`. `may_share`: whether the commit may join a round (rounds.py)."""
+        commit = EncodedCommit.of(self.store, versions, {self.keys.head: head, **changes})
+        if may_share and not may_overdraw:
+            committed = self._clients.rounds.commit(commit)
+        else:
+            committed = commit.send(self.store, may_overdraw=may_overdraw)
         if not committed.held:
             raise HeadChanged
         self._last_applied = Versioned(head, committed.versions[self.keys.head])
@@ -326,10 +334,11 @@ class CurrentInstance:
         while True:
             head = self._next_head()
             try:
-                if items or Expiring in map(type, changes.values()):
+                if items:
                     self._transact(head, changes, items, may_overdraw=may_overdraw)
                 else:
-                    self._commit_if(self._if_head_unchanged(), head, changes, may_overdraw=may_overdraw)
+                    versions = self._if_head_unchanged()
+                    self._commit_if(versions, head, changes, may_overdraw=may_overdraw, may_share=self.is_entity)
                 self.last_op_id = LAST_OP_ID.get()
             except OperationError as failure:
                 self.last_op_id = LAST_OP_ID.get()
@@ -340,13 +349,13 @@ class CurrentInstance:
                     continue
             return
 
-    def _if_head_unchanged(self) -> list[Condition]:
-        return [version_of(self.keys.head) == self._last_applied.version]
+    def _if_head_unchanged(self) -> dict[str, int]:
+        return {self.keys.head: self._last_applied.version}
 
     def _transact(
         self, head: str, changes: Mapping[str, Any], items: Sequence[OutgoingItem], *, may_overdraw: bool
     ) -> None:
-        """Commits through a transaction, because `store.commit` takes neither queue items nor expiring values."""
+        """Commits through a transaction, because `store.commit` takes no queue items."""
         try:
             with self.store.transaction() as transaction:
                 transaction._may_overdraw = may_overdraw

@@ -30,7 +30,7 @@ from itertools import chain, islice, pairwise
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors.commit.large_calls import LargeCalls, hash_of, hashes_in
-from raft_actors.kv.durable_actors.commit.owner import Expiring
+from raft_actors.kv.durable_actors.commit.rounds import Expiring
 from raft_actors.kv.durable_actors.layout import LARGE_CALLS, RESERVE, RESULTS, CallsRecord, Changes, RecordedEnding
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.state.chunks import split
@@ -97,13 +97,15 @@ class _Records:
             yield record
 
 
-class _Series:
+class Series:
     """Records that count towards one `keep_calls`.
 
     Suppose that `keep_calls` is 10,000, and this instance has recorded 4,000 calls since the load. Then 6,000 of the
     loaded calls stay even when their time is over."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, calls_max: float) -> None:
+        """`calls_max`: beyond so many calls, this instance's records are removed even before their time is over."""
+        self._calls_max = calls_max
         self.found = _Records()
         """The loaded records. Their repeats may still be on their way."""
         self.own = _Records()
@@ -111,20 +113,22 @@ class _Series:
 
     def surplus(self, age_ms: int, keep_calls: int) -> Iterator[CallsRecord]:
         yield from self.found.surplus(age_ms, keep_calls - self.own.call_count)
-        yield from self.own.surplus(age_ms, keep_calls, EARLY_KEEP_FACTOR * keep_calls)
+        yield from self.own.surplus(age_ms, keep_calls, self._calls_max)
 
 
 class RememberedCalls:
     """The endings of the committed calls, by id. Not thread-safe."""
 
-    def __init__(self, settings: DurableSettings, stored: Mapping[str, Any], now_s: float) -> None:
-        """`stored`: the records' generation, by path. `now_s`, here and below: a monotonic clock. Raises
-        `ValueUnreadable`."""
+    def __init__(
+        self, settings: DurableSettings, stored: Mapping[str, Any], now_s: float, *, slept_s: float = 0
+    ) -> None:
+        """`stored`: the records' generation, by path. `now_s`, here and below: a monotonic clock. `slept_s`: seconds
+        since the last commit that count as age. Raises `ValueUnreadable`."""
         names = sorted(path for path in stored if path != RESERVE and not path.startswith(RESULTS))
         found = [CallsRecord.decode(name, stored) for name in names]
         self._settings = settings
         self._last_number = found[-1].number if found else 0
-        self._start_ms = found[-1].age_ms + 1 if found else 0
+        self._start_ms = found[-1].age_ms + 1 + int(1000 * slept_s) if found else 0
         """The actor's age when this instance loaded."""
         self._loaded_s = now_s
         self._endings: dict[str, RecordedEnding] = {}
@@ -143,7 +147,7 @@ class RememberedCalls:
         """The hashes of the calls that may have large results, and that a full store has kept out of `_large_calls`.
         The next commit with a record adds them. A loaded reserve does not say which results were large, so all its
         hashes count."""
-        self._series = [_Series() for _ in range(1 if settings.write_behind_s is None else 2)]
+        self._series = self._new_series()
         """One series, or two with write-behind: first the ordinary calls, then the `once` calls. With write-behind even
         reads have records, so in a single series a few seconds of reads would push the `once` ids out."""
         # Suppose that instances have loaded at the ages 0 and 50, and this one at 90. `keep_after_start_s` then counts
@@ -152,7 +156,7 @@ class RememberedCalls:
         starts_ms = [*dict.fromkeys(record.start_ms for record in found), self._start_ms]
         next_start_ms = dict(pairwise(starts_ms))
         for record in found:
-            self._queue_of(record).append(record, next_start_ms[record.start_ms] + 1000 * settings.keep_after_start_s)
+            self._keep(record, next_start_ms[record.start_ms] + 1000 * settings.keep_after_start_s)
             self._remember(record)
         used = {path for ending in self._separate_results for path in ending.paths}
         self.repairs: Final[Changes] = {
@@ -163,6 +167,17 @@ class RememberedCalls:
         """What the start has to write, by path: it removes results that no record uses, and a reserve's padding."""
         if stored.get(RESERVE, b"") != (hashes := b"".join(self._reserve)):
             self.repairs[RESERVE] = hashes or MISSING
+
+    def _new_series(self) -> list[Series]:
+        calls_max = EARLY_KEEP_FACTOR * self._settings.keep_calls
+        return [Series(calls_max=calls_max) for _ in range(1 if self._settings.write_behind_s is None else 2)]
+
+    def _result_ttl_s(self) -> float:
+        return max(self._settings.keep_after_start_s, RESULT_TTL_S_MIN)
+
+    def may_have_forgotten(self, sent_s: float) -> bool:
+        """Whether a call that was sent at this time of day may have lost its record to expiry (expiring_calls.py)."""
+        return False
 
     def find(self, call_id: str) -> RecordedEnding | None:
         """Returns the ending of the call with this id, or None. If only a hash is known, the ending has no result."""
@@ -229,7 +244,7 @@ class RememberedCalls:
     def _store_results_separately(self, record: CallsRecord, free_bytes: int, changes: Changes) -> int:
         """Gives each result above `SMALL_RESULT_BYTES` separate keys, which are added to `changes`. A result that does
         not fit into `free_bytes` is not stored. Returns what is left of `free_bytes`."""
-        ttl_s = max(self._settings.keep_after_start_s, RESULT_TTL_S_MIN)
+        ttl_s = self._result_ttl_s()
         for position, (call_id, ending) in enumerate(record.endings.items()):
             if ending.data is None or len(ending.data) <= SMALL_RESULT_BYTES:
                 continue
@@ -292,7 +307,7 @@ class RememberedCalls:
             self._last_number = record.number
             # 0: the record has no minimum time, so only `keep_calls` keeps it.
             until_ms = 0 if self._settings.write_behind_s is None else record.age_ms + 1000 * EARLY_KEEP_S
-            self._queue_of(record).append(record, until_ms)
+            self._keep(record, until_ms)
             self._remember(record)
         if update.reserve is not None:
             self._reserve = update.reserve
@@ -308,6 +323,10 @@ class RememberedCalls:
             # `find` asks the reserve first, so the reserve must not hide a newer record of the same call.
             if update.added and self._reserve and hash_of(call_id) in self._reserve:
                 self._reserve[hash_of(call_id)] = self._endings[call_id]
+
+    def _keep(self, record: CallsRecord, until_ms: float) -> None:
+        """Keeps the record at least until that age."""
+        self._queue_of(record).append(record, until_ms)
 
     def _remember(self, record: CallsRecord) -> None:
         for call_id, ending in record.endings.items():

@@ -27,12 +27,12 @@ from raft_actors.kv.durable_actors import probing
 from raft_actors.kv.durable_actors.commit.owner import (
     OUTAGES,
     CurrentInstance,
-    Expiring,
     HeadChanged,
     OutageWait,
     OutgoingItem,
 )
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, Changes
+from raft_actors.kv.durable_actors.commit.rounds import Expiring
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, RESULTS, ActorKeys, Changes
 from raft_actors.kv.errors import BATCH_TOO_LARGE, SizeLimitExceeded
 from raft_actors.kv.protocol.commands import CALL_KEYS_MAX
 from raft_actors.kv.protocol.conditions import MISSING
@@ -148,10 +148,12 @@ def _commit_staged(
     """Steps 1 and 2. Returns the staged keys."""
     removals = [key for key, value in changes.items() if value is MISSING]
     # The results of calls need no staging: nobody reads a result until the record of its call is committed.
-    results = {key: value for key, value in changes.items() if type(value) is Expiring}
-    # The manifest is not staged either: it is written in the same commit as the marker.
-    manifest = {key: value for key, value in changes.items() if key == current.keys.manifest}
-    values = {key: x for key, x in changes.items() if x is not MISSING and key not in results and key not in manifest}
+    results = {key: x for key, x in changes.items() if type(x) is Expiring and _is_result(current.keys, key)}
+    # The manifest and an entity's expiring records are not staged either. They are written in the same commit as the
+    # marker: after a crash, an earlier record would answer the retry of a call whose changes are lost.
+    direct = {key: x for key, x in changes.items() if key == current.keys.manifest or type(x) is Expiring}
+    values = {key: x for key, x in changes.items() if x is not MISSING and key not in direct}
+    with_marker = {key: x for key, x in direct.items() if key not in results}
     staged = area.stage(values, removals)
     *steps, last = list(in_steps({**results, **staged}.items())) or [{}]
     # The marker's commit also removes as many keys as fit. In a full store, that frees space for the lists of removals.
@@ -161,13 +163,18 @@ def _commit_staged(
         for step in steps:
             current.write(step, may_overdraw=may_overdraw)
             written += step
-        current.write({**last, **early_removals, **manifest, area.marker: True}, items, may_overdraw=may_overdraw)
+        current.write({**last, **early_removals, **with_marker, area.marker: True}, items, may_overdraw=may_overdraw)
     except OUTAGES:  # nothing more is written before the next load, which removes the staged keys
         raise
     except OperationError:
         _remove(current, written)
         raise
     return staged | {area.marker: True}
+
+
+def _is_result(keys: ActorKeys, key: str) -> bool:
+    _generation, _, path = key.removeprefix(keys.data).partition("/")
+    return path.startswith(RESULTS)
 
 
 def _remove(current: CurrentInstance, keys: list[str]) -> None:

@@ -1,4 +1,4 @@
-"""What a durable object needs from the process that it runs in. No other folder of durable actors imports Ray.
+"""What a durable object needs from the process that it runs in.
 
 - host.py: the interface, and its implementation for an object outside Ray.
 - ray_host.py: the implementation for a Ray actor.

@@ -59,6 +59,9 @@ class Host(Protocol):
     def call_id(self, method: str) -> str | None:
         """Returns the id that a repeat of the present call would have too; None: it cannot be repeated."""
 
+    def sent_s(self) -> float | None:
+        """Returns when the present call was first sent, in seconds since 1970. Only an entity's host knows."""
+
     def is_retry(self) -> bool:
         """Whether Ray has sent the present call before. Only a sync actor knows."""
 
@@ -125,6 +128,9 @@ class LocalHost:
         return False
 
     def call_id(self, method: str) -> str | None:
+        return None
+
+    def sent_s(self) -> float | None:
         return None
 
     def is_retry(self) -> bool:

@@ -167,6 +167,9 @@ class RayHost:
         is_invoked = self._context.get_task_function_name().rpartition(".")[2] == method
         return self._context.get_task_id() if is_invoked else None  # `__ray_call__` may call several under one id
 
+    def sent_s(self) -> float | None:
+        return None
+
     def is_retry(self) -> bool:
         return ray_internals.attempt_number() > 0
 

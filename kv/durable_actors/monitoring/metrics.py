@@ -8,10 +8,11 @@ Ray's histograms accept only single observations, so the histogram of commits is
 
 from __future__ import annotations
 
+import importlib.util
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import accumulate
-from typing import Final
+from typing import Final, cast
 
 from ray.util.metrics import Counter, Gauge
 
@@ -36,9 +37,21 @@ ACTOR_METRICS: Final = {
     UNSAVED_AGE: ("Age of the oldest change that a write-behind actor has answered and not yet committed.", ()),
 }
 """Each metric's description, and its labels after `group` and `class_name`."""
+COLLECTION_METRICS: Final = {
+    "raft_entities_live": "Entities in a host's memory.",
+    "raft_entities_sleeping": "Entities that are stored, and in no host's memory.",
+    "raft_entities_overdue_messages": "Messages that have been due for over a minute.",
+    "raft_entities_failing_messages": "Messages whose last delivery has failed.",
+}
+"""The gauges of the hosts of entities, with their descriptions. Their labels are `group` and `collection`."""
 _PHASES: Final = {WAIT: "wait", RUN: "run", PICKLE: "pickle", COMMIT: "commit"}
 _CALL_COUNT: Final = len(_PHASES)
 """The position of the number of calls in a list of sums, after the seconds of the phases."""
+
+
+def are_served() -> bool:
+    """Only `ray[default]` serves metrics."""
+    return importlib.util.find_spec("prometheus_client") is not None
 
 
 class ActorMetrics:
@@ -82,6 +95,14 @@ class ActorMetrics:
                 metric.set(value, tags)
             elif value > 0:
                 metric.inc(value, tags)
+
+    def export_collection(self, collection: str, counts: Mapping[str, int]) -> None:
+        """`counts`: by the names of `COLLECTION_METRICS`. Only one thread at a time calls this, or `export`."""
+        tags = {"group": self._labels["group"], "collection": collection}
+        for name, count in counts.items():
+            if name not in self._exported:
+                self._exported[name] = Gauge(name, COLLECTION_METRICS[name], tuple(tags))
+            cast("Gauge", self._exported[name]).set(count, tags)
 
     def _take_growth(self) -> Iterator[tuple[str, tuple[str, ...], float]]:
         with self._lock:

@@ -7,7 +7,6 @@ of the notes waits, does not freeze the metrics.
 from __future__ import annotations
 
 import contextlib
-import importlib.util
 import logging
 import random
 import threading
@@ -21,7 +20,7 @@ from raft_actors.kv.durable_actors import advice
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter
-from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics
+from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics, are_served
 from raft_actors.kv.durable_actors.monitoring.notes import TEXT_CHARACTERS_MAX, NotesWriter
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.network.actors import head_timeout
@@ -53,7 +52,7 @@ class ActorMonitor:
         self._is_on = host.has_own_process and not stand_ins.is_replaced(settings.store)
         self._live: LiveObject | None = None
         self._metrics: ActorMetrics | None = None
-        if self._is_on and importlib.util.find_spec("prometheus_client"):  # only `ray[default]` serves metrics
+        if self._is_on and are_served():
             self._metrics = ActorMetrics(settings.store, class_name)
             meter.observers.append(self._metrics)
             _in_thread("metrics", self._export_metrics)

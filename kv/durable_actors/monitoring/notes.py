@@ -39,10 +39,7 @@ class NotesWriter:
         has_never_had_notes = not (self._written or unsaved or logged)
         if present == self._written or has_never_had_notes:
             return False
-        warnings = {
-            name: LoggedWarning(time_s, _storable(text), is_event) for name, (time_s, text, is_event) in logged.items()
-        }
-        _write(live.current, unsaved, warnings)
+        _write(live.current, unsaved, latest_warnings())
         self._written = present
         return True
 
@@ -58,6 +55,12 @@ class NotesWriter:
             elif has_getstate:  # otherwise a running call has just created the attribute
                 reasons[name] = "left out by __getstate__"
         return dict(islice(reasons.items(), UNSAVED_KEPT))
+
+
+def latest_warnings() -> dict[str, LoggedWarning]:
+    """Returns this process's last `WARNINGS_KEPT` warnings, in the form in which they are stored."""
+    latest = sorted(advice.LOGGED.copy().items(), key=lambda item: item[1][0])[-WARNINGS_KEPT:]
+    return {name: LoggedWarning(time_s, _storable(text), is_event) for name, (time_s, text, is_event) in latest}
 
 
 def _storable(text: str) -> str:

@@ -15,10 +15,12 @@ from typing import Any, Final
 
 from raft_actors.client.remote_recorder import RemoteRecorder
 from raft_actors.kv.durable_actors.hosts.host import Host
-from raft_actors.kv.durable_actors.monitoring.measuring import CallMeasurement, CommitMeasurement, SnapshotCost
+from raft_actors.kv.durable_actors.monitoring.measuring import RUN, ActorMeter, CallMeasurement, CommitMeasurement, SnapshotCost
 from raft_actors.recording.recorder import Recorder
 from raft_actors.recording.schema import ATTRIBUTES_MAX
 
+WAKING: Final = "(wake)"
+"""The method in the row of an entity's load."""
 OPEN_FOR_NS: Final = 100_000_000
 """A call that is older when a batch of rows is sent gets a row as "unfinished"."""
 WAIT_S_MAX: Final = 0.5
@@ -38,12 +40,15 @@ class ActorRecording:
         self._numbers = itertools.count(1)
         self._open: dict[CallMeasurement, int] = {}
         """When each call began that has no row yet."""
-        self._is_restart = is_restart = host.is_restarted()
+        self._is_restart = host.is_restarted()
         self._waits_left = WAITS_MAX
         self._methods_called: set[str] = set()
-        sender = self._recorder.begin_heartbeats(self) if isinstance(self._recorder, RemoteRecorder) else None
         self._started_ns = recorder.now_ns()
-        self._send_event("actor_restart" if is_restart else "actor_start", sender=sender)
+        self._record_start()
+
+    def _record_start(self) -> None:
+        sender = self._recorder.begin_heartbeats(self) if isinstance(self._recorder, RemoteRecorder) else None
+        self._send_event("actor_restart" if self._is_restart else "actor_start", sender=sender)
 
     def loaded(self, took_s: float, is_first: bool) -> None:
         if is_first:  # a new process also waits for its first answer from the store
@@ -133,6 +138,21 @@ class ActorRecording:
         if len(cost.written) > ATTRIBUTES_MAX:
             row["attributes"] = dict(heapq.nlargest(ATTRIBUTES_MAX, cost.written.items(), key=lambda item: item[1]))
         self._recorder.record("commits", row)
+
+
+class EntityRecording(ActorRecording):
+    """Records an entity. A waking is routine, so it is a row of `calls` instead of two events, and never waits."""
+
+    def _record_start(self) -> None:
+        self._waits_left = 0
+
+    def call_began(self, call: CallMeasurement) -> None:
+        """An entity has no heartbeats, and so no rows of unfinished calls."""
+
+    def loaded(self, took_s: float, is_first: bool) -> None:
+        waking = CallMeasurement(WAKING, ActorMeter())
+        waking.outcome, waking.seconds[RUN] = "returned", took_s
+        self.call_ended(waking)
 
 
 def _in_ms(seconds: float) -> float:

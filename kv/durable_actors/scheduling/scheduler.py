@@ -286,12 +286,15 @@ class Scheduler:
 
     # -- the end of the object ----------------------------------------------------------------------------------------
 
-    def cancel_all(self, constructor: ActorCall) -> None:
-        """Cancels the running bodies, and the tasks that belong to this object. Any thread may call this."""
+    def cancel_all(self, constructor: ActorCall, *, has_neighbours: bool) -> None:
+        """Cancels the running bodies, and the tasks that belong to this object. Any thread may call this.
+
+        A foreign task belongs to the object if `__init__` or an open call has started it, unless the object
+        `has_neighbours`, as an entity does: that task may serve them all, like the task of a shared HTTP client."""
         self._has_ended = True
         for task, each in (*self._bodies.copy().items(), *self._children.copy().items()):
-            # Only a foreign task that belongs to neither `__init__` nor an open call is left running.
-            if not each.is_foreign or each.call is constructor or (each.call.is_open and not each.call.is_background):
+            has_own_starter = each.call is constructor or (each.call.is_open and not each.call.is_background)
+            if not each.is_foreign or (has_own_starter and not has_neighbours):
                 self._cancel_soon(task)
 
     def _cancel_soon(self, task: asyncio.Task[Any]) -> None:

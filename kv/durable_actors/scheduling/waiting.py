@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import Future
 from contextvars import Context
@@ -21,9 +20,7 @@ from typing import Any, Final, Protocol
 
 from raft_actors.kv import cpython
 from raft_actors.kv.calls import run
-
-IDLE_S: Final = 2.0
-"""Seconds without a job after which the background thread ends."""
+from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool, settle
 
 
 class Latch:
@@ -72,50 +69,42 @@ def is_on_event_loop() -> bool:
 
 
 class BackgroundThread:
-    """Runs jobs in order, in a thread that is started on demand. An executor's thread would keep the process from
-    exiting while a job waits through an outage."""
+    """Runs jobs in order, one at a time, on a thread of a pool. Thread-safe."""
 
-    def __init__(self) -> None:
-        self._changed = threading.Condition()
-        self._jobs: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
+    def __init__(self, pool: WorkerPool | None = None) -> None:
+        """`pool`: None for a pool of its own."""
+        self._pool = pool or WorkerPool()
+        self._lock = threading.Lock()
+        self._jobs: list[tuple[Callable[[], Any], Future[Any]]] = []
         self._is_running = False
-        self._may_linger = True
 
     def stop_lingering(self) -> None:
-        """From now on, the thread ends as soon as it has no job."""
-        with self._changed:
-            self._may_linger = False
-            self._changed.notify()
+        self._pool.stop_lingering()
 
     def submit(self, job: Callable[[], Any]) -> Future[Any]:
+        """Raises `RuntimeError` if the process can start no thread. The job then never runs."""
         future: Future[Any] = Future()
-        with self._changed:
+        with self._lock:
             if not self._is_running:
-                threading.Thread(target=self._run, name="kv-durable", daemon=True).start()
+                self._pool.submit(self._run)
                 self._is_running = True
             self._jobs.append((job, future))
-            self._changed.notify()
         return future
 
     def _run(self) -> None:
         while True:
-            with self._changed:
-                self._changed.wait_for(lambda: self._jobs or not self._may_linger, IDLE_S)
+            with self._lock:
                 if not self._jobs:
                     self._is_running = False
                     return
-                job, future = self._jobs.popleft()
-            try:
-                future.set_result(job())
-            except BaseException as failure:  # whoever waits for the job raises it
-                future.set_exception(failure)
-            del job, future  # a result may be a whole state
+                job, future = self._jobs.pop(0)
+            settle(job, future)
 
 
 def submit_once(job: Callable[[], Any]) -> Future[Any]:
     """Runs the job in a thread that ends with the job."""
-    (thread := BackgroundThread()).stop_lingering()
-    return thread.submit(job)
+    (pool := WorkerPool()).stop_lingering()
+    return pool.submit(job)
 
 
 class CallWaiter(Protocol):

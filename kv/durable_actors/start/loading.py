@@ -65,7 +65,7 @@ class _Admission:
     manifest: ActorManifest | None
     """The decoded value of `found`."""
     head_version: int | None
-    """The version that the head must still have when it is taken; None: this process has never held the head."""
+    """The version that the head must still have when it is taken; None: any version."""
     predecessor: str | None
     """The id of the Ray actor that the head names; None: there is no head, or it names this actor."""
     committed_s: int
@@ -92,6 +92,9 @@ class Loader:
         head_version = self.current.require_latest()
         manifest = None if found is None else ActorManifest.decode(found.value)
         head = self.current.store.get_versioned(self.current.keys.head)
+        if head_version is None and self.current.is_entity:
+            # An entity's horizon relies on `committed_s`, so a rival's commit must not get between this read and `take`.
+            head_version = 0 if head is None else head.version
         owner = None if head is None else ActorHead.decode(head)
         committed_s = int(time.time()) if owner is None or manifest is None else owner.committed_s
         is_own = self.current.has_begun or (owner is not None and owner.actor == self.host.actor_id)

@@ -28,6 +28,9 @@ from typing import Any, Final, TypeVar
 from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors.advice import warn_of_event, warn_once
 from raft_actors.kv.durable_actors.commit.committer import Committer
+from raft_actors.kv.durable_actors.commit.expiring_calls import ExpiringCalls
+from raft_actors.kv.durable_actors.commit.shared_parts import SharedParts
+from raft_actors.kv.durable_actors.scheduling.pool import threads_outside_pools
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, OutageWait
 from raft_actors.kv.durable_actors.commit.remembered_calls import RememberedCalls
@@ -35,9 +38,9 @@ from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atom
 from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.hosts.placement_groups import InitGroups
-from raft_actors.kv.durable_actors.layout import FORMAT, UNNAMED, ActorManifest, Changes
+from raft_actors.kv.durable_actors.layout import ENTITIES, FORMAT, UNNAMED, ActorManifest, Changes
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter, CommitMeasurement, stored_bytes
-from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording
+from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording, EntityRecording
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, Timers
 from raft_actors.kv.durable_actors.settings import DurableSettings
@@ -79,6 +82,8 @@ class Construction:
     """The attributes that the object had before `__init__`, as from `__new__`."""
     key: str | None
     """None: the host supplies it."""
+    shared: SharedParts | None = None
+    """What an entity shares with its neighbours. None: the object is no entity."""
 
 
 class ClassFailed(Exception):
@@ -116,12 +121,14 @@ class ObjectBuilder:
         self._scope = stand_ins.scope_of(settings.store)
         """Set in a test. An object whose first connection has failed must not connect to the next test's store."""
         self.timers: Final = Timers()
-        self._thread = BackgroundThread()
+        self._thread = BackgroundThread(construction.shared and construction.shared.pool)
         self._store_lock = threading.Lock()
         """Lets one job at a time use the store. A load continues even after the call that started it is cancelled."""
         self.current: CurrentInstance | None = None
         """The connection to the store; None until the first connection succeeds."""
         self.meter: Final = ActorMeter()
+        if construction.shared is not None:
+            self.meter.observers.extend(construction.shared.observers)
         self.has_left_resources = False
         """Whether a build has failed after `__init__` had started threads, tasks or child actors."""
         self._has_reported = False
@@ -170,10 +177,10 @@ class ObjectBuilder:
         A hold admits only the tasks that were started inside it. So a task that `__init__` or `__setstate__` has
         started does not run during the later steps."""
         began_s, is_first = time.monotonic(), not self._has_reported
-        threads = set(threading.enumerate())
+        threads = set(threads_outside_pools())
         with live.scheduler.hold(), _blaming_the_class():  # step 1
             await self._construct(live)
-            new_threads = [thread for thread in threading.enumerate() if thread not in threads]
+            new_threads = [thread for thread in threads_outside_pools() if thread not in threads]
             arguments = (*self._construction.args, *self._construction.kwargs.values())
             installer = StateInstaller(live, self._settings.transient, new_threads, arguments)
         self._groups.after_init()
@@ -195,7 +202,7 @@ class ObjectBuilder:
                 changes = live.take_measured(snapshots, set())
         with live.scheduler.hold():  # step 5
             manifest = self._next_manifest(created, stored)
-            remembered = RememberedCalls(self._settings, stored.records, time.monotonic())
+            remembered = self._remembered_calls(stored)
             write = partial(
                 self._write_start, live, stored, manifest, changes, remembered, has_new_fields=snapshots.has_new_fields
             )
@@ -300,24 +307,32 @@ class ObjectBuilder:
         with stand_ins.connecting_in(self._scope):
             key = self._checked_key()
             self.asks = self._is_new and inheritance.has_to_ask(self._settings, self._host, key)
-            current = CurrentInstance(self._settings, self._host, key, self.meter)
+            current = CurrentInstance(self._settings, self._host, key, self.meter, self._construction.shared)
         if (scope := current.store._scope) is not None:
             scope.at_end(self.timers, Timers.close)
             scope.at_end(self._thread, BackgroundThread.stop_lingering)
         if (recorder := current.store._calls.records.recorder).enabled:
-            self.meter.record_with(ActorRecording(recorder, self._host, current.key, self._class_name))
+            recording = EntityRecording if current.is_entity else ActorRecording
+            self.meter.record_with(recording(recorder, self._host, current.key, self._class_name))
         return current
 
     def _checked_key(self) -> str:
         key = self._construction.key
         if self._settings.key is None:
             return key or self._host.default_key()
-        if not isinstance(key, str) or not key or key.startswith(UNNAMED):
+        if not isinstance(key, str) or not key or key.startswith((UNNAMED, ENTITIES)):
             raise DurableActorError(
                 f"key= has returned {key!r:.80} in kv.durable of {self._class_name}: let it return a str that is not "
-                f"empty, and does not begin with {UNNAMED!r}"
+                f"empty, and does not begin with {UNNAMED!r} or {ENTITIES!r}"
             )
         return key
+
+    def _remembered_calls(self, stored: StoredState) -> RememberedCalls:
+        assert self.current is not None
+        if not self.current.is_entity:
+            return RememberedCalls(self._settings, stored.records, time.monotonic())
+        committed_s = self.current.committed_s if stored.exists else None
+        return ExpiringCalls(self._settings, stored.records, time.monotonic(), committed_s)
 
     def _next_manifest(self, created: CreatedState, stored: StoredState) -> ActorManifest:
         old = stored.manifest

@@ -1,0 +1,163 @@
+"""Lets the entities of one host share their commits, so that 50 calls of 50 entities do not cost 50 store commits.
+
+Suppose that Bob's and Eve's commits are ready while Ann's is in flight. They wait, and then leave as one store commit,
+a *round*, with the conditions and the changes of both. A lone commit never waits.
+
+A round applies whole or not at all, and still compares and rewrites each entity's head key (owner.py). So each entity
+learns what it would have learned alone:
+
+    the round                              each of its commits
+    is applied                             is applied
+    fails a condition, or is rejected      was not applied, and is sent alone, so only the one at fault fails
+    meets an outage, or gets no answer     raises a copy of that error, and its entity settles the outcome
+
+No thread belongs to the rounds. The thread of a round's first commit sends the round, and then wakes the next sender.
+"""
+
+from __future__ import annotations
+
+import copy
+import threading
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
+
+from raft_actors.client.operation_rows import LAST_OP_ID
+from raft_actors.errors import OperationError, RaftActorsError, ServiceUnavailable
+from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE
+from raft_actors.kv.protocol.commands import ConditionKind
+from raft_actors.kv.protocol.conditions import MISSING
+from raft_actors.kv.protocol.encoded import Encoded
+from raft_actors.kv.protocol.requests import key_ttl_ms
+from raft_actors.kv.protocol.results import Committed
+
+SHARED_BYTES_MAX: Final = 64 * 1024
+"""A larger commit is sent alone."""
+ROUND_BYTES_MAX: Final = 1024 * 1024
+
+
+class Expiring(NamedTuple):
+    """A value that the store removes after `ttl_s` seconds."""
+
+    value: Any
+    ttl_s: float
+
+
+@dataclass(slots=True)
+class EncodedCommit:
+    """A conditional commit, ready to be sent or to be joined with others."""
+
+    versions: list[tuple[str, int]] = field(default_factory=list)
+    """The conditions: the version that each of these keys must have."""
+    changes: dict[str, Encoded | None] = field(default_factory=dict)
+    """None removes the key."""
+    ttls_ms: dict[str, int] = field(default_factory=dict)
+    size_bytes: int = 0
+
+    @staticmethod
+    def of(store: Client, versions: Mapping[str, int], changes: Mapping[str, Any]) -> EncodedCommit:
+        """`changes` may hold `MISSING` and `Expiring`. Raises `SizeLimitExceeded` for a value that is too large."""
+        commit = EncodedCommit(list(versions.items()))
+        for key, change in changes.items():
+            value = change
+            if type(change) is Expiring:
+                value, commit.ttls_ms[key] = change.value, key_ttl_ms(change.ttl_s)
+            encoded = commit.changes[key] = None if value is MISSING else store._requests.encode(value)
+            commit.size_bytes += len(key) + (0 if encoded is None else len(encoded.data))
+        return commit
+
+    def has_room_for(self, other: EncodedCommit) -> bool:
+        key_count = len(self.changes) + len(other.changes)
+        return key_count <= KEYS_AT_ONCE and self.size_bytes + other.size_bytes <= ROUND_BYTES_MAX
+
+    def add(self, other: EncodedCommit) -> None:
+        self.versions += other.versions
+        self.changes |= other.changes
+        self.ttls_ms |= other.ttls_ms
+        self.size_bytes += other.size_bytes
+
+    def send(self, store: Client, *, may_overdraw: bool = False) -> Committed:
+        conditions = [(ConditionKind.VERSION_IS, key, version) for key, version in self.versions]
+        request = store._requests.commit_encoded(conditions, self.changes, {}, {}, {}, ttls_ms=self.ttls_ms)
+        return store._calls.wait(store._requests.overdrawing(request, may_overdraw=may_overdraw))
+
+
+@dataclass(slots=True, eq=False)
+class _Waiter:
+    commit: EncodedCommit
+    woken: threading.Event = field(default_factory=threading.Event)
+    """Set when the waiter's round has ended, or the waiter has to send the next round."""
+    has_left: bool = False
+    """Whether the commit has become part of a round."""
+    outcome: Committed | BaseException | None = None
+    """None after the round: the commit was not applied, and has to be sent alone."""
+    op_id: str | None = None
+    """The round's operation in a recorded run."""
+
+
+class Rounds:
+    """Sends commits in rounds, one round at a time. Thread-safe."""
+
+    def __init__(self, store: Client) -> None:
+        self._store = store
+        self._lock = threading.Lock()
+        self._waiters: deque[_Waiter] = deque()
+        """The commits of the round in flight, and those after them. The first waiter is the sender."""
+
+    def commit(self, commit: EncodedCommit) -> Committed:
+        """Does what `commit.send` does. The result may have the versions of further keys."""
+        if commit.size_bytes > SHARED_BYTES_MAX:
+            return commit.send(self._store)
+        waiter = _Waiter(commit)
+        with self._lock:
+            self._waiters.append(waiter)
+            is_first = len(self._waiters) == 1
+        if not is_first:
+            waiter.woken.wait()
+        if not waiter.has_left:
+            self._send_round()
+        if waiter.outcome is None:
+            return commit.send(self._store)
+        LAST_OP_ID.set(waiter.op_id)
+        if isinstance(waiter.outcome, BaseException):
+            raise waiter.outcome
+        return waiter.outcome
+
+    def _send_round(self) -> None:
+        joined, members = EncodedCommit(), list[_Waiter]()
+        with self._lock:
+            for waiter in self._waiters:
+                if members and not joined.has_room_for(waiter.commit):
+                    break
+                joined.add(waiter.commit)
+                members.append(waiter)
+        outcome: Committed | BaseException
+        try:
+            outcome = joined.send(self._store)
+        except BaseException as failure:  # every member raises it
+            outcome = failure
+        _distribute(outcome, members)
+        with self._lock:
+            for _ in members:
+                self._waiters.popleft()
+            if self._waiters:
+                self._waiters[0].woken.set()
+        for waiter in members:
+            waiter.woken.set()
+
+
+def _distribute(outcome: Committed | BaseException, members: Sequence[_Waiter]) -> None:
+    """Gives each member of a round its own outcome, by the table at the head of this file."""
+    if isinstance(outcome, Committed):
+        is_rejected = not outcome.held
+    else:
+        is_not_done = isinstance(outcome, OperationError) and outcome.outcome == "not_done"
+        is_rejected = is_not_done and not isinstance(outcome, ServiceUnavailable)
+    for waiter in members:
+        waiter.has_left, waiter.op_id = True, LAST_OP_ID.get()
+        if len(members) == 1:
+            waiter.outcome = outcome
+        elif not is_rejected:  # an error is copied, because its entity may change the error's `outcome`
+            waiter.outcome = copy.copy(outcome) if isinstance(outcome, RaftActorsError) else outcome

@@ -1,0 +1,43 @@
+"""What the entities of one host share, and an ordinary durable actor has for itself: clients, threads and observers."""
+
+from __future__ import annotations
+
+import threading
+from typing import Final
+
+from raft_actors.kv import discovery
+from raft_actors.kv.durable_actors.commit.rounds import Rounds
+from raft_actors.kv.durable_actors.monitoring.measuring import ActorObserver
+from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
+from raft_actors.kv.durable_actors.settings import DurableSettings
+
+
+class StoreClients:
+    """The connection of durable objects to their store."""
+
+    def __init__(self, settings: DurableSettings) -> None:
+        """Raises what `kv.connect` does."""
+        self.store: Final = discovery.connect(settings.store, timeout_s=settings.timeout_s, allow_pickle=False)
+        self.encoder: Final = discovery.connect(settings.store, allow_pickle=settings.allow_pickle)
+        """A second client, which only encodes queue items, and may pickle them if the class allows that."""
+        self.rounds: Final = Rounds(self.store)
+
+
+class SharedParts:
+    """The parts of one host. A durable object is an entity if it was built with them. Thread-safe."""
+
+    def __init__(self, settings: DurableSettings) -> None:
+        self.pool: Final = WorkerPool()
+        """The threads for loads and commits. No method runs there, so a commit never queues behind methods."""
+        self.observers: Final[list[ActorObserver]] = []
+        self._settings = settings
+        self._lock = threading.Lock()
+        self._clients: StoreClients | None = None
+
+    def clients(self) -> StoreClients:
+        """Connects at the first use, because a host may start while its store is down. Raises like `kv.connect`."""
+        if self._clients is None:
+            clients = StoreClients(self._settings)  # without the lock, or in an outage the timeouts would add up
+            with self._lock:
+                self._clients = self._clients or clients
+        return self._clients

@@ -1,0 +1,165 @@
+"""`kv.entities`: checks a class, and attaches to its hosts or deploys new ones.
+
+A deployment first starts the new hosts, and then writes the plan, on the condition that the plan is unchanged. So a
+class that cannot be imported replaces nothing, and of two simultaneous deployments one wins.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+from dataclasses import replace as with_fields
+from types import CodeType
+from typing import Any
+
+from raft_actors.errors import ConfigError
+from raft_actors.kv import stand_ins
+from raft_actors.kv.durable_actors.advice import warn_once
+from raft_actors.kv.durable_actors.calls.wrappers import SETTINGS, is_async_class, methods_of
+from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, MethodKind
+from raft_actors.kv.durable_actors.entities.handles import ID_BYTES_MAX, Entities, blocking, is_valid_id, route_to
+from raft_actors.kv.durable_actors.entities.routes import Route
+from raft_actors.kv.durable_actors.entities.seat import PRESENT_CALL
+from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.hosts.ray_host import is_actor_factory
+from raft_actors.kv.durable_actors.layout import new_generation
+from raft_actors.kv.durable_actors.settings import DurableSettings, Method
+from raft_actors.kv.durable_actors.state.fingerprints import fingerprint
+
+
+def entities(
+    cls: type, name: str, *, hosts: int = 2, idle_s: float = 300, live_max: int = 10_000, replace: bool = False
+) -> Entities:
+    """Returns a collection of entities: durable objects that are loaded by their id, and share a few processes.
+
+    The entity `collection[id]` is `cls(id)`. Its first call creates it, and a later call or a message wakes it. The
+    entities run in detached Ray actors, the *hosts*, which this function starts unless they are running. Inside an
+    entity, this function only returns the collection, which is how a class reaches its neighbours.
+
+    Unlike in a durable actor, sync methods run in changing threads, one call at a time for each entity.
+
+    Args:
+        cls: A class with `@kv.durable`, and without `@ray.remote`.
+        name: The collection's name in the class's store. It has no "/".
+        hosts: The number of hosts.
+        idle_s: Seconds without a call after which an entity is dropped from memory.
+        live_max: The most entities in each host's memory. Entities with a call, a task or a thread may exceed it.
+        replace: Whether to deploy this class and these settings in place of running hosts. Calls continue meanwhile.
+            Without it, running hosts keep their class and settings, and a difference is logged.
+
+    Raises:
+        ConfigError: An argument is invalid, the class's `__init__` cannot take the id, or the class has `key=`,
+            `across_jobs=` or `write_behind_s=`.
+        DurableActorError: The new hosts could not start, or their class has a lower version than the deployed one.
+
+    Example:
+        @kv.durable
+        class Session:
+            def __init__(self, user):
+                self.user, self.history = user, []
+
+            def say(self, text):
+                self.history.append(text)
+                return len(self.history)
+
+        sessions = kv.entities(Session, "chat")
+        ray.get(sessions["ann"].say.remote("hi"))
+    """
+    settings = _checked_settings(cls)
+    _require_valid(name, hosts, idle_s, live_max)
+    if PRESENT_CALL.get() is None:
+        stand_ins.reject_in_crash_test("kv.entities")
+        methods = methods_of(cls)
+        plan = CollectionPlan(
+            generation=new_generation(),
+            hosts=hosts,
+            class_name=cls.__name__,
+            version=settings.version,
+            code=fingerprint([_bytecode(each) for each in (cls.__init__, *(x.function for x in methods.values()))]),  # type: ignore[misc]
+            is_async=is_async_class(cls),
+            methods={each: _kind(method) for each, method in methods.items() if not each.startswith("_")},
+            idle_s=idle_s,
+            live_max=live_max,
+        )
+        blocking(lambda: _deploy(route_to(settings.store, name), cls, plan, replaces=replace))
+    return Entities(settings.store, name)
+
+
+def _deploy(route: Route, cls: type, plan: CollectionPlan, *, replaces: bool) -> None:
+    while True:
+        old, version = route.read_plan()
+        if old is not None and not replaces and route.has_hosts(old):
+            _attach(route, cls, plan, old)
+            return
+        if old is not None and plan.version < old.version:
+            raise DurableActorError(
+                f"the entities {route.name!r} were deployed with version {old.version}, and {cls.__name__} has "
+                f"{plan.version}, so no host was started: pass the newer class to kv.entities",
+                outcome="not_done",
+            )
+        try:
+            route.start_hosts(plan, cls)
+        except BaseException:
+            route.end_hosts(plan)
+            raise
+        if route.write_plan(plan, version):  # if the outcome stays unknown, hosts that no plan names end by themselves
+            if old is not None:
+                route.retire_hosts(old)
+            return
+        route.end_hosts(plan)
+        plan, replaces = with_fields(plan, generation=new_generation()), False
+
+
+def _attach(route: Route, cls: type, wanted: CollectionPlan, running: CollectionPlan) -> None:
+    if with_fields(wanted, generation=running.generation) != running:
+        warn_once(
+            "the running hosts of the entities %r have other code or settings than this call of kv.entities, and keep "
+            "them: pass replace=True to deploy yours",
+            route.name,
+        )
+    if (wanted.class_name, wanted.version, wanted.is_async) == (running.class_name, running.version, running.is_async):
+        route.start_hosts(running, cls)
+
+
+# -- the class --------------------------------------------------------------------------------------------------------
+
+
+def _checked_settings(cls: Any) -> DurableSettings:
+    if is_actor_factory(type(cls)) or not isinstance(cls, type) or not hasattr(cls, SETTINGS):
+        raise ConfigError(f"kv.entities cannot use {cls!r:.80}: pass a class with @kv.durable, and without @ray.remote")
+    settings: DurableSettings = getattr(cls, SETTINGS)
+    for option in ("key", "across_jobs", "write_behind_s"):
+        if getattr(settings, option) is not None:
+            raise ConfigError(
+                "an entity is stored under its id, continues across jobs, and commits each call before its answer: "
+                f"remove {option}= from kv.durable of {cls.__name__}"
+            )
+    try:
+        inspect.signature(cls.__init__).bind(None, "id")  # type: ignore[misc]
+    except TypeError:
+        raise ConfigError(
+            f"an entity is created as {cls.__name__}(id): give the class an __init__ that needs only that argument"
+        ) from None
+    return settings
+
+
+def _require_valid(name: str, hosts: int, idle_s: float, live_max: int) -> None:
+    if not is_valid_id(name) or "/" in name:
+        raise ConfigError(f'kv.entities: name={name!r:.80} must be a str of 1 to {ID_BYTES_MAX} bytes, without "/"')
+    for option, count in (("hosts", hosts), ("live_max", live_max)):
+        if type(count) is not int or count < 1:
+            raise ConfigError(f"kv.entities: {option}={count!r:.80} must be a whole number above 0")
+    if type(idle_s) not in (int, float) or not 0 <= idle_s < math.inf:
+        raise ConfigError(f"kv.entities: idle_s={idle_s!r:.80} must be seconds, finite and at least 0")
+
+
+def _kind(method: Method) -> MethodKind:
+    return "stream" if method.is_generator else "resumable" if method.is_resumable else "call"
+
+
+def _bytecode(function: Any) -> Any:
+    """Returns what a function or a code object does, without its file's name and its line numbers."""
+    code = function if isinstance(function, CodeType) else getattr(inspect.unwrap(function), "__code__", None)
+    if code is None:
+        return None
+    return code.co_code, code.co_names, [_bytecode(x) if isinstance(x, CodeType) else x for x in code.co_consts]

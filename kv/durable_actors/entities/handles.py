@@ -1,0 +1,202 @@
+"""The handles of a collection, of an entity and of its method, as in `sessions["ann"].say.remote("hi")`.
+
+A handle holds only names, so it can be pickled and saved in a state. Stored pickles name these three classes, so never
+move one without a row in kv/protocol/renamed.py. What a process knows about the hosts is in the collection's `Route`.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any, Final, TypeVar
+
+from raft_actors.kv import stand_ins
+from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, state_prefix
+from raft_actors.kv.durable_actors.entities.in_memory import MemoryRoute
+from raft_actors.kv.durable_actors.entities.ray_route import RayRoute
+from raft_actors.kv.durable_actors.entities.routes import Route
+from raft_actors.kv.durable_actors.inspection import delete_state
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS
+from raft_actors.kv.durable_actors.mail.addresses import Addressed
+from raft_actors.kv.durable_actors.scheduling.waiting import is_on_event_loop, submit_once
+from raft_actors.kv.errors import InvalidArgument
+from raft_actors.kv.protocol.values import plain
+from raft_actors.network.actors import connection
+
+T = TypeVar("T")
+
+ID_BYTES_MAX: Final = 200
+
+_ROUTES: Final[dict[tuple[str, str], tuple[object, Route]]] = {}
+"""By store and collection: the route, after the test's scope and the connection to Ray for which it was made."""
+_ROUTES_LOCK: Final = threading.Lock()
+
+
+def route_to(store: str, name: str) -> Route:
+    """Returns this process's route to the collection. All handles share it, so their calls keep one order."""
+    scope = stand_ins.scope_of(store)
+    stand_in = scope and scope.stand_in
+    setting = scope, None if stand_in else connection()
+    with _ROUTES_LOCK:
+        if (found := _ROUTES.get((store, name))) is None or found[0] != setting:
+            route = MemoryRoute(store, name, scope, stand_in.renewer.clock_s) if scope and stand_in else RayRoute(store, name)
+            found = _ROUTES[store, name] = setting, route
+        return found[1]
+
+
+def blocking(job: Callable[[], T]) -> T:
+    """Runs a job that waits for the store, also on an event loop, as in the constructor of a Serve deployment."""
+    result: T = submit_once(job).result() if is_on_event_loop() else job()
+    return result
+
+
+def is_valid_id(text: object) -> bool:
+    return type(text) is str and 0 < len(data := text.encode(errors="ignore")) <= ID_BYTES_MAX and data.decode() == text
+
+
+def _checked_id(entity_id: str) -> str:
+    if not is_valid_id(entity_id := plain(entity_id)):
+        raise InvalidArgument(
+            f"{entity_id!r:.80} is no id of an entity, so nothing was done: pass a str of 1 to {ID_BYTES_MAX} bytes of "
+            "UTF-8"
+        )
+    return entity_id
+
+
+@dataclass(frozen=True)
+class Entities:
+    """A collection of entities, as `kv.entities` returns it. `sessions["ann"]` is the handle of one entity.
+
+    The collection and its handles can be pickled, passed to tasks, actors and Serve replicas, and saved in a durable
+    state. The methods below block, so in a coroutine pass them to `asyncio.to_thread`.
+    """
+
+    store: str
+    """The name of the store."""
+    name: str
+    """The name of the collection."""
+
+    __iter__ = None  # or Python would ask for the entities 0, 1, 2 and so on
+
+    def __getitem__(self, entity_id: str) -> Entity:
+        """Returns the handle of an entity, without any request. The entity's first call creates it.
+
+        Args:
+            entity_id: A str of 1 to 200 bytes of UTF-8.
+
+        Raises:
+            InvalidArgument: The id is no such str.
+        """
+        return Entity(self, _checked_id(entity_id))
+
+    def ids(self, *, start_after: str | None = None, limit: int = 1000) -> list[str]:
+        """Returns a page of the ids of the stored entities, live or sleeping, in ascending order.
+
+        Args:
+            start_after: The last id of the previous page. By default, the page begins with the first id.
+            limit: The most ids to return. A shorter page is the last one.
+
+        Raises:
+            InvalidArgument: `start_after` is no id, or `limit` is not a whole number above 0.
+        """
+        if type(limit) is not int or limit < 1:
+            raise InvalidArgument(f"limit={limit!r:.80} must be a whole number above 0")
+        prefix = MANIFESTS + state_prefix(self.name)
+        after = None if start_after is None else prefix + _checked_id(start_after)
+        found = self._route.store.scan_iter(prefix, start_after=after, limit=min(limit, KEYS_AT_ONCE))
+        return blocking(lambda: [key.removeprefix(prefix) for key, _ in islice(found, limit)])
+
+    def delete(self, entity_id: str, *, unchanged_s: float = 0) -> bool:
+        """Deletes an entity's state, its timers and the messages that wait for it. Its next call creates it anew.
+
+        Args:
+            entity_id: The entity's id.
+            unchanged_s: Delete the entity only if no call has changed it for this many seconds.
+
+        Returns:
+            Whether a state was deleted.
+
+        Raises:
+            InvalidArgument: The id is invalid, or `unchanged_s` is not a finite number of at least 0.
+        """
+        if type(unchanged_s := plain(unchanged_s)) not in (int, float) or not 0 <= unchanged_s < math.inf:
+            raise InvalidArgument(f"unchanged_s={unchanged_s!r:.80} must be seconds, finite and at least 0")
+        key = state_prefix(self.name) + _checked_id(entity_id)
+        return blocking(lambda: delete_state(self._route.store, key, unchanged_s=unchanged_s))
+
+    def stop(self) -> None:
+        """Ends the hosts at once, so that open calls fail. The states and messages wait for the next `kv.entities`."""
+        blocking(self._route.stop)
+
+    @property
+    def _route(self) -> Route:
+        return route_to(self.store, self.name)
+
+
+@dataclass(frozen=True)
+class Entity:
+    """The handle of one entity. Its attributes are the public methods of the entity's class."""
+
+    _collection: Entities
+    _id: str
+
+    def __getattr__(self, name: str) -> EntityMethod:
+        if name.startswith("_"):
+            raise AttributeError(f"the handle of an entity has no {name!r}: call a method whose name has no leading _")
+        return EntityMethod(self, name)
+
+    def __repr__(self) -> str:
+        return f"Entity({self._collection.name!r}, {self._id!r})"
+
+
+@dataclass(frozen=True)
+class EntityMethod(Addressed):
+    """A method of one entity. Call it with `remote`, or pass it to `kv.send`."""
+
+    _entity: Entity
+    _name: str
+
+    def remote(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Calls the method, as `.remote()` calls the method of a Ray actor. The call takes effect at most once.
+
+        Args:
+            *args: The method's arguments.
+            **kwargs: The method's keyword arguments.
+
+        Returns:
+            An `ObjectRef`, or for a generator method a generator of them. With a store in memory, an object that can
+            be awaited, and has `result()`, takes the place of each `ObjectRef`.
+
+        Raises:
+            InvalidArgument: The deployed class has no such method.
+            DurableActorError: The hosts are not running.
+        """
+        route = self._entity._collection._route
+        if not (plan := self._plan(route)).hosts and not (plan := self._plan(route, is_fresh=True)).hosts:
+            raise route.no_hosts()
+        return route.submit(plan, self._entity._id, self._name, (args, kwargs))
+
+    def _address(self) -> tuple[str, str, str]:
+        collection = self._entity._collection
+        if self._plan(collection._route).methods[self._name] != "call":
+            raise InvalidArgument(
+                f"{self._name} is a generator or has @kv.resumable, and a message must take effect in one commit: send "
+                "the message to an ordinary method"
+            )
+        return collection.store, state_prefix(collection.name) + self._entity._id, self._name
+
+    def _plan(self, route: Route, *, is_fresh: bool = False) -> CollectionPlan:
+        """Returns a plan that has this method. The method may be newer than the route's copy of the plan."""
+        plan = route.plan(is_fresh=is_fresh)
+        if self._name not in plan.methods and self._name not in (plan := route.plan(is_fresh=True)).methods:
+            raise InvalidArgument(
+                f"the deployed {plan.class_name} has no method {self._name!r}, so nothing was done: correct the name, "
+                "or deploy the newer class with kv.entities(..., replace=True)"
+            )
+        return plan
+
+    def __repr__(self) -> str:
+        return f"{self._entity!r}.{self._name}"

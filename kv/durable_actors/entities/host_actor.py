@@ -1,0 +1,261 @@
+"""The Ray actor that holds a part of a collection's entities.
+
+A host serves calls and delivers messages while the *plan* names its generation (collection_keys.py). After a
+deployment it is *retired*: it forwards each call to the new hosts with the call's id and time, and ends when no call
+has come for a minute. Which host runs a call decides only speed. If two hosts load one entity, the head key lets one of
+them commit (commit/owner.py), and the records answer the other one's repeats.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import AsyncGenerator, Iterator
+from functools import partial
+from typing import Any, ClassVar, Final, NamedTuple
+
+import ray
+from ray import cloudpickle
+from ray.exceptions import RayError, RayTaskError
+
+from raft_actors.errors import RaftActorsError
+from raft_actors.kv.durable_actors.advice import warn_once
+from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan
+from raft_actors.kv.durable_actors.entities.order import EarlierCalls
+from raft_actors.kv.durable_actors.entities.reporting import HostReporter
+from raft_actors.kv.durable_actors.entities.residents import Displaced, Residents, to_its_end
+from raft_actors.kv.durable_actors.entities.seat import NO_CALL, PRESENT_CALL, CallIdentity
+from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.hosts.ray_host import RayHost, find_actor
+from raft_actors.kv.durable_actors.mail.postman import Postman
+from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, copy_arguments
+from raft_actors.network.actors import runtime_context
+
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+NAMESPACE: Final = "raft-actors-entities"
+"""One namespace for all hosts, so that a handle works in every job."""
+TICK_S: Final = 1.0
+"""Seconds between two reads of the plan, and between two evictions of idle entities."""
+PLAN_TIMEOUT_S: Final = 2.0
+FORWARD_S: Final = 60.0
+"""Seconds without an open call after which a retired host ends."""
+UNNAMED_S: Final = 600.0
+"""The same for a host that no plan has named yet, because its creator may still be waiting for the other hosts."""
+
+
+def host_name(store: str, name: str, plan: CollectionPlan, index: int) -> str:
+    return f"{store}/{name}/{plan.generation}/{index}"
+
+
+class HostSetup(NamedTuple):
+    """What all hosts of one deployment are started with."""
+
+    store: str
+    name: str
+    plan: CollectionPlan
+    pickled_class: bytes
+    """Ray unpickles the host's class in each process that has a handle, and such a process needs no entity's class."""
+
+
+class Envelope(NamedTuple):
+    """A call without its arguments, which travel beside it so that Ray resolves their `ObjectRef`s."""
+
+    entity_id: str
+    method: str
+    sent_s: float
+    earlier: EarlierCalls = EarlierCalls()
+    call_id: str | None = None
+    """Set if the call is forwarded. Otherwise the id is that of Ray's task."""
+
+    def send(self, host: Any, arguments: Arguments, *, is_stream: bool) -> Any:
+        return (host.stream if is_stream else host.call).remote(self, *arguments[0], **arguments[1])
+
+    def as_received(self) -> Envelope:
+        """Returns the envelope to run or to forward, once the earlier calls have ended."""
+        return self._replace(earlier=EarlierCalls(), call_id=self.call_id or runtime_context().get_task_id())
+
+    @property
+    def identity(self) -> CallIdentity:
+        return CallIdentity(self.call_id, self.sent_s)
+
+
+class HostActor:
+    """Each deployment derives a class from this one, to give it the `setup`. Runs on Ray's event loop."""
+
+    setup: ClassVar[HostSetup]
+
+    async def __init__(self, index: int) -> None:  # type: ignore[misc]  # Ray runs it on the event loop
+        self._index = index
+        self._process = RayHost()
+        PRESENT_CALL.set(NO_CALL)  # the class's module may call `kv.entities`, which must not start further hosts
+        cls = cloudpickle.loads(self.setup.pickled_class)
+        self._residents = Residents(cls, self.setup.name, self.setup.plan, self._process)
+        self._reporter = HostReporter(self._residents, self.setup.name, self.setup.plan, index, self._process.actor_id)
+        self._postman: Postman | None = None
+        self._is_named = False
+        """Whether the last plan that was read names this host."""
+        self._patience_s = UNNAMED_S
+        self._open_count = 0
+        self._needed_s = time.monotonic()
+        """When this host was last known to be named, or had an open call."""
+        self._tasks = [asyncio.create_task(self._follow_plan()), asyncio.create_task(self._evict_and_watch_loop())]
+
+    # -- what Ray calls. The envelope's name is one that no method's keyword will have ---------------------------------
+
+    async def call(self, _kv_envelope: Envelope, *args: Any, **kwargs: Any) -> Any:
+        with self._counting():
+            await _kv_envelope.earlier.wait()
+            envelope, arguments = _kv_envelope.as_received(), (args, kwargs)
+            displaced: Displaced | None = None
+            while (successor := await self._successor(envelope, displaced)) is None:
+                spare = copy_arguments(arguments, may_pickle=True)
+                try:
+                    return await self._residents.call(envelope.entity_id, envelope.method, arguments, envelope.identity)
+                except Displaced as failure:
+                    displaced, arguments = failure, _untouched(spare, failure)
+            forwarded = envelope.send(successor, arguments, is_stream=False)
+            # If this call ended before the forwarded one, the caller's next call could overtake that one.
+            return await to_its_end(forwarded, partial(ray.cancel, forwarded))
+
+    async def stream(self, _kv_envelope: Envelope, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
+        with self._counting():
+            with self._failing_the_stream():
+                await _kv_envelope.earlier.wait()
+            envelope, arguments = _kv_envelope.as_received(), (args, kwargs)
+            displaced: Displaced | None = None
+            while True:
+                with self._failing_the_stream():
+                    successor = await self._successor(envelope, displaced)
+                spare = copy_arguments(arguments, may_pickle=True)
+                if successor is None:
+                    items = self._residents.stream(envelope.entity_id, envelope.method, arguments, envelope.identity)
+                else:
+                    items = self._forwarded_items(envelope, successor, arguments)
+                try:
+                    async with contextlib.aclosing(items):
+                        async for item in items:
+                            yield item
+                except Displaced as failure:
+                    displaced, arguments = failure, _untouched(spare, failure)
+                else:
+                    return
+
+    async def fold(self, earlier: EarlierCalls) -> None:
+        """Returns when these calls have ended (order.py)."""
+        with self._counting():
+            await earlier.wait()
+
+    # -- forwarding ---------------------------------------------------------------------------------------------------
+
+    async def _successor(self, envelope: Envelope, displaced: Displaced | None) -> Any:
+        """Returns the host to which the call has to go; None: this one. `displaced`: how the last try here has ended.
+
+        Only a plan that was just read sends a call away, or two hosts could pass the call back and forth."""
+        if self._is_named and displaced is None:
+            return None
+        try:
+            plan = await asyncio.to_thread(self._read_plan)
+        except RaftActorsError:  # an outage, in which the call waits here as well as anywhere
+            plan = self.setup.plan
+        if plan is not None and plan.generation == self.setup.plan.generation:
+            if displaced is not None and displaced.is_rejected:
+                raise displaced.failure
+            return None
+        if plan is not None and plan.hosts:
+            name = host_name(self.setup.store, self.setup.name, plan, plan.host_of(envelope.entity_id))
+            with contextlib.suppress(ValueError):
+                return await asyncio.to_thread(find_actor, name, NAMESPACE)
+        raise DurableActorError(
+            f"the hosts of the entities {self.setup.name!r} were stopped during this call: start them with "
+            "kv.entities, and read the entity's state before you call again",
+            outcome="unknown",
+        )
+
+    async def _forwarded_items(self, envelope: Envelope, host: Any, arguments: Arguments) -> AsyncGenerator[Any, None]:
+        """Passes on errors as items too, because their number matters after a retry (`DurableInstance.stream`)."""
+        references = envelope.send(host, arguments, is_stream=True)
+        try:
+            with self._failing_the_stream():
+                async for reference in references:
+                    try:
+                        item = await reference
+                    except RayTaskError as failure:
+                        item = self._process.failed_item(envelope.method, failure.cause)
+                    yield item
+        except (asyncio.CancelledError, GeneratorExit):
+            ray.cancel(references)
+            await asyncio.gather(references.completed(), return_exceptions=True)
+            raise
+
+    @contextlib.contextmanager
+    def _failing_the_stream(self) -> Iterator[None]:
+        """Ray would drop an ordinary error if an earlier attempt of the stream has sent items."""
+        try:
+            yield
+        except (RaftActorsError, RayError) as failure:
+            raise self._process.failed_stream(failure) from None
+
+    @contextlib.contextmanager
+    def _counting(self) -> Iterator[None]:
+        self._open_count += 1
+        try:
+            yield
+        finally:
+            self._open_count -= 1
+            self._needed_s = time.monotonic()
+
+    # -- background work ----------------------------------------------------------------------------------------------
+
+    def _read_plan(self) -> CollectionPlan | None:
+        """Blocks. Raises the store's errors."""
+        value = self._residents.shared.clients().store.get(PLANS + self.setup.name, None, timeout_s=PLAN_TIMEOUT_S)
+        plan = None if value is None else CollectionPlan.decode(value)
+        self._is_named = plan is not None and plan.generation == self.setup.plan.generation
+        return plan
+
+    async def _follow_plan(self) -> None:
+        """Runs the postman while the plan names this host, and ends the host when it is no longer needed."""
+        while True:
+            try:
+                await asyncio.to_thread(self._read_plan)
+                self._residents.suspects.begin_countdown()
+                await (self._serve() if self._is_named else self._retire())
+            except Exception:  # the usual cause, an outage, reaches the user in other ways
+                LOG.debug("a host of entities could not follow its plan", exc_info=True)
+            await asyncio.sleep(TICK_S)
+
+    async def _serve(self) -> None:
+        self._patience_s, self._needed_s = FORWARD_S, time.monotonic()
+        if self._postman is None:
+            self._postman = self._residents.start_postman(asyncio.get_running_loop(), self._index)
+        await asyncio.to_thread(self._reporter.report, self._postman)
+
+    async def _retire(self) -> None:
+        if (postman := self._postman) is not None:
+            self._postman = None
+            await asyncio.to_thread(postman.close)
+        self._residents.evict(idle_s=0)
+        if not self._open_count and time.monotonic() > self._needed_s + self._patience_s:
+            ray.kill(runtime_context().current_actor, no_restart=True)
+
+    async def _evict_and_watch_loop(self) -> None:
+        while True:
+            self._residents.evict()
+            due_s = time.monotonic() + TICK_S
+            await asyncio.sleep(TICK_S)
+            if self.setup.plan.is_async and time.monotonic() > due_s + TICK_S:
+                warn_once(
+                    "the event loop of a host of %s was blocked for over a second, which stalls all entities of that "
+                    "host: move blocking work into asyncio.to_thread, or pass more hosts= to kv.entities",
+                    self.setup.plan.class_name,
+                )
+
+
+def _untouched(spare: Arguments | None, displaced: Displaced) -> Arguments:
+    """Returns the arguments for another try. The method may have changed those of the first try."""
+    if spare is None:
+        raise displaced.failure from None
+    return spare

@@ -1,0 +1,116 @@
+"""Keeps the order of one caller's calls of one entity, although Ray keeps no order for an async actor.
+
+The caller sends each call with the `ObjectRef`s of all its unfinished calls of that entity, and the host waits for
+them, however they end. Suppose that call 2 is cancelled. Call 3 still waits for call 1, because call 3 names both.
+
+To bound that list, the caller replaces `FOLD_AT` references by that of a *fold*: an empty task of the host, which waits
+for those references, and for the previous fold. A fold that fails says nothing about its calls, so the calls that wait
+for it raise without running.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Hashable, Sequence
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+import ray
+from ray.exceptions import OwnerDiedError, RayError, RayTaskError
+
+from raft_actors.kv.durable_actors.errors import DurableActorError
+
+FOLD_AT: Final = 4
+SWEEP_S: Final = 10.0
+"""Seconds after which a call looks for the finished calls of all entities. A reference keeps its result in memory."""
+SWEEP_LINES: Final = 64
+"""A call also does so once the lines have doubled, and grown by this many."""
+
+
+class EarlierCalls(NamedTuple):
+    """What a call waits for."""
+
+    fold: Any = None
+    references: Sequence[Any] = ()
+
+    async def wait(self) -> None:
+        """For the host. Raises `DurableActorError` if the order can no longer be kept."""
+        if self.fold is not None:
+            try:
+                await self.fold
+            except RayError as failure:
+                raise _out_of_order() from failure
+        for ending in await asyncio.gather(*self.references, return_exceptions=True) if self.references else ():
+            # The death of the caller fails all its references at once, which would release its calls in any order.
+            if isinstance(ending, OwnerDiedError) and not isinstance(ending, RayTaskError):
+                raise _out_of_order() from ending
+
+
+def _out_of_order() -> DurableActorError:
+    return DurableActorError(
+        "this call was not run, because it could have overtaken an earlier call of the same entity: its caller has "
+        "died, or a recursive ray.cancel has ended the task that kept the order. Make the call again",
+        outcome="not_done",
+    )
+
+
+@dataclass(slots=True)
+class _Line:
+    """The calls of one caller and one entity that may be unfinished, oldest first."""
+
+    fold: Any = None
+    folded: deque[Any] = field(default_factory=deque)
+    """The calls for which `fold` stands. If the fold fails, the next one is made from them."""
+    recent: list[Any] = field(default_factory=list)
+
+    def prune(self) -> None:
+        oldest = list(islice(self.folded, FOLD_AT))  # a few are enough, because each call adds only one
+        unfinished = _unfinished([*oldest, *self.recent, *([] if self.fold is None else [self.fold])])
+        self.recent = [each for each in self.recent if each in unfinished]
+        for _ in oldest:
+            self.folded.popleft()
+        self.folded.extendleft(each for each in reversed(oldest) if each in unfinished)
+        if self.fold is not None and self.fold not in unfinished:
+            self.recent[:0] = _unfinished(self.folded)  # none, unless the fold has failed
+            self.fold, self.folded = None, deque()
+
+
+def _unfinished(references: Collection[Any]) -> set[Any]:
+    if not references:
+        return set()
+    return set(ray.wait(list(references), num_returns=len(references), timeout=0, fetch_local=False)[1])
+
+
+class OpenCalls:
+    """The unfinished calls that one process has made of one collection. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._lines: dict[Hashable, _Line] = {}
+        self._sweep_at_count = self._sweep_at_s = 0.0
+
+    def earlier(self, line_key: Hashable, start_fold: Callable[[EarlierCalls], Any]) -> EarlierCalls:
+        """Returns what the next call has to wait for. `line_key` names the caller and the entity. `start_fold` returns
+        the reference of a new fold."""
+        if (line := self._lines.get(line_key)) is None:
+            return EarlierCalls()
+        line.prune()
+        if len(line.recent) >= FOLD_AT:
+            line.fold = start_fold(EarlierCalls(line.fold, line.recent))
+            line.folded += line.recent
+            line.recent = []
+        return EarlierCalls(line.fold, tuple(line.recent))
+
+    def add(self, line_key: Hashable, reference: Any) -> None:
+        if len(self._lines) >= self._sweep_at_count or time.monotonic() >= self._sweep_at_s:
+            self._sweep()
+        self._lines.setdefault(line_key, _Line()).recent.append(reference)
+
+    def _sweep(self) -> None:
+        """Forgets the lines whose calls have all ended."""
+        calls = {key: [*line.folded, *line.recent] for key, line in self._lines.items()}
+        unfinished = _unfinished([reference for references in calls.values() for reference in references])
+        self._lines = {key: line for key, line in self._lines.items() if not unfinished.isdisjoint(calls[key])}
+        self._sweep_at_count, self._sweep_at_s = 2 * len(self._lines) + SWEEP_LINES, time.monotonic() + SWEEP_S

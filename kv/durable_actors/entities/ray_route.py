@@ -1,0 +1,128 @@
+"""Starts, finds and calls the hosts of a collection on Ray. host_actor.py is the other end."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from typing import Any, Final
+
+import ray
+from ray import cloudpickle
+from ray.exceptions import RayError
+
+from raft_actors.errors import HeadUnreachable
+from raft_actors.kv.durable_actors.collection_keys import CollectionPlan
+from raft_actors.kv.durable_actors.entities.host_actor import NAMESPACE, Envelope, HostActor, HostSetup, host_name
+from raft_actors.kv.durable_actors.entities.order import EarlierCalls, OpenCalls
+from raft_actors.kv.durable_actors.entities.routes import REFRESH_S, Route
+from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.hosts import package_files
+from raft_actors.kv.durable_actors.hosts.ray_host import find_actor
+from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
+from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
+from raft_actors.network import ray_internals
+from raft_actors.network.actors import connection
+
+START_S: Final = 120.0
+HOST_OPTIONS: Final[dict[str, Any]] = {
+    "namespace": NAMESPACE,
+    "lifetime": "detached",
+    "get_if_exists": True,
+    "num_cpus": 0,
+    "scheduling_strategy": "SPREAD",
+    "max_restarts": -1,
+    "max_task_retries": -1,
+    "max_concurrency": 100_000,  # a call that waits for an earlier one must never keep that one out
+}
+
+
+class RayRoute(Route):
+    """Belongs to one connection to Ray."""
+
+    def __init__(self, store_name: str, name: str) -> None:
+        super().__init__(store_name, name)
+        self._connection = connection()
+        self._lock = threading.RLock()
+        self._open_calls = OpenCalls()
+        self._hosts: dict[int, tuple[str, Any, float]] = {}
+        """By index: the generation and the handle of the host that was found last, and when it was looked up."""
+
+    def submit(self, plan: CollectionPlan, entity_id: str, method: str, arguments: Arguments) -> Any:
+        host, is_stream = self._host_of(plan, entity_id), plan.methods[method] == "stream"
+        envelope = Envelope(entity_id, method, time.time())
+        if plan.is_async:
+            return envelope.send(host, arguments, is_stream=is_stream)
+        # Each entity of a host is a caller of its own. Otherwise its call could wait for a neighbour's call that in
+        # turn waits for this entity.
+        line_key = id(running_object()), entity_id
+        with self._lock:
+            earlier = self._open_calls.earlier(line_key, lambda folded: _start_fold(host, folded))
+            answer = envelope._replace(earlier=earlier).send(host, arguments, is_stream=is_stream)
+            self._open_calls.add(line_key, answer.completed() if is_stream else answer)
+        return answer
+
+    def _host_of(self, plan: CollectionPlan, entity_id: str) -> Any:
+        """Looks the host up again from time to time, because `kv.entities` gives a killed host's name to a new one."""
+        index = plan.host_of(entity_id)
+        generation, host, found_s = self._hosts.get(index, (None, None, 0.0))
+        if generation == plan.generation and time.monotonic() < found_s + REFRESH_S:
+            return host
+        try:
+            host = self._find(plan, index)
+        except HeadUnreachable:
+            if generation != plan.generation:
+                raise
+        if host is None:
+            raise self.no_hosts()
+        self._hosts[index] = plan.generation, host, time.monotonic()
+        return host
+
+    def _find(self, plan: CollectionPlan, index: int) -> Any:
+        """Returns None if the host is not running."""
+        with contextlib.suppress(ValueError):
+            return find_actor(host_name(self._store_name, self.name, plan, index), NAMESPACE)
+        return None
+
+    def has_hosts(self, plan: CollectionPlan) -> bool:
+        return any(self._find(plan, index) is not None for index in range(plan.hosts))
+
+    def start_hosts(self, plan: CollectionPlan, cls: type) -> None:
+        if not (missing := [index for index in range(plan.hosts) if self._find(plan, index) is None]):
+            return
+        # The setup is part of the host's class, because a detached actor loses a large argument when its creator ends.
+        setup = HostSetup(self._store_name, self.name, plan, cloudpickle.dumps(cls))
+        factory: Any = ray.remote(type(f"{cls.__name__}Host", (HostActor,), {"setup": setup}))
+        ray_internals.export_class(factory, package_files.with_installer)
+        hosts = [
+            factory.options(name=host_name(self._store_name, self.name, plan, index), **HOST_OPTIONS).remote(index)
+            for index in missing
+        ]
+        self._hosts = {}
+        if (scope := self.store._scope) is not None:  # a detached host would outlive the test
+            scope.at_end(self, RayRoute._end_with_test)
+        try:
+            with ray_internals.no_blocking_get_warning():
+                ray.get([_start_fold(host, EarlierCalls()) for host in hosts], timeout=START_S)
+        except RayError as failure:
+            raise DurableActorError(
+                f"the hosts of the entities {self.name!r} have not started, and earlier hosts are untouched: check that "
+                f"every node can import {cls.__name__} and has free memory. The cause: {failure}",
+                outcome="not_done",
+            ) from failure
+
+    def retire_hosts(self, plan: CollectionPlan) -> None:
+        """Each host notices the new plan by itself."""
+
+    def end_hosts(self, plan: CollectionPlan) -> None:
+        for index in range(plan.hosts):
+            if (host := self._find(plan, index)) is not None:
+                ray.kill(host)
+
+    def _end_with_test(self) -> None:
+        if self._plan is not None and connection() == self._connection:
+            self.end_hosts(self._plan)
+
+
+def _start_fold(host: Any, folded: EarlierCalls) -> Any:
+    return host.fold.remote(folded)

@@ -1,0 +1,291 @@
+"""The entities in one host's memory: loads them, runs their calls and messages, and drops them again. Needs no Ray.
+
+For example, the first call of `sessions["ann"]` creates a `DurableInstance`, as the constructor of a durable actor
+does, and that instance loads the state. From there the call takes the path of any durable call (calls/instance.py).
+
+An async class runs on the host's event loop. A sync class runs in pool threads, so that an entity can wait for its
+neighbour. Its calls take *turns*: each entity runs one at a time, in the order in which they have reached this file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import time
+from collections import OrderedDict
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from raft_actors.kv.calls import run
+from raft_actors.kv.durable_actors.calls.generators import AsyncItems, SyncItems
+from raft_actors.kv.durable_actors.calls.instance import DurableInstance
+from raft_actors.kv.durable_actors.calls.wrappers import SETTINGS, methods_of
+from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, state_prefix
+from raft_actors.kv.durable_actors.commit.shared_parts import SharedParts
+from raft_actors.kv.durable_actors.entities.seat import NO_CALL, PRESENT_CALL, CallIdentity, EntitySeat
+from raft_actors.kv.durable_actors.entities.suspects import Suspects
+from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.hosts.host import Host
+from raft_actors.kv.durable_actors.layout import mail_prefix, target_of_message
+from raft_actors.kv.durable_actors.mail.postman import DueMessage, Postman, is_waiting
+from raft_actors.kv.durable_actors.scheduling.actor_call import BodyEnding
+from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
+from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
+from raft_actors.kv.durable_actors.settings import DurableSettings, Method
+from raft_actors.kv.durable_actors.start.starting import Construction
+from raft_actors.kv.errors import InvalidArgument
+
+T = TypeVar("T")
+
+EXAMINED_AT_A_CALL: Final = 8
+"""The most entities that the end of a call examines for eviction. Thousands may be busy."""
+
+
+class Displaced(Exception):
+    """Another host has taken the entity's state, so the call has no answer here. It may be tried again with its id."""
+
+    def __init__(self, failure: BaseException, *, is_rejected: bool) -> None:
+        self.failure = failure
+        """What the call raises if it is not tried again."""
+        self.is_rejected = is_rejected
+        """Whether the state is newer than this host's class."""
+
+
+@dataclass(slots=True, eq=False)
+class _Resident:
+    """An entity that is loaded, or has an open call."""
+
+    used_s: float
+    open_calls: int = 0
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    loaded: tuple[DurableInstance, EntitySeat] | None = None
+
+    @property
+    def is_idle(self) -> bool:
+        return not self.open_calls and (self.loaded is None or (live := self.loaded[0].live) is None or live.is_idle)
+
+    def unload(self) -> None:
+        if self.loaded is not None:
+            self.loaded[0].close()
+            self.loaded = None
+
+
+class Residents:
+    """The live entities of one host. Only the host's event loop uses it."""
+
+    def __init__(
+        self, cls: Any, name: str, plan: CollectionPlan, process: Host, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        """`process`: the `Host` of the whole process. `clock`: measures for how many seconds an entity is idle."""
+        self.settings: Final[DurableSettings] = getattr(cls, SETTINGS)
+        self.shared: Final = SharedParts(self.settings)
+        self.suspects: Final = Suspects(process)
+        self._cls, self._plan, self._process, self._clock = cls, plan, process, clock
+        self._prefix = state_prefix(name)
+        self._methods = methods_of(cls)
+        self._method_pool = WorkerPool()
+        self._residents: OrderedDict[str, _Resident] = OrderedDict()
+        """By id, the least recently used first."""
+
+    def __len__(self) -> int:
+        return len(self._residents)
+
+    # -- calls and messages -------------------------------------------------------------------------------------------
+
+    async def call(self, entity_id: str, name: str, arguments: Arguments, identity: CallIdentity) -> Any:
+        """Returns the method's result, or raises its exception. Raises `Displaced`."""
+        method = self._method(name, is_stream=False)
+        async with self._using(entity_id, identity) as (instance, seat):
+            with _noticing_displacement(instance, seat):
+                ending = await self._run(lambda waiter: instance.call(waiter, method, *arguments))
+            return ending.unwrap()
+
+    async def stream(
+        self, entity_id: str, name: str, arguments: Arguments, identity: CallIdentity
+    ) -> AsyncGenerator[Any, None]:
+        """Yields the items of a generator method. Raises `Displaced` only before the first item."""
+        method = self._method(name, is_stream=True)
+        async with self._using(entity_id, identity, is_stream=True) as (instance, seat):
+            if self._plan.is_async:
+                items: Any = AsyncItems(instance.stream(Suspending(), method, *arguments))
+            else:
+                steps = instance.stream(_blocking_in_a_thread(), method, *arguments)
+                items = _ItemsFromThreads(iter(SyncItems(steps)), self._in_thread)
+            async with contextlib.aclosing(items):
+                with contextlib.suppress(StopAsyncIteration):
+                    with _noticing_displacement(instance, seat):
+                        item = await items.asend(None)
+                    while True:
+                        yield item
+                        item = await items.asend(None)
+
+    def start_postman(self, loop: asyncio.AbstractEventLoop, index: int) -> Postman:
+        """Begins to deliver the messages of the entities that the plan gives to this host. Blocks, to connect."""
+        return Postman(
+            self.shared.clients().store,
+            mail_prefix(self._prefix),
+            lambda message: asyncio.run_coroutine_threadsafe(self._deliver(message), loop),
+            lambda key: self._plan.host_of(key.removeprefix(self._prefix)) == index,
+        )
+
+    async def _deliver(self, message: DueMessage) -> None:
+        entity_id = target_of_message(message.key).removeprefix(self._prefix)
+        if entity_id not in self._residents:  # a message that is gone must not wake its entity, or create it
+            waits = self.shared.pool.submit(lambda: is_waiting(self.shared.clients().store, message))
+            if not await asyncio.wrap_future(waits):
+                return
+        async with self._using(entity_id, NO_CALL) as (instance, _):
+            await self._run(lambda waiter: instance.deliver(waiter, message))
+
+    def _method(self, name: str, *, is_stream: bool) -> Method:
+        """The caller has checked the name, but perhaps against the plan of an earlier class."""
+        if (method := self._methods.get(name)) is None or method.is_generator != is_stream:
+            raise InvalidArgument(
+                f"the deployed {self._cls.__name__} has no {'generator' if is_stream else 'ordinary method'} {name!r}, "
+                "so nothing was done: deploy a class that has it, with kv.entities(..., replace=True)"
+            )
+        return method
+
+    @contextlib.asynccontextmanager
+    async def _using(
+        self, entity_id: str, identity: CallIdentity, *, is_stream: bool = False
+    ) -> AsyncIterator[tuple[DurableInstance, EntitySeat]]:
+        """Gives the block the entity's instance, and for a sync class its turn. Meanwhile the entity is not evicted."""
+        if (barred := self.suspects.objection(entity_id)) is not None:
+            raise self._process.failed_stream(barred) if is_stream else barred
+        PRESENT_CALL.set(identity)
+        if (resident := self._residents.get(entity_id)) is None:
+            resident = self._residents[entity_id] = _Resident(self._clock())
+        resident.open_calls += 1
+        try:
+            async with (
+                contextlib.nullcontext() if self._plan.is_async else resident.turn,
+                self.suspects.noting(entity_id),
+            ):
+                if resident.loaded is None or resident.loaded[1].has_ended:
+                    resident.unload()
+                    resident.loaded = self._new_instance(entity_id)
+                yield resident.loaded
+        except (SystemExit, KeyboardInterrupt) as stop:  # either would end the event loop, and so every neighbour
+            raise DurableActorError(
+                f"the entity {entity_id!r} has raised {type(stop).__name__}, but cannot exit, because it shares its "
+                "process: return or raise an Exception instead, and read the entity's state before you call again",
+                outcome="unknown",
+            ) from stop
+        finally:
+            resident.open_calls -= 1
+            self._note_use(entity_id)
+            if not resident.open_calls and (resident.loaded is None or resident.loaded[0].live is None):
+                self._residents.pop(entity_id).unload()  # the load has failed
+            if len(self._residents) > self._plan.live_max:
+                self.evict(examined_max=EXAMINED_AT_A_CALL)
+
+    def _new_instance(self, entity_id: str) -> tuple[DurableInstance, EntitySeat]:
+        """The instance loads the state at its first call."""
+        construction = Construction(
+            cls=self._cls,
+            is_async=self._plan.is_async,
+            init=self._cls.__init__,
+            args=(entity_id,),
+            kwargs={},
+            preset={},
+            key=None,
+            shared=self.shared,
+        )
+        seat = EntitySeat(self._prefix + entity_id, self._process)
+        return DurableInstance(construction, self.settings, seat, lambda _: None), seat
+
+    async def _run(self, steps: Callable[[CallWaiter], Coroutine[Any, Any, T]]) -> T:
+        if self._plan.is_async:
+            return await steps(Suspending())
+        return await self._in_thread(lambda: run(steps(Blocking())))
+
+    async def _in_thread(self, job: Callable[[], T]) -> T:
+        """A cancellation cannot stop the thread, so the entity keeps its turn until the job has ended."""
+        future = self._method_pool.submit(partial(contextvars.copy_context().run, _ending_of, job))
+        result: T = (await to_its_end(asyncio.wrap_future(future))).unwrap()
+        return result
+
+    # -- eviction -----------------------------------------------------------------------------------------------------
+
+    def evict(self, *, idle_s: float | None = None, examined_max: int | None = None) -> None:
+        """Drops the entities that have been idle for `idle_s`, by default the plan's, and those beyond `live_max`."""
+        unused_since_s = self._clock() - (self._plan.idle_s if idle_s is None else idle_s)
+        for _ in range(examined_max or len(self._residents)):
+            entity_id, resident = next(iter(self._residents.items()))
+            if resident.used_s > unused_since_s and len(self._residents) <= self._plan.live_max:
+                return
+            if resident.is_idle:
+                self._residents.pop(entity_id).unload()
+            else:
+                self._note_use(entity_id)
+
+    def _note_use(self, entity_id: str) -> None:
+        self._residents[entity_id].used_s = self._clock()
+        self._residents.move_to_end(entity_id)
+
+    def close(self) -> None:
+        """Ends all entities, busy or not, and lets the threads end."""
+        for resident in self._residents.values():
+            resident.unload()
+        self._method_pool.stop_lingering()
+        self.shared.pool.stop_lingering()
+
+
+@contextlib.contextmanager
+def _noticing_displacement(instance: DurableInstance, seat: EntitySeat) -> Iterator[None]:
+    try:
+        yield
+    except (asyncio.CancelledError, StopAsyncIteration):
+        raise
+    except BaseException as failure:  # what `Host.failed_stream` returns is no `Exception`
+        if seat.has_ended:
+            raise Displaced(failure, is_rejected=instance.is_rejected) from None
+        raise
+
+
+async def to_its_end(awaitable: Awaitable[T], on_cancel: Callable[[], object] = bool) -> T:
+    """Awaits work that runs elsewhere. If this task is cancelled, it calls `on_cancel`, and still waits for the end."""
+    future = asyncio.ensure_future(awaitable)
+    try:
+        return await asyncio.shield(future)
+    except asyncio.CancelledError:
+        on_cancel()
+        while not future.done():
+            with contextlib.suppress(Exception, asyncio.CancelledError):
+                await asyncio.shield(future)
+        raise
+
+
+def _ending_of(job: Callable[[], Any]) -> BodyEnding:
+    """A future would mistake some exceptions for its own state, such as `StopIteration` and `CancelledError`."""
+    try:
+        return BodyEnding(job())
+    except BaseException as failure:
+        return BodyEnding(failure=failure)
+
+
+def _blocking_in_a_thread() -> Blocking:
+    """Returns a waiter that is created on the event loop, but used in pool threads."""
+    waiter = Blocking()
+    waiter.may_call_store = True
+    return waiter
+
+
+class _ItemsFromThreads:
+    """Has the methods of an async generator, and takes each step of a sync generator in a pool thread."""
+
+    def __init__(self, items: Any, in_thread: Callable[[Callable[[], Any]], Awaitable[Any]]) -> None:
+        self._items, self._in_thread = items, in_thread
+
+    async def asend(self, _: None) -> Any:
+        if (item := await self._in_thread(partial(next, self._items, self))) is self:
+            raise StopAsyncIteration
+        return item
+
+    async def aclose(self) -> None:
+        await self._in_thread(self._items.close)

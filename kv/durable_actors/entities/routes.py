@@ -1,0 +1,129 @@
+"""`Route`: one process's way to the plan and the hosts of one collection. ray_route.py and in_memory.py implement it.
+
+A route keeps a copy of the plan, so that a call needs no read of the store. An old copy is safe: a replaced host
+forwards its calls for a minute, and the route reads the plan again well before that.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from abc import ABC, abstractmethod
+from concurrent.futures import Future
+from dataclasses import replace
+from functools import cached_property
+from typing import Any, Final
+
+from raft_actors.errors import RaftActorsError
+from raft_actors.kv import discovery
+from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan, status_prefix
+from raft_actors.kv.durable_actors.commit.rounds import EncodedCommit
+from raft_actors.kv.durable_actors.layout import new_generation
+from raft_actors.kv.protocol.conditions import MISSING
+from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
+
+REFRESH_S: Final = 10.0
+"""An older copy of the plan is read again in the background."""
+TRUSTED_S: Final = 40.0
+"""An older copy of the plan is read again before it is used."""
+REFRESH_TIMEOUT_S: Final = 2.0
+
+
+class Route(ABC):
+    """Thread-safe. Its calls may block briefly, also on an event loop, as Ray's own `.remote()` does."""
+
+    def __init__(self, store_name: str, name: str) -> None:
+        self.name: Final = name
+        self.plan_key: Final = PLANS + name
+        self._store_name = store_name
+        self._plan: CollectionPlan | None = None
+        self._read_s = -math.inf
+        """When the last read of the plan began, whether or not it succeeded."""
+
+    @cached_property
+    def store(self) -> Client:
+        return discovery.connect(self._store_name, allow_pickle=False)
+
+    def plan(self, *, is_fresh: bool = False) -> CollectionPlan:
+        """Returns the plan, or in an outage the last known one. `is_fresh`: whether to read it now. Raises
+        `DurableActorError` if there is none, and the store's errors if none is known."""
+        age_s = time.monotonic() - self._read_s
+        if self._plan is None:
+            self._learn(_decoded(self._begin_read(discovery.TIMEOUT_S)))
+        elif is_fresh or age_s > TRUSTED_S:
+            self._learn_if_read(self._begin_read(REFRESH_TIMEOUT_S))
+        elif age_s > REFRESH_S:
+            self._begin_read(REFRESH_TIMEOUT_S).add_done_callback(self._learn_if_read)
+        if (plan := self._plan) is None:
+            raise self.no_hosts()
+        return plan
+
+    def _learn(self, plan: CollectionPlan | None) -> None:
+        """Takes a plan that has just been read or written."""
+        self._plan, self._read_s = plan, time.monotonic()
+
+    def _begin_read(self, timeout_s: float) -> Future[Any]:
+        self._read_s = time.monotonic()
+        return self.store.submit_get(self.plan_key, None, timeout_s=timeout_s)
+
+    def _learn_if_read(self, read: Future[Any]) -> None:
+        with contextlib.suppress(RaftActorsError):
+            self._learn(_decoded(read))
+
+    def read_plan(self) -> tuple[CollectionPlan | None, int]:
+        """Returns the stored plan and its key's version, for `write_plan`. Raises the store's errors."""
+        found = self.store.get_versioned(self.plan_key)
+        self._learn(plan := None if found is None else CollectionPlan.decode(found.value))
+        return plan, 0 if found is None else found.version
+
+    def write_plan(self, plan: CollectionPlan, version: int) -> bool:
+        """Writes the plan and removes the old hosts' statuses, if the plan's key still has this version. Returns
+        whether it had. This works in a full store too, where only new code may be able to free space."""
+        changes = {**dict.fromkeys(self.store.scan(status_prefix(self.name)), MISSING), self.plan_key: plan.encode()}
+        commit = EncodedCommit.of(self.store, {self.plan_key: version}, changes)
+        if is_written := commit.send(self.store, may_overdraw=True).held:
+            self._learn(plan)
+        return is_written
+
+    def stop(self) -> None:
+        while True:
+            plan, version = self.read_plan()
+            if plan is None or not plan.hosts:
+                return
+            if self.write_plan(replace(plan, generation=new_generation(), hosts=0), version):
+                self.end_hosts(plan)
+                return
+
+    def no_hosts(self) -> DurableActorError:
+        return DurableActorError(
+            f"the entities {self.name!r} of the store {self._store_name!r} have no running host for this call, so "
+            f"nothing was done: start the hosts with kv.entities(YourClass, {self.name!r})",
+            outcome="not_done",
+        )
+
+    @abstractmethod
+    def submit(self, plan: CollectionPlan, entity_id: str, method: str, arguments: Arguments) -> Any:
+        """Begins a call, and returns what `.remote()` returns. Raises `DurableActorError` if its host is gone."""
+
+    @abstractmethod
+    def has_hosts(self, plan: CollectionPlan) -> bool:
+        """Whether any host of this plan is running."""
+
+    @abstractmethod
+    def start_hosts(self, plan: CollectionPlan, cls: type) -> None:
+        """Starts the plan's missing hosts, and waits for them. Raises `DurableActorError`."""
+
+    @abstractmethod
+    def retire_hosts(self, plan: CollectionPlan) -> None:
+        """Lets the hosts of a replaced plan end once their calls have ended."""
+
+    @abstractmethod
+    def end_hosts(self, plan: CollectionPlan) -> None:
+        """Ends the plan's hosts at once."""
+
+
+def _decoded(read: Future[Any]) -> CollectionPlan | None:
+    return None if (value := read.result()) is None else CollectionPlan.decode(value)

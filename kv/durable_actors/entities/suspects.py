@@ -1,0 +1,118 @@
+"""Bars an entity that keeps killing its host, so that its neighbours get their answers.
+
+Suppose that a call of Eve runs out of memory while Ann and Bob have open calls. Ray retries all three in each new
+process. So a restarted host notes on Ray's head which entities are running, before their code begins. Those that were
+running at a death are the next process's *suspects*, and run one at a time:
+
+    process 1    notes nothing                               dies
+    process 2    notes Ann, Bob and Eve                      dies: each has 1 death
+    process 3    runs Ann alone, then Bob, then Eve          dies: Eve has 2 deaths
+    process 4    runs Eve                                    dies: Eve has 3 deaths
+    process 5    Eve's calls raise for ten minutes
+
+The notes may be lost. They can only replace a run by an error, so no state depends on them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import math
+import time
+from collections import Counter
+from collections.abc import AsyncIterator
+from typing import Final
+
+from raft_actors.kv.durable_actors.advice import log_error
+from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.hosts.host import Host
+
+CAREFUL_S: Final = 10.0
+"""Seconds for which a restarted host notes every entity. Ray's retries arrive in that time."""
+TURN_S: Final = 5.0
+"""Seconds after which the next suspect begins anyway. The running one may be a long stream, or wait for that one."""
+DEATHS_MAX: Final = 3
+BARRED_S: Final = 600.0
+
+
+class Suspects:
+    """What one process of a host knows about its earlier deaths. Only the host's event loop uses it."""
+
+    def __init__(self, process: Host) -> None:
+        self._process = process
+        is_restarted = process.is_restarted()
+        earlier_deaths, barred_until_s = json.loads((is_restarted and process.read_history()) or "[{}, {}]")
+        deaths = {entity_id: count + 1 for entity_id, count in earlier_deaths.items()}
+        self._deaths: dict[str, int] = {entity_id: count for entity_id, count in deaths.items() if count < DEATHS_MAX}
+        """The suspects, each with the number of deaths in a row at which it was running."""
+        self._barred_until_s: dict[str, float] = {x: end_s for x, end_s in barred_until_s.items() if end_s > time.time()}
+        for entity_id in deaths.keys() - self._deaths.keys():
+            self._barred_until_s[entity_id] = time.time() + BARRED_S
+            log_error("%s", _barred(entity_id))
+        self._careful_until_s = math.inf if is_restarted else -math.inf
+        self._running = Counter[str]()
+        """The noted calls of each entity."""
+        self._turn = asyncio.Lock()
+        self._saving = asyncio.Lock()
+        self._is_saved = True
+        if is_restarted:  # or a death in which no entity has a part would count against the same suspects again
+            process.write_history(self._history())
+
+    def begin_countdown(self) -> None:
+        """Call this when the store answers. Until then no retry can get as far as an entity's code."""
+        self._careful_until_s = min(self._careful_until_s, time.monotonic() + CAREFUL_S)
+
+    def objection(self, entity_id: str) -> DurableActorError | None:
+        """Returns the error for a call of a barred entity."""
+        return _barred(entity_id) if self._barred_until_s.get(entity_id, 0) > time.time() else None
+
+    @contextlib.asynccontextmanager
+    async def noting(self, entity_id: str) -> AsyncIterator[None]:
+        """Wraps the load and the call of an entity, so that a death meanwhile counts against the entity."""
+        if entity_id not in self._deaths and time.monotonic() > self._careful_until_s:
+            yield
+            return
+        async with self._alone() if entity_id in self._deaths else contextlib.nullcontext():
+            self._running[entity_id] += 1
+            try:
+                await self._save()
+                yield
+            finally:
+                self._running[entity_id] -= 1
+                if not self._running[entity_id]:
+                    del self._running[entity_id]
+                    # Any sooner, the entity's deadly call may still be to come.
+                    if time.monotonic() > self._careful_until_s:
+                        self._deaths.pop(entity_id, None)
+                await self._save()
+
+    @contextlib.asynccontextmanager
+    async def _alone(self) -> AsyncIterator[None]:
+        await self._turn.acquire()
+        with contextlib.ExitStack() as turn:
+            turn.callback(self._turn.release)
+            turn.callback(asyncio.get_running_loop().call_later(TURN_S, turn.close).cancel)
+            yield
+
+    async def _save(self) -> None:
+        """Returns when Ray's head has the present notes. The calls that arrive during one write share the next."""
+        self._is_saved = False
+        await asyncio.shield(self._save_if_changed())
+
+    async def _save_if_changed(self) -> None:
+        async with self._saving:
+            if not self._is_saved:
+                self._is_saved = True
+                await asyncio.to_thread(self._process.write_history, self._history())
+
+    def _history(self) -> str:
+        return json.dumps([{x: self._deaths.get(x, 0) for x in self._running}, self._barred_until_s])
+
+
+def _barred(entity_id: str) -> DurableActorError:
+    return DurableActorError(
+        f"the entity {entity_id!r} was running at {DEATHS_MAX} deaths of its host in a row, so it does not run for "
+        f"{BARRED_S:g} s: remove the cause, such as a lack of memory, and read the entity's state before you call again",
+        outcome="unknown",
+    )

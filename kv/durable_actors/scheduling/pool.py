@@ -1,0 +1,113 @@
+"""Threads that are started on demand, and end when they have been idle for a while.
+
+The threads are daemons: an executor's thread would keep the process from exiting while a job waits through an outage.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any, Final, TypeAlias, TypeVar
+
+T = TypeVar("T")
+
+IDLE_S: Final = 2.0
+"""Seconds without a job after which a thread ends."""
+EAGER_THREADS: Final = 128
+STALL_S: Final = 0.02
+
+_Job: TypeAlias = tuple[Callable[[], Any], Future[Any]]
+
+
+class _PoolThread(threading.Thread):
+    pass
+
+
+def threads_outside_pools() -> list[threading.Thread]:
+    """Returns the process's threads, except those of a `WorkerPool`, which no user has started."""
+    return [thread for thread in threading.enumerate() if type(thread) is not _PoolThread]
+
+
+class WorkerPool:
+    """Runs jobs side by side. Thread-safe.
+
+    The number of threads has no limit, because a job may wait for a later one, as when an entity calls its neighbour.
+    But beyond `EAGER_THREADS`, a new thread begins only when no job has begun for `STALL_S`. So a burst of 10,000 short
+    jobs does not start 10,000 threads."""
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        self._jobs: deque[_Job] = deque()
+        self._thread_count = 0
+        self._idle_count = 0
+        """The threads without a job, including those that are starting."""
+        self._has_standby = False
+        """Whether a new thread is waiting for the others to stall."""
+        self._last_begun_s = 0.0
+        self._may_linger = True
+
+    def stop_lingering(self) -> None:
+        """From now on, a thread ends as soon as it has no job."""
+        with self._changed:
+            self._may_linger = False
+            self._changed.notify_all()
+
+    def submit(self, job: Callable[[], T]) -> Future[T]:
+        """Raises `RuntimeError` if the process can start no thread. The job then never runs."""
+        future: Future[T] = Future()
+        with self._changed:
+            self._grow_for(len(self._jobs) + 1)
+            self._jobs.append((job, future))
+            self._changed.notify()
+        return future
+
+    def _grow_for(self, job_count: int) -> None:
+        if job_count > self._idle_count and not self._has_standby:
+            is_standby = self._thread_count >= EAGER_THREADS
+            _PoolThread(target=self._run, args=(is_standby,), name="kv-durable", daemon=True).start()
+            self._has_standby = is_standby
+            self._thread_count += 1
+            self._idle_count += 1
+
+    def _run(self, is_standby: bool) -> None:
+        if is_standby:
+            self._wait_for_stall()
+        while (job := self._next_job()) is not None:
+            settle(*job)
+            del job  # a result may be a whole state
+            with self._changed:
+                self._idle_count += 1
+
+    def _wait_for_stall(self) -> None:
+        while True:
+            with self._changed:
+                wait_s = self._last_begun_s + STALL_S - time.monotonic()
+                if wait_s <= 0 or not self._jobs:
+                    self._has_standby = False
+                    return
+            time.sleep(wait_s)
+
+    def _next_job(self) -> _Job | None:
+        """Returns None if this thread has to end."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._jobs or not self._may_linger, IDLE_S)
+            self._idle_count -= 1
+            if not self._jobs:
+                self._thread_count -= 1
+                return None
+            job, self._last_begun_s = self._jobs.popleft(), time.monotonic()
+            with contextlib.suppress(RuntimeError):  # the other jobs then wait for a present thread
+                self._grow_for(len(self._jobs))
+            return job
+
+
+def settle(job: Callable[[], T], future: Future[T]) -> None:
+    """Runs the job, and gives its result or exception to the future."""
+    try:
+        future.set_result(job())
+    except BaseException as failure:  # whoever waits for the job raises it
+        future.set_exception(failure)
