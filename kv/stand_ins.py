@@ -27,6 +27,17 @@ from raft_actors.kv.recipes.renewal import Renewer
 from raft_actors.network.actors import connection, runtime_context
 
 
+class Alarm(Protocol):
+    """Work that is due at a time of day, and that a test's clock therefore stops for, and waits for."""
+
+    def next_event_ms(self) -> int | None:
+        """Returns the next time at which work may be due, as `time_of_day_ms` counts; None: there is no such time."""
+
+    def settle(self, until_s: float) -> int:
+        """Waits until all due work is done, at most until this time of the monotonic clock. Returns a number that grows
+        with the work done."""
+
+
 class StandIn(Protocol):
     """What a client needs of a store that is not on Ray."""
 
@@ -34,6 +45,11 @@ class StandIn(Protocol):
     limits: Limits
     renewer: Renewer
     """Provides the clock for the store's leases, and renews them."""
+    alarms: set[Alarm]
+    """An alarm adds itself, and removes itself at its end."""
+
+    def time_of_day_ms(self) -> int:
+        """Returns the milliseconds since 1970 by the test's clock. Takes no lock."""
 
     def make_client(self) -> GroupClient: ...
 

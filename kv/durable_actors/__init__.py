@@ -17,6 +17,7 @@ The files at the top are what users or stored data depend on:
 Each folder imports only from the folders below it in this list:
 
 - calls: the path of a call, from the method's wrapper to the answer.
+- mail: when the messages of `kv.send` are delivered.
 - start: building the object from `__init__` and the stored state.
 - monitoring: what the actor tells its operator: restarts, warnings and metrics. Its measuring.py alone is below
   all folders, which fill in the measurements.

@@ -64,3 +64,8 @@ class StateRejected(DurableActorError):
 
 class MigrationFailed(DurableActorError):
     """The stored state does not fit the class, and no migration has made it fit. The state is unchanged."""
+
+
+class MessageFailed(DurableActorError):
+    """A message has had no effect, by its own fault: for example, its method has raised. Only the dispatcher gets this
+    error, and lets later messages overtake."""

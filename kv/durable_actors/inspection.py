@@ -3,24 +3,30 @@
 Both work on the store's keys (layout.py), and need neither the actor nor its class. The *manifest* is the key that
 names the prefix, or *generation*, under which the attributes are stored. A read fetches all keys of that prefix at one
 moment, and starts over if the manifest has changed meanwhile. A deletion first removes the manifest and the *head*, the
-key without which no running actor can commit, and then the data.
+key without which no running actor can commit, and then the data and the messages.
 """
 
 from __future__ import annotations
 
-from itertools import islice
-from typing import Any
+import logging
+import time
+from collections.abc import Iterator
+from itertools import chain, islice
+from typing import Any, Final
 
 from raft_actors.errors import NotFound
 from raft_actors.kv import discovery
 from raft_actors.kv.client import Client
-from raft_actors.kv.durable_actors.commit.staging import StagingArea, apply_changes
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, ActorManifest
+from raft_actors.kv.durable_actors.commit.staging import StagingArea, apply_changes, in_steps
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorHead, ActorKeys, ActorManifest, Message
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
 from raft_actors.kv.durable_actors.state.unpickling import readable_attributes
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.protocol.conditions import MISSING, version_of
+from raft_actors.kv.protocol.encoded import Encoded, Versioned
+
+LOG: Final = logging.getLogger("raft_actors.kv")
 
 
 def read_durable(store: Client, key: str) -> dict[str, Any]:
@@ -81,16 +87,28 @@ def read_generation(
     return {key.removeprefix(prefix): value for key, value in stored.items() if key.startswith(prefix)}
 
 
+def scan_versioned(store: Client, prefix: str, at: int | None = None) -> Iterator[tuple[str, Versioned[Encoded]]]:
+    """Yields the keys under a prefix with their versions. `at`: as they were after the write with this number, which
+    may raise `HistoryGone`."""
+    last, has_more = None, True
+    while has_more:
+        request = store._requests.read_at(at, store._requests.page(prefix, last, KEYS_AT_ONCE), ())
+        page = store._calls.wait(request).found
+        yield from page.items.items()
+        last, has_more = next(reversed(page.items), None), page.more
+
+
 def _read_manifest(store: Client, keys: ActorKeys) -> ActorManifest | None:
     found = store.get_versioned(keys.manifest, consistency="linearizable")
     return None if found is None else ActorManifest.decode(found.value)
 
 
 def delete_durable(store: Client, key: str) -> bool:
-    """Deletes an actor's attributes and its stored call results. The deletion takes effect for all readers at once.
+    """Deletes an actor's attributes, its stored call results and its timers. All readers see the deletion at once.
 
-    If the actor is still running, it continues with the initial values of its attributes. If this call is interrupted,
-    call it again to free the remaining space.
+    If the actor is still running, it continues with the initial values of its attributes. Messages of other senders
+    that wait for the actor are deleted too, and logged. If this call is interrupted, call it again to free the
+    remaining space.
 
     Args:
         store: A client of the store.
@@ -99,14 +117,40 @@ def delete_durable(store: Client, key: str) -> bool:
     Returns:
         Whether the store had a state with this key.
     """
-    keys = ActorKeys(checked_key(key))
-    existed = bool(store.commit(then={keys.manifest: MISSING, keys.head: MISSING}).versions[keys.manifest])
-    is_unused = [version_of(keys.head) == 0, version_of(keys.manifest) == 0]
+    return delete_state(store, key)
+
+
+def delete_state(store: Client, key: str, *, unchanged_s: float = 0) -> bool:
+    """Does what `delete_durable` describes. With `unchanged_s`, a state that may have had a commit within so many
+    seconds is kept, and the result is False."""
+    keys, is_unchanged = ActorKeys(checked_key(key)), []
+    if unchanged_s:
+        head = store.get_versioned(keys.head, consistency="linearizable")
+        # The head has the time in whole seconds, rounded down.
+        if head is not None and time.time() < ActorHead.decode(head).committed_s + 1 + unchanged_s:
+            return False
+        is_unchanged = [version_of(keys.head) == (0 if head is None else head.version)]
     with discovery.connect_again(store, allow_pickle=False) as reader:  # the values' classes need not be here
-        while page := [each for each, _ in islice(reader.scan_iter(keys.data, limit=KEYS_AT_ONCE), KEYS_AT_ONCE)]:
-            if not store.commit(compare=is_unused, then=dict.fromkeys([*page, keys.guard], MISSING)).held:
-                break  # an instance has started or a copy has taken effect, and removes the rest itself
-    return existed
+        # A message that another sender commits after this scan is for the next state, and stays.
+        received = {name: Message.summary_of(x) for name, x in reader.scan_iter(keys.others_mail, limit=KEYS_AT_ONCE)}
+        names = iter(received)
+        first = dict.fromkeys([keys.manifest, keys.head, *islice(names, KEYS_AT_ONCE)], MISSING)
+        if not (deletion := store.commit(compare=is_unchanged, then=first)).held:
+            return False
+        _log_lost(key, received, deletion.versions)
+        is_unused = [version_of(keys.head) == 0, version_of(keys.manifest) == 0]
+        own = (name for each in (keys.own_mail, keys.data) for name, _ in reader.scan_iter(each, limit=KEYS_AT_ONCE))
+        for step in in_steps((name, MISSING) for name in chain(names, own)):
+            if not (removal := store.commit(compare=is_unused, then=step | {keys.guard: MISSING})).held:
+                break  # an instance has started or a copy has taken effect, and removes the state's own keys itself
+            _log_lost(key, received, removal.versions)
+    return bool(deletion.versions[keys.manifest])
+
+
+def _log_lost(key: str, received: dict[str, Message], removed: dict[str, int]) -> None:
+    """Logs the messages of other senders that a commit has removed. Their arguments may be secret, and are left out."""
+    for message in (received[name] for name, number in removed.items() if number and name in received):
+        LOG.warning("the deletion of %r has removed a message from %r to %s", key, message.sender, message.method)
 
 
 def checked_key(key: str) -> str:

@@ -20,6 +20,10 @@ For example, the actor "jobs/counter" has these keys. docs/internals/formats.md#
           r/2a-0-0                a piece of a result that is too large to be part of its record
           r/large/...             the hashes of the ids of calls that Ray may repeat much later
           reserve                 the hashes of the ids of calls for which a full store took no record
+      mail/jobs%2Fcounter/      the *messages* of `kv.send` that wait for this actor
+        s/t/idle                the timer "idle", which the actor has sent to itself
+        s/m/17f3...             a message without a name, which the actor has sent to itself
+        o/17f3...               a message from another sender
 
 A *generation* is a key prefix with a random name, and is unrelated to the archive's generations. A state that is
 created after a deletion gets new generations, so leftover keys of the old state are never read as part of the new
@@ -33,11 +37,12 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
+import time
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 from raft_actors._version import __version__
 from raft_actors.errors import IncompatibleVersion
@@ -51,6 +56,9 @@ UNNAMED: Final = ".unnamed/"
 """The key of an actor without a name or key is this prefix, and the actor's id."""
 UNNAMED_OBJECTS: Final = UNNAMED + "object-"
 """The prefix of the key of an object of Ray's subclass that a test has created directly."""
+ENTITIES: Final = ".entities/"
+"""The key of an entity is this prefix, its collection's name, a slash and its id."""
+MAIL: Final = ".durable/mail/"
 KEYS_AT_ONCE: Final = 2000
 """The most keys in one page of a scan, and in one commit of a staged change or of a clean-up."""
 REPLACED_MAX: Final = 32
@@ -92,13 +100,40 @@ class ActorKeys:
     def __init__(self, key: str) -> None:
         self.manifest: Final = MANIFESTS + key
         self.head: Final = f".durable/heads/{key}"
-        self.data: Final = f".durable/data/{quote(key, safe='', errors='surrogatepass')}/"
+        self.data: Final = f".durable/data/{_quoted(key)}/"
         """The prefix of all generations. The quoting keeps the keys of actor "a/b" out of the prefix of actor "a"."""
         self.notes: Final = self.data + "notes"
         self.guard: Final = self.data + "guard"
+        self.mail: Final = mail_prefix(key) + "/"
+        """The prefix of the messages that wait for this actor."""
+        self.own_mail: Final = self.mail + "s/"
+        """The prefix of those that the actor has sent to itself. They are part of its state."""
+        self.others_mail: Final = self.mail + "o/"
 
     def prefix(self, generation: str) -> str:
         return f"{self.data}{generation}/"
+
+    def timer(self, name: str) -> str:
+        return f"{self.own_mail}t/{name}"
+
+    def new_message(self, *, is_own: bool) -> str:
+        """Returns a key that no other message has. Its time only sorts a listing: versions order the deliveries."""
+        prefix = f"{self.own_mail}m/" if is_own else self.others_mail
+        return f"{prefix}{time.time_ns():016x}{os.urandom(8).hex()}"
+
+
+def _quoted(key: str) -> str:
+    return quote(key, safe="", errors="surrogatepass")
+
+
+def mail_prefix(key_prefix: str) -> str:
+    """Returns the prefix of the messages for all actors whose keys begin with `key_prefix`."""
+    return MAIL + _quoted(key_prefix)
+
+
+def target_of_message(message_key: str) -> str:
+    """Returns the key of the actor for which a message waits."""
+    return unquote(message_key.removeprefix(MAIL).partition("/")[0], errors="surrogatepass")
 
 
 def attribute_of(path: str, holders: Mapping[str, str]) -> str:
@@ -298,6 +333,38 @@ class CallsRecord(NamedTuple):
                 case _:
                     pass
         raise damaged("records")
+
+
+class Message(NamedTuple):
+    """The value of a key under `MAIL`: a request for one call of the actor that the key names."""
+
+    due_ms: int
+    """Milliseconds since 1970; 0: at once, whatever the clocks say."""
+    method: str
+    data: bytes
+    """The encoded pair of the positional and the keyword arguments."""
+    sender: str | None
+    """The sender's key; None: the actor has sent the message to itself."""
+
+    def encode(self) -> list[Any]:
+        return list(self)
+
+    @staticmethod
+    def decode(value: Any) -> Message:
+        """Raises `ValueUnreadable`."""
+        match value:
+            case [int(due_ms), str(method), bytes(data), str() | None as sender, *_]:
+                return Message(due_ms, method, data, sender)
+            case _:
+                raise damaged("messages")
+
+    @staticmethod
+    def summary_of(value: Any) -> Message:
+        """Returns the message without its arguments. A damaged one is due at once, and has the method "?"."""
+        try:
+            return Message.decode(value)._replace(data=b"")
+        except ValueUnreadable:
+            return Message(0, "?", b"", None)
 
 
 class LoggedWarning(NamedTuple):

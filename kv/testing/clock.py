@@ -21,16 +21,17 @@ from concurrent.futures import wait
 from typing import Final
 
 from raft_actors.client.operation import OperationKind, RawRequest
-from raft_actors.errors import ConfigError, RaftActorsError
+from raft_actors.errors import ConfigError, RaftActorsError, Timeout
 from raft_actors.kv.protocol.leases import encode_renew
 from raft_actors.kv.protocol.values import plain
 from raft_actors.kv.recipes.lease import HeldLease, Phase, unsettled_leases
 from raft_actors.kv.recipes.renewal import Renewer, interval_s
+from raft_actors.kv.stand_ins import Alarm
 from raft_actors.kv.testing.group import MemoryServers
 
 ADVANCE_S_MAX: Final = 10 * 366 * 86_400
 ANSWER_S: Final = 30.0
-"""Real seconds that a step waits for a client's sender thread. Only a bug lets them run out."""
+"""Real seconds that a step waits for a client's sender thread, or for due messages. Only a bug lets them run out."""
 TICK_S: Final = 0.01
 """Real seconds between two moves of a running clock."""
 POLL_S: Final = 0.001
@@ -39,8 +40,8 @@ POLL_S: Final = 0.001
 class ManualClock:
     """The clock of in-memory stores. It advances only when the test advances it. Thread-safe.
 
-    Key expiry, delays, back-off, rate limits, leases and a claim's `max_s` follow this clock. Timeouts and `time.time`
-    use real time.
+    Key expiry, delays, back-off, rate limits, leases, a claim's `max_s` and the messages of `kv.send` follow this
+    clock. Timeouts and `time.time` use real time.
 
     Example:
         def test_a_result_expires(kv_store, kv_clock):
@@ -51,6 +52,9 @@ class ManualClock:
 
     def __init__(self) -> None:
         self._now_ms = 0
+        self._began_ms = time.time_ns() // 1_000_000
+        """The time of day at which `_now_ms` was 0."""
+        self._alarms: set[Alarm] = set()
         self._lock = threading.RLock()
         """Held while a step is chosen and made, and while the time is read. So if a new lease has read the time before
         a step, the step sees that lease, and does not jump past its renewal."""
@@ -72,20 +76,26 @@ class ManualClock:
         The leases of live holders and waiters are renewed along the way, and at the end. If this wakes a thread or
         task, that thread or task continues at its own pace, so the test has to wait for it.
 
+        The due messages of `kv.send` are applied too, and so are those that they send. So `advance(0)` waits for all
+        messages without a delay. The exception is an async object on the event loop that this call blocks.
+
         Args:
             seconds: How far to advance, from 0 to ten years. Rounded to milliseconds.
 
         Raises:
             ConfigError: `seconds` is not a number in that range.
+            Timeout: Messages were still being applied after 30 real seconds at one time of this clock.
         """
         if type(plain(seconds)) not in (int, float) or not 0 <= seconds <= ADVANCE_S_MAX:
             raise ConfigError(f"seconds={seconds!r:.80} must be a number from 0 to {ADVANCE_S_MAX}")
         with self._advancing:
             until_ms = self._now_ms + round(seconds * 1000)
             self._renew()
+            self._settle()
             while self._now_ms < until_ms:
                 self._step(until_ms)
                 self._renew()
+                self._settle()
 
     @contextlib.contextmanager
     def running(self, speed: float = 1.0) -> Iterator[None]:
@@ -135,7 +145,8 @@ class ManualClock:
     def _step(self, until_ms: int) -> None:
         """Moves to the next moment at which a store or a holder has something to do."""
         with self._lock, contextlib.ExitStack() as locks:
-            stops_ms = [until_ms]
+            alarms_ms = [alarm.next_event_ms() for alarm in self._alarms.copy()]
+            stops_ms = [until_ms, *(each - self._began_ms for each in alarms_ms if each is not None)]
             for store in self._stores:
                 locks.enter_context(store.lock)
                 stops_ms.append(store.group.hosts[0].next_due_ms() or until_ms)
@@ -147,6 +158,20 @@ class ManualClock:
             for store in self._stores:
                 store.group.stamp_ms = self._now_ms
                 store.applied()
+
+    def _settle(self) -> None:
+        """Waits for the due messages. One may send a message to any other alarm, so the rounds end when one has found
+        no work."""
+        until_s, before = time.monotonic() + ANSWER_S, dict[Alarm, int]()
+        while time.monotonic() < until_s:
+            done = {alarm: alarm.settle(until_s) for alarm in self._alarms.copy()}
+            if done == before and time.monotonic() < until_s:
+                return
+            before = done
+        raise Timeout(
+            f"the messages of kv.send have not ended within {ANSWER_S:g} s: look for a method that waits for the test, "
+            "and give delay_s to a message that always sends another one"
+        )
 
     def _renew(self) -> None:
         """Renews all leases, and waits until the stores have applied that and the releases that it causes."""

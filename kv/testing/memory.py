@@ -63,9 +63,14 @@ class _MemoryStore(MemoryServers):
         self.name = name
         self.limits = config.limits
         self.renewer = clock._renewer
+        self.alarms = clock._alarms
+        self._clock = clock
         # Versions begin as high as a real store's, so that no test comes to rely on 1, 2, 3.
         skip = encode_skip(time.time_ns() // 1000, from_a_state=False)
         self.group.append(Command(data=join_batches([raw_batch([skip])])))
+
+    def time_of_day_ms(self) -> int:
+        return self._clock._began_ms + self._clock._now_ms
 
     def make_client(self) -> GroupClient:
         return GroupClient(self.name, self)

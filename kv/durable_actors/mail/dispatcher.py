@@ -1,0 +1,213 @@
+"""Watches the stored messages under a prefix, and asks their targets to apply them when they are due.
+
+One thread reads a watch into a `Schedule`, and another starts the deliveries. So a start with 100,000 timers does not
+stall an event loop.
+
+The dispatcher decides only when a message runs. It may ask too often, because the target reads the message's key under
+its own mutex, and deletes the key with the effect (calls/delivery.py). It never asks too rarely, because it forgets a
+message only when the watch reports the key's removal.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import CancelledError, Future
+from functools import partial
+from typing import Final
+
+from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.advice import log_error
+from raft_actors.kv.durable_actors.errors import MessageFailed
+from raft_actors.kv.durable_actors.inspection import scan_versioned
+from raft_actors.kv.durable_actors.layout import ActorKeys, Message, target_of_message
+from raft_actors.kv.durable_actors.mail.schedule import DueMessage, Schedule
+from raft_actors.kv.protocol.conditions import MISSING, version_of
+from raft_actors.kv.recipes.watch import Change, Watch
+
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+WATCH_AGAIN_S: Final = 1.0
+"""Seconds between a failed watch and the next."""
+SLEEP_S_MAX: Final = 1.0
+"""The longest sleep before a due time, since the time of day can jump."""
+SETTLE_POLL_S: Final = 0.01
+
+
+def time_of_day_ms(store: Client) -> int:
+    """Returns the milliseconds since 1970, by the test's clock if the store is in memory."""
+    stand_in = store._scope and store._scope.stand_in
+    return time.time_ns() // 1_000_000 if stand_in is None else stand_in.time_of_day_ms()
+
+
+def is_waiting(store: Client, message: DueMessage) -> bool:
+    """Whether a message is still stored, and so is worth waking its target for. Blocks.
+
+    An interrupted deletion may have left a timer without a state. This function removes such a timer, whose delivery
+    would create the state again."""
+    keys = ActorKeys(target_of_message(message.key))
+    is_stored = version_of(message.key) == message.version
+    if not message.key.startswith(keys.own_mail) or store.contains(keys.manifest, consistency="linearizable"):
+        return store.commit(compare=[is_stored]).held
+    # A new state gets its timers in the commit of its manifest, so these conditions never hold for one of them.
+    store.commit(compare=[is_stored, version_of(keys.manifest) == 0], then={message.key: MISSING})
+    return False
+
+
+class Dispatcher:
+    """Runs from its creation until `close`, or until the end of a test's store. Thread-safe."""
+
+    def __init__(
+        self,
+        store: Client,
+        prefix: str,
+        deliver: Callable[[DueMessage], Future[None]],
+        is_mine: Callable[[str], bool] = bool,
+        *,
+        is_blocked: Callable[[], bool] = bool,
+    ) -> None:
+        """Does not block.
+
+        `deliver`: starts a delivery without blocking. Its future fails with `MessageFailed` if the message is at fault.
+        `is_mine`: whether this dispatcher serves the target with that key.
+        `is_blocked`: whether deliveries stand still while the asking thread waits. Only a test's clock asks."""
+        self._store, self._prefix = store, prefix
+        self._deliver, self._is_mine, self._is_blocked = deliver, is_mine, is_blocked
+        self._changed = threading.Condition()
+        self._schedule = Schedule()
+        self._watch: Watch | None = None
+        self.is_synced = False
+        """Whether the schedule has every message that was stored when the present watch began. No delivery begins
+        before, because an earlier message of its target could still be missing."""
+        self._is_closed = False
+        self._ended_count = 0
+        """How many deliveries have ended."""
+        self._alarms = store._scope.stand_in.alarms if store._scope and store._scope.stand_in else set()
+        if store._scope is not None:
+            store._scope.at_end(self, Dispatcher.close)
+        self._alarms.add(self)
+        threading.Thread(target=self._keep_watching, name="kv-durable-mail-watch", daemon=True).start()
+        threading.Thread(target=self._keep_delivering, name="kv-durable-mail", daemon=True).start()
+
+    def close(self) -> None:
+        """Starts no further delivery. Does not wait for the open ones."""
+        self._alarms.discard(self)
+        with self._changed:
+            self._is_closed = True
+            self._changed.notify_all()
+        if self._watch is not None:
+            self._watch.close()
+
+    def counts(self) -> tuple[int, int]:
+        """Returns the numbers of overdue and of failing messages."""
+        with self._changed:
+            return self._schedule.counts(time_of_day_ms(self._store))
+
+    # -- the thread that watches --------------------------------------------------------------------------------------
+
+    def _keep_watching(self) -> None:
+        while not self._is_closed:
+            try:
+                with self._store.watch(self._prefix) as self._watch:
+                    self._follow(self._watch)
+            except Exception as failure:  # whatever it is, the messages must not wait for ever
+                with self._changed:
+                    if self.is_synced and not self._is_closed:
+                        LOG.warning("the messages of kv.send wait until the store can be watched again: %s", failure)
+                    self.is_synced = False
+                    self._changed.wait_for(lambda: self._is_closed, WATCH_AGAIN_S)
+
+    def _follow(self, watch: Watch) -> None:
+        """Returns when the dispatcher is closed."""
+        with self._changed:
+            vanished = set(self._schedule.versions())  # what an earlier watch has reported, and this one has not
+        while not watch.synced:
+            vanished.discard((change := next(watch)).key)
+            self._note(change)
+        with self._changed:
+            for key in vanished:
+                self._schedule.remove(key)
+            self.is_synced = True
+            self._changed.notify_all()
+        while not self._is_closed and (later := next(watch, None)) is not None:
+            self._note(later)
+
+    def _note(self, change: Change) -> None:
+        if not self._is_mine(target_of_message(change.key)):
+            return
+        with self._changed:
+            if change.kind == "put":
+                message = Message.summary_of(change.value)
+                due_ms = message.due_ms or time_of_day_ms(self._store)
+                self._schedule.put(change.key, change.version, message.method, due_ms)
+            else:
+                self._schedule.remove(change.key)
+            if self.is_synced:
+                self._changed.notify_all()
+
+    # -- the thread that delivers -------------------------------------------------------------------------------------
+
+    def _keep_delivering(self) -> None:
+        while (message := self._wait_for_message()) is not None:
+            try:
+                delivery = self._deliver(message)
+            except Exception as failure:  # such as a process that can start no thread
+                (delivery := Future()).set_exception(failure)
+            delivery.add_done_callback(partial(self._note_ending, message))
+
+    def _wait_for_message(self) -> DueMessage | None:
+        """Returns None when the dispatcher is closed."""
+        with self._changed:
+            while self._changed.wait_for(lambda: self.is_synced or self._is_closed) and not self._is_closed:
+                now_ms = time_of_day_ms(self._store)
+                if (message := self._schedule.begin_next(now_ms)) is not None:
+                    return message
+                self._changed.notify_all()  # for `settle`
+                next_ms = self._schedule.next_event_ms()
+                self._changed.wait(None if next_ms is None else min((next_ms - now_ms) / 1000, SLEEP_S_MAX))
+            return None
+
+    def _note_ending(self, message: DueMessage, delivery: Future[None]) -> None:
+        target = target_of_message(message.key)
+        failure = CancelledError() if delivery.cancelled() else delivery.exception()
+        if failure is not None and not self._is_closed:
+            log_error(
+                "the message to %s of %r has had no effect, and will run again: %s", message.method, target, failure
+            )
+        with self._changed:
+            now_ms = time_of_day_ms(self._store)
+            if failure is None:
+                self._schedule.note_delivered(target, now_ms)
+            elif isinstance(failure, MessageFailed):
+                self._schedule.note_message_failed(target, now_ms)
+            else:
+                self._schedule.note_target_failed(target, now_ms)
+            self._ended_count += 1
+            self._changed.notify_all()
+
+    # -- for a test's clock (`stand_ins.Alarm`) -----------------------------------------------------------------------
+
+    def next_event_ms(self) -> int | None:
+        with self._changed:
+            # A time that has passed must not hold the clock back, or it would advance by milliseconds.
+            next_ms = self._schedule.next_event_ms()
+            return next_ms if next_ms is not None and next_ms > time_of_day_ms(self._store) else None
+
+    def settle(self, until_s: float) -> int:
+        while not self._is_closed and time.monotonic() < until_s:
+            ended_count = self._ended_count
+            every = scan_versioned(self._store, self._prefix)
+            stored = {key: found.version for key, found in every if self._is_mine(target_of_message(key))}
+            with self._changed:
+                self._changed.notify_all()  # the time may have changed
+                is_quiet = self._changed.wait_for(partial(self._is_quiet, stored), SETTLE_POLL_S)
+                if is_quiet and ended_count == self._ended_count:  # or else the scan may have missed a new message
+                    break
+        return self._ended_count
+
+    def _is_quiet(self, stored: dict[str, int]) -> bool:
+        """Whether the schedule has exactly these messages, and no delivery is left to wait for."""
+        is_idle = self._schedule.is_idle(time_of_day_ms(self._store)) or self._is_blocked()
+        return self.is_synced and is_idle and self._schedule.versions() == stored
