@@ -38,7 +38,7 @@ from raft_actors.kv.recipes.lease import AsyncLease, HeldLease, Lease, Leases
 from raft_actors.kv.recipes.renewal import process_renewer
 from raft_actors.kv.recipes.steps import delete_prefix
 from raft_actors.kv.recipes.watch_defaults import SILENCE_S, is_there
-from raft_actors.network.actors import head_timeout
+from raft_actors.network.actors import connection, head_timeout
 from raft_actors.network.names import check_group
 from raft_actors.protocol.client_messages import Consistency
 from raft_actors.recording.recorder import Recorder
@@ -139,6 +139,8 @@ class Client:
         self._faults = faults
         self._likely_leader = likely_leader
         records = Records(record, label)
+        self._passes_on_recording = False
+        """Whether this client's copies record although it cannot, because its process is outside the Ray cluster."""
         # `shared` sends the requests of this process's clients of the store. `renewer()` renews their leases.
         renewer = process_renewer
         if stand_in is not None:
@@ -887,7 +889,7 @@ class Client:
             "faults": self._faults,
             "likely_leader": self._likely_leader,
         }
-        return _rebuild, (self.group, options, self._calls.records.recorder.enabled)
+        return _rebuild, (self.group, options, self._calls.records.recorder.enabled or self._passes_on_recording)
 
 
 def _rebuild(group: str, options: dict[str, Any], records: bool) -> Client:
@@ -895,7 +897,9 @@ def _rebuild(group: str, options: dict[str, Any], records: bool) -> Client:
     if stand_ins.resolve(group) != group:  # a crash test's store replaces the store that the options describe
         options, records = {**options, "faults": False, "likely_leader": None}, False
     with head_timeout(options["connect_timeout_s"]):
-        return Client(group, **options, record=find_recorder(group) if records else None)
+        client = Client(group, **options, record=find_recorder(group) if records else None)
+    client._passes_on_recording = records and connection() is None
+    return client
 
 
 class AsyncClient:

@@ -11,6 +11,7 @@ from raft_actors.kv.client import Client
 from raft_actors.kv.config import decode_genesis_settings
 from raft_actors.network.actors import head_timeout
 from raft_actors.network.names import check_group
+from raft_actors.network.ray_internals import is_ray_client
 from raft_actors.protocol.client_messages import Consistency
 
 TIMEOUT_S: Final = 5.0
@@ -28,7 +29,8 @@ def connect(
     """Returns a client of a running store, in any driver, task or actor.
 
     The call is cheap enough to use in every task: only the first call for a store in each process contacts other
-    processes, unless the store is being recorded.
+    processes, unless the store is being recorded. A driver on Ray Client (`ray://`) can only pass the client on to
+    tasks and actors.
 
     Args:
         name: The store's name.
@@ -55,6 +57,19 @@ def connect(
     if scope is not None and scope.stand_in is not None:
         with stand_ins.connecting_in(scope):
             return Client(name, timeout_s=timeout_s, allow_pickle=allow_pickle, consistency=consistency, label=label)
+    if is_ray_client():
+        from raft_actors.cluster.caller.ray_client import run_as_task  # noqa: PLC0415 - no other client needs it
+
+        return run_as_task(
+            lambda _: connect(
+                name,
+                connect_timeout_s=connect_timeout_s,
+                timeout_s=timeout_s,
+                allow_pickle=allow_pickle,
+                consistency=consistency,
+                label=label,
+            )
+        )
     connect_timeout_s = limit_s(connect_timeout_s)
     with stand_ins.connecting_in(scope), head_timeout(connect_timeout_s):
         running = group_options(name, connect_timeout_s, may_be_old=True)

@@ -59,7 +59,7 @@ def connect_to_ray(address: str, timeout_s: float | None = None) -> None:
     if requested == "local" or "://" in requested:
         raise NoRay(
             f"{label} is not the address of a running cluster. Give --address HOST:PORT, as printed by `ray start "
-            "--head`. Ray Client (ray://) is not supported."
+            "--head`. raft-kv cannot use Ray Client (ray://)."
         )
     head_address = _on_this_machine(probe_s) if requested == "auto" else requested
     if head_address is not None:  # None: only `ray.init` can find the head, so it is not probed

@@ -131,8 +131,8 @@ def require_ray() -> None:
     reject_in_a_fork()
     if ray_internals.is_ray_client():
         raise UnsupportedEnvironment(
-            "this process is connected through Ray Client (ray://), which cannot reach a store: "
-            "run it on a node of the cluster, with ray.init(address='auto')"
+            "this process is connected through Ray Client (ray://), where only kv.start, kv.connect, kv.status and "
+            "kv.shutdown work: make this call in a task or an actor, to which you can pass the store's client"
         )
     if not ray.is_initialized():
         raise UnsupportedEnvironment("no Ray in this process: call ray.init() or ray.init(address='auto') first")

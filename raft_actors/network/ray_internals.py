@@ -217,6 +217,16 @@ def write_to_head(key: str, value: str | bytes) -> None:
     ask_head(lambda: put(key, value, namespace=NAMESPACE), once=True)
 
 
+HEAD_DELETION: Final = Ability(
+    "ray.experimental.internal_kv:_internal_kv_del", loss="each call through Ray Client leaves a key on Ray's head"
+)
+
+
+def delete_from_head(key: str) -> None:
+    if (found := HEAD_DELETION.find()) is not None:
+        ask_head(lambda: found[0](key, namespace=NAMESPACE))
+
+
 def _fields(message: str, *fields: str) -> list[str]:
     """Returns the names of the constants that protobuf defines for these fields of a message."""
     return [f"ray.core.generated.gcs_pb2:{message}.{field.upper()}_FIELD_NUMBER" for field in fields]

@@ -106,7 +106,13 @@ BANS = (
         ),
         instead="the writer of these bytes would run code here; use msgpack, or leave it to kv/protocol/values.py",
         # A crash test exchanges the user's scenario with its own subprocess, in a folder that only this user can write.
-        allowed_in=("kv/protocol/pickles.py", "kv/testing/survival/driver.py", "kv/testing/survival/runs.py"),
+        # A driver on Ray Client exchanges a call with its own task, whose argument and result Ray unpickles anyway.
+        allowed_in=(
+            "kv/protocol/pickles.py",
+            "kv/testing/survival/driver.py",
+            "kv/testing/survival/runs.py",
+            "raft_actors/cluster/caller/ray_client.py",
+        ),
     ),
     Ban(
         names=("time.*", "datetime.*.now", "datetime.*.utcnow", "datetime.*.today"),

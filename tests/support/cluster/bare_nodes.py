@@ -63,6 +63,7 @@ class BareCluster:
         self.root = root
         self.address = f"127.0.0.10:{free_port()}"
         self.dashboard_port = free_port()
+        self.client_port = free_port()
         self._nodes: dict[str, subprocess.Popen[bytes]] = {}
         inherited = {
             name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "RAFT_", "PYTHON"))
@@ -75,15 +76,17 @@ class BareCluster:
             "RAY_enable_worker_prestart": "0",
             "RAY_prestart_worker_first_driver": "0",
             "RAY_worker_niceness": "0",
+            "RAY_CLIENT_SERVER_CHECK_CHANNEL_TIMEOUT_S": f"{PATIENCE_S:.0f}",
             # Ray would keep every upload for ten minutes, even one that nothing refers to.
             "RAY_RUNTIME_ENV_TEMPORARY_REFERENCE_EXPIRATION_S": "0",
         }
 
-    def add(self, rack: str, python: Path | str, *, dashboard: bool = False) -> None:
+    def add(self, rack: str, python: Path | str, *, dashboard: bool = False, ray_client: bool = False) -> None:
         """Starts a node with this label, its own address and its own data root."""
         as_head = [
             *("--head", f"--port={self.address.rpartition(':')[2]}", f"--include-dashboard={dashboard}"),
             *(f"--dashboard-port={self.dashboard_port}", "--no-monitor"),
+            *([f"--ray-client-server-port={self.client_port}"] if ray_client else []),
         ]
         command = [
             *(python, "-m", "ray.scripts.scripts", "start", "--block", "--num-cpus=2", f"--labels=rack={rack}"),

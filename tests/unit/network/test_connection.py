@@ -15,26 +15,21 @@ from raft_actors.network.actors import members_with
 
 
 @pytest.mark.parametrize("call", [kv.start, kv.connect, kv.status, kv.shutdown], ids=lambda call: call.__name__)
-def test_calls_without_ray_init_or_through_ray_client_raise_a_clear_error(
-    call: object, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    assert callable(call)
+def test_calls_without_ray_init_raise_a_clear_error(call: Any) -> None:
     with pytest.raises(UnsupportedEnvironment, match=r"call ray.init\(\)"):
-        call("jobs")
-    monkeypatch.setattr(ray.util.client.ray, "is_connected", lambda: True)
-    with pytest.raises(UnsupportedEnvironment, match=r"through Ray Client \(ray://\)"):
         call("jobs")
 
 
 def test_a_process_that_leaves_ray_client_gets_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Follows the error's advice. The runtime context that Ray returns under Ray Client must not be cached."""
+    """The runtime context that Ray returns under Ray Client must not be cached."""
     own = SimpleNamespace(get_session_name=lambda: "session", get_worker_id=lambda: "id")
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     with monkeypatch.context() as behind:
         behind.setattr(ray.util.client.ray, "is_connected", lambda: True)
         behind.setattr(ray, "get_runtime_context", object)
         with pytest.raises(UnsupportedEnvironment, match="through Ray Client"):
-            kv.connect("jobs")
+            kv.Client("jobs").get("k")
+        assert actors.connection() is None
     monkeypatch.setattr(ray, "get_runtime_context", lambda: own)
     assert actors.connection() == "session id"
 
