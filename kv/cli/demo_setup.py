@@ -31,6 +31,7 @@ from raft_actors.analysis.checker.search import Judgement, judge
 from raft_actors.errors import PeerFailed, RaftActorsError, UnknownStore
 from raft_actors.kv.cli.demo_kills import kill_process
 from raft_actors.kv.cli.ray_connection import connect_to_ray, create_token_quietly
+from raft_actors.network import ray_internals
 
 # -- a temporary cluster and store ------------------------------------------------------------------------------------
 
@@ -56,14 +57,15 @@ def ray_running(address: str | None) -> Iterator[None]:
         connect_to_ray(address)
     else:
         create_token_quietly()
-        ray.init(
-            address="local",  # a new cluster, even if $RAY_ADDRESS is set
-            num_cpus=RAY_CPUS,
-            include_dashboard=False,
-            object_store_memory=OBJECT_STORE_BYTES,
-            log_to_driver=False,
-            logging_level=logging.ERROR,
-        )
+        with ray_internals.outside_the_job():
+            ray.init(
+                address="local",  # a new cluster, even if $RAY_ADDRESS is set
+                num_cpus=RAY_CPUS,
+                include_dashboard=False,
+                object_store_memory=OBJECT_STORE_BYTES,
+                log_to_driver=False,
+                logging_level=logging.ERROR,
+            )
     try:
         yield
     finally:

@@ -19,6 +19,7 @@ from raft_actors.kv.client import Client
 from raft_actors.kv.config import Config
 from raft_actors.kv.discovery import TIMEOUT_S
 from raft_actors.kv.lifecycle import shutdown, start
+from raft_actors.network import ray_internals
 from raft_actors.network.actors import NICENESS_VARIABLE
 
 
@@ -75,7 +76,7 @@ def connected_ray() -> Iterator[None]:
 def _start_ray() -> None:
     """Starts a local Ray whose workers keep their normal CPU priority. Otherwise each member would need a runtime
     environment to restore its priority, and would import Ray twice."""
-    with contextlib.ExitStack() as stack:
+    with ray_internals.outside_the_job(), contextlib.ExitStack() as stack:
         if NICENESS_VARIABLE not in os.environ:
             os.environ[NICENESS_VARIABLE] = "0"
             stack.callback(os.environ.pop, NICENESS_VARIABLE)

@@ -191,6 +191,18 @@ def without_runtime_env(variables: Mapping[str, str]) -> dict[str, str]:
     return kept | {"RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
 
 
+@contextmanager
+def outside_the_job() -> Iterator[None]:
+    """Wraps the start of a new local Ray. In a submitted job, that Ray would take over the job's runtime environment,
+    whose files are on another cluster, and could then run no task."""
+    job = os.environ.pop("RAY_JOB_CONFIG_JSON_ENV_VAR", None)
+    try:
+        yield
+    finally:
+        if job is not None:
+            os.environ["RAY_JOB_CONFIG_JSON_ENV_VAR"] = job
+
+
 # -- the tables of Ray's head (Ray's public state API needs the dashboard) ---------------------------------------------
 
 HEAD_STORAGE: Final = Ability(

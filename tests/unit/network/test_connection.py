@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -10,6 +11,8 @@ import pytest
 import ray.util.client
 
 from raft_actors import UnsupportedEnvironment, kv
+from raft_actors.kv.cli import demo_setup
+from raft_actors.kv.testing.on_ray import connected_ray
 from raft_actors.network import actors
 from raft_actors.network.actors import members_with
 
@@ -56,3 +59,13 @@ def test_an_unknown_store_names_the_only_running_one(call: Any, monkeypatch: pyt
     names.append("raft:other:keeper")
     with pytest.raises(kv.errors.UnknownStore, match="raft-kv list"):
         call()
+
+
+def test_a_local_ray_in_a_job_does_not_get_the_jobs_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    variable, seen = "RAY_JOB_CONFIG_JSON_ENV_VAR", []
+    monkeypatch.setenv(variable, "{}")
+    monkeypatch.setattr(ray, "init", lambda **_: seen.append(os.environ.get(variable)))
+    monkeypatch.setattr(ray, "shutdown", Mock())
+    monkeypatch.setattr(demo_setup, "create_token_quietly", Mock())
+    with connected_ray(), demo_setup.ray_running(None):
+        assert (seen, os.environ[variable]) == ([None, None], "{}")
