@@ -93,6 +93,7 @@ USES: dict[internals.Ability, Callable[[], object]] = {
     internals.UPLOADS: lambda: packages._upload(packages.packages_of(for_buckets=False)),
     internals.JOB_VARIABLES: lambda: internals.without_runtime_env({}),
     internals.HEAD_STORAGE: lambda: kv.start(STORE),
+    internals.HEAD_DELETION: lambda: internals.delete_from_head("no such key"),
     internals.ACTOR_TABLE: lambda: nodes.state_of(find_actor(keeper_name(STORE))),
     internals.EARLIER_PROCESSES: lambda: memory.memory_kill(keeper_name(STORE)),
     internals.PLACEMENT_GROUPS: lambda: internals.placement_groups_of(""),
