@@ -34,7 +34,9 @@ def lost_voters(state: KeeperState, answers: Answers) -> list[MemberId]:
         lost = [member_id for member_id in voters if _has_no_data_running(state, answers, member_id)]
         # This start has restored or resumed data, but only empty peers are left. For example, the restored member 0
         # has died before members 1 and 2 could copy its data. Those two are no majority, although they run.
-        if state.cluster is not None and state.actors.peers <= answers.empty:
+        # Neither are the empty successors of a group whose voters have died before their moves were complete.
+        had_data = state.cluster is not None or (state.is_start_recorded and state.actors.displaced)
+        if had_data and state.actors.peers <= answers.empty:
             lost = voters
     else:
         voters = [member.member_id for member in state.configuration.voters()]
