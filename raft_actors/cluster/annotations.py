@@ -37,6 +37,8 @@ class BadDisk(NamedTuple):
     """The address of its machine."""
     is_usable: bool
     """Whether only the data is damaged, so that the disk may take a new directory."""
+    is_persistent: bool
+    """Whether the disk outlives its container. A restarted keeper cannot ask a member that has been killed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,13 +69,13 @@ class DiskRepairs:
     def of_fields(cls, times_s: list[int], current: list[Any] | None, retired: list[str]) -> DiskRepairs:
         disk = None
         if current is not None:
-            member_id, directory_id, address, is_usable = current
-            disk = BadDisk(MemberId(int(member_id)), DirectoryId(bytes.fromhex(directory_id)), address, is_usable)
+            member_id, directory_id, *others = current
+            disk = BadDisk(MemberId(int(member_id)), DirectoryId(bytes.fromhex(directory_id)), *others)
         return cls(times_s=tuple(map(int, times_s)), current=disk, retired=tuple(retired))
 
     def fields(self) -> list[object]:
         disk = self.current
-        current = None if disk is None else [disk.member_id, disk.directory_id.hex(), disk.address, disk.is_usable]
+        current = None if disk is None else [disk.member_id, disk.directory_id.hex(), *disk[2:]]
         return [self.times_s, current, self.retired]
 
 

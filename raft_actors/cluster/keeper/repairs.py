@@ -509,7 +509,8 @@ class _Planner:
 
         An unknown disk is taken to be like those of the other members on workers. The head often has another kind.
         """
-        is_persistent = self._site(member_id).is_persistent
+        disk = self._bad_disk_of(member_id)
+        is_persistent = self._site(member_id).is_persistent if disk is None else disk.is_persistent
         if is_persistent is None:
             known = [site for each in self._members if (site := self._site(each)).is_persistent is not None]
             workers = [site for site in known if site.node is None or not site.node.is_head]
@@ -637,7 +638,8 @@ class _Planner:
             site = self._site(member.member_id)
             is_due = member.member_id in self._situation.disks.due and not self._is_doomed(member.member_id)
             if is_due and member.directory_id and site.address and site.fault:
-                due.append(BadDisk(member.member_id, member.directory_id, site.address, site.fault.kind == "damaged"))
+                is_usable, is_persistent = site.fault.kind == "damaged", bool(site.is_persistent)
+                due.append(BadDisk(member.member_id, member.directory_id, site.address, is_usable, is_persistent))
         return due
 
     def _bad_disk_of(self, member_id: MemberId) -> BadDisk | None:

@@ -83,8 +83,11 @@ class BadDiskChecks(Checks):
 
     def _is_replaced_for_its_disk(self, directory: Directory, *, moves: bool) -> bool:
         world, machine, name = self._world, directory.machine, f"member {directory.member_id}"
-        if directory.member_id not in self._reports[1] or self._is_doomed(directory):
+        if directory.member_id not in self._reports[1]:
             return False
+        if self._is_doomed(directory):  # perhaps only since the keeper has decided on a disk repair
+            disk = Annotations.decode(self.log.configuration.annotations).disk_repairs.current
+            return disk is not None and disk.directory_id == directory.directory_id
         require(world.options.replace_after_s != math.inf, f"{name} is replaced, although replace_after_s is infinite")
         require(directory.member_id in self._reports[0], f"{name} is replaced after one report")
         due_s = directory.failed_s if directory.failure == "damaged" else machine.disk_fault_s[0] + LASTING_S
@@ -99,6 +102,7 @@ class BadDiskChecks(Checks):
             require(self.leader.snapshot[1] >= due_s, f"{name} is replaced before the leader has written a snapshot")
         if self.log is world.group.in_force and directory not in world.repaired:
             world.repaired.append(directory)
+            world.last_fault = self._reports[1][directory.member_id]["disk_fault"]
             world.unchecked_repairs += 1
             world.counts[f"disk repair: {'move' if moves else 'replace'}"] += 1
             require(world.unchecked_repairs <= REPAIRS_MAX, "the keeper makes a fourth disk repair")
@@ -117,7 +121,7 @@ class BadDiskChecks(Checks):
         require(is_placed, f"member {member_id} leaves its placement")
         if machine is origin.machine and world.spread == world.size:
             world.counts["disk repair: on its own node"] += 1
-            require(origin.failure == "damaged", f"member {member_id} is created on its bad disk")
+            require(world.last_fault == "damaged", f"member {member_id} is created on its bad disk")
             require(machine not in world.model.nearly_full, f"member {member_id} is created on a disk without space")
 
 
@@ -127,6 +131,8 @@ class BadDiskWorld(World):
     def __init__(self, seed: int, crash_at: int | None = None, **options: bool) -> None:
         self.repaired: list[Directory] = []
         """The directories whose disk repair the keeper has begun."""
+        self.last_fault: str | None = None
+        """What the last of those had reported."""
         self.unchecked_repairs = 0
         """How many of those repairs have begun since a person last replaced a member."""
         super().__init__(seed, crash_at, **options)

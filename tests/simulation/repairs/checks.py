@@ -140,7 +140,8 @@ class Checks:
             self._ray.actors.get(e.member_id) for e in configuration.members if e.is_empty and e.member_id != member_id
         ]
         starting = [a.machine for a in newcomers if a and a.machine and a.peer is None and not a.machine.is_draining]
-        if machine not in machines + starting:
+        stays = origin is not None and origin.is_retired and origin.machine is machine  # it comes to share no machine
+        if stays or machine not in machines + starting:
             return
         everywhere = {each.machine for each in others} | {a.machine for a in newcomers if a}
         is_move = any(move.target == member_id for move in configuration.moves)

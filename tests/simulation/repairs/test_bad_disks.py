@@ -137,7 +137,7 @@ def test_the_keeper_stops_after_three_repairs_also_if_it_restarts() -> None:
 
 def test_only_the_repairs_of_24_hours_count_and_they_fit_into_a_configuration() -> None:
     repairs, now_s = DiskRepairs(), 2_000_000_000
-    disk = BadDisk(9999, bytes(16), "ffff:" * 7 + "ffff", is_usable=False)
+    disk = BadDisk(9999, bytes(16), "ffff:" * 7 + "ffff", is_usable=False, is_persistent=False)
     for pause_s in [43_200] * 20 + [43_199]:
         assert not repairs.are_used_up
         repairs = repairs.with_repair(disk, now_s := now_s + pause_s)
@@ -150,6 +150,14 @@ def test_only_the_repairs_of_24_hours_count_and_they_fit_into_a_configuration() 
         disk_repairs=repairs,
     )
     assert Annotations.decode(largest.as_change().annotations).disk_repairs == repairs
+
+
+def test_a_restarted_keeper_knows_the_kind_of_the_bad_disk() -> None:
+    assert BadDiskWorld(629).run().counts["stall at end"]
+
+
+def test_empty_successors_do_not_keep_a_restarted_keeper_from_a_recovery() -> None:
+    assert BadDiskWorld(1143).run().counts["whole again after a recovery"]
 
 
 def test_the_rules_hold_in_random_worlds() -> None:

@@ -274,7 +274,8 @@ class Group:
 
     def _invite(self, directory: Directory) -> None:
         actor = self._ray.actors.get(directory.member_id)
-        if directory.group is None and actor and actor.answers and actor.peer and actor.peer.directory is directory:
+        peer = actor.peer if actor and actor.answers else None
+        if directory.group is None and peer and peer.directory is directory and peer.takes_part:
             directory.group, directory.log = self, self._first
 
     def _catch_up(self, directory: Directory) -> None:
