@@ -392,7 +392,13 @@ def slow_get_actor(*args, **kwargs):
     time.sleep(1)
     print("connected:", ray.is_initialized(), flush=True)
 
-if sys.argv[2] == "shutdown":
+class Reference:
+    def __del__(self):
+        print("connected:", ray.is_initialized(), flush=True)
+
+if sys.argv[2] == "exit":
+    kept_arguments._KEPT[actor._actor_id.hex()].references.append(Reference())
+else:
     ray.get_actor = slow_get_actor
     threading.Thread(target=head_timeout(60)(find_actor), args=["any"], daemon=True).start()
     has_begun.wait()
@@ -407,4 +413,4 @@ def test_no_thread_uses_ray_during_a_drivers_shutdown(end: str) -> None:
     command = [sys.executable, "-c", DRIVER, ray.get_runtime_context().gcs_address, end]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=3 * PATIENCE_S, check=False)
     assert ended.returncode == 0, ended.stderr
-    assert set(re.findall("connected: (.*)", ended.stdout)) == ({"True"} if end == "shutdown" else set())
+    assert set(re.findall("connected: (.*)", ended.stdout)) == {"True"}
