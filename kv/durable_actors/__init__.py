@@ -18,6 +18,7 @@ Each folder imports only from the folders below it in this list:
 
 - entities: many durable objects in one process, and their handles. collection_keys.py has their keys.
 - calls: the path of a call, from the method's wrapper to the answer.
+- mail: when the messages of `kv.send` are delivered.
 - start: building the object from `__init__` and the stored state.
 - monitoring: what the actor tells its operator: restarts, warnings and metrics. Its measuring.py alone is below
   all folders, which fill in the measurements.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -10,31 +11,28 @@ import pytest
 import ray.util.client
 
 from raft_actors import UnsupportedEnvironment, kv
+from raft_actors.kv.cli import demo_setup
+from raft_actors.kv.testing.on_ray import connected_ray
 from raft_actors.network import actors
 from raft_actors.network.actors import members_with
 
 
 @pytest.mark.parametrize("call", [kv.start, kv.connect, kv.status, kv.shutdown], ids=lambda call: call.__name__)
-def test_calls_without_ray_init_or_through_ray_client_raise_a_clear_error(
-    call: object, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    assert callable(call)
+def test_calls_without_ray_init_raise_a_clear_error(call: Any) -> None:
     with pytest.raises(UnsupportedEnvironment, match=r"call ray.init\(\)"):
-        call("jobs")
-    monkeypatch.setattr(ray.util.client.ray, "is_connected", lambda: True)
-    with pytest.raises(UnsupportedEnvironment, match=r"through Ray Client \(ray://\)"):
         call("jobs")
 
 
 def test_a_process_that_leaves_ray_client_gets_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Follows the error's advice. The runtime context that Ray returns under Ray Client must not be cached."""
+    """The runtime context that Ray returns under Ray Client must not be cached."""
     own = SimpleNamespace(get_session_name=lambda: "session", get_worker_id=lambda: "id")
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     with monkeypatch.context() as behind:
         behind.setattr(ray.util.client.ray, "is_connected", lambda: True)
         behind.setattr(ray, "get_runtime_context", object)
         with pytest.raises(UnsupportedEnvironment, match="through Ray Client"):
-            kv.connect("jobs")
+            kv.Client("jobs").get("k")
+        assert actors.connection() is None
     monkeypatch.setattr(ray, "get_runtime_context", lambda: own)
     assert actors.connection() == "session id"
 
@@ -61,3 +59,13 @@ def test_an_unknown_store_names_the_only_running_one(call: Any, monkeypatch: pyt
     names.append("raft:other:keeper")
     with pytest.raises(kv.errors.UnknownStore, match="raft-kv list"):
         call()
+
+
+def test_a_local_ray_in_a_job_does_not_get_the_jobs_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    variable, seen = "RAY_JOB_CONFIG_JSON_ENV_VAR", []
+    monkeypatch.setenv(variable, "{}")
+    monkeypatch.setattr(ray, "init", lambda **_: seen.append(os.environ.get(variable)))
+    monkeypatch.setattr(ray, "shutdown", Mock())
+    monkeypatch.setattr(demo_setup, "create_token_quietly", Mock())
+    with connected_ray(), demo_setup.ray_running(None):
+        assert (seen, os.environ[variable]) == ([None, None], "{}")
