@@ -23,7 +23,8 @@ from typing import Final
 
 from raft_actors.errors import NotFound, OperationError
 from raft_actors.kv.client import Client
-from raft_actors.kv.durable_actors.commit.owner import Expiring, add_changes
+from raft_actors.kv.durable_actors.commit.owner import add_changes
+from raft_actors.kv.durable_actors.commit.rounds import Expiring
 from raft_actors.kv.durable_actors.commit.staging import in_steps
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.hosts import ray_host

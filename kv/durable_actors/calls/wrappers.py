@@ -118,7 +118,9 @@ def _functions(cls: type) -> dict[str, Any]:
 
 def methods_of(cls: type) -> dict[str, Method]:
     """Returns the methods of a durable class that can be calls, by name."""
-    return {name: getattr(function, WRAPPED) for name, function in _functions(cls).items() if hasattr(function, WRAPPED)}
+    return {
+        name: getattr(function, WRAPPED) for name, function in _functions(cls).items() if hasattr(function, WRAPPED)
+    }
 
 
 def is_async_class(cls: type) -> bool:

@@ -6,7 +6,9 @@ A *checkpoint* is all that must be committed before a call may answer. An *insta
 - shared.py: overlapping calls share a snapshot. write_behind.py: calls answer before their commit.
 - committer.py: the queue of checkpoints, and their commits.
 - remembered_calls.py: the results of recent calls, so that a repeated call does not run twice.
+- expiring_calls.py: the same for an entity, whose records expire.
 - large_calls.py: the calls that Ray may repeat much later, to rebuild a lost result.
 - staging.py: changes that are too large for one commit.
 - owner.py: the head key, which names the current instance and keeps older instances from writing.
+- rounds.py: the entities of a host share their commits. shared_parts.py: what else they share.
 """

@@ -42,7 +42,11 @@ def route_to(store: str, name: str) -> Route:
     setting = scope, None if stand_in else connection()
     with _ROUTES_LOCK:
         if (found := _ROUTES.get((store, name))) is None or found[0] != setting:
-            route = MemoryRoute(store, name, scope, stand_in.renewer.clock_s) if scope and stand_in else RayRoute(store, name)
+            route = (
+                MemoryRoute(store, name, scope, stand_in.renewer.clock_s)
+                if scope and stand_in
+                else RayRoute(store, name)
+            )
             found = _ROUTES[store, name] = setting, route
         return found[1]
 

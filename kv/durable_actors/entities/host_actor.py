@@ -29,7 +29,7 @@ from raft_actors.kv.durable_actors.entities.residents import Displaced, Resident
 from raft_actors.kv.durable_actors.entities.seat import NO_CALL, PRESENT_CALL, CallIdentity
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.hosts.ray_host import RayHost, find_actor
-from raft_actors.kv.durable_actors.mail.postman import Postman
+from raft_actors.kv.durable_actors.mail.dispatcher import Dispatcher
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, copy_arguments
 from raft_actors.network.actors import runtime_context
 
@@ -94,9 +94,10 @@ class HostActor:
         cls = cloudpickle.loads(self.setup.pickled_class)
         self._residents = Residents(cls, self.setup.name, self.setup.plan, self._process)
         self._reporter = HostReporter(self._residents, self.setup.name, self.setup.plan, index, self._process.actor_id)
-        self._postman: Postman | None = None
+        self._dispatcher: Dispatcher | None = None
         self._is_named = False
         """Whether the last plan that was read names this host."""
+        self._plan_read: asyncio.Task[CollectionPlan | None] | None = None
         self._patience_s = UNNAMED_S
         self._open_count = 0
         self._needed_s = time.monotonic()
@@ -157,7 +158,7 @@ class HostActor:
         if self._is_named and displaced is None:
             return None
         try:
-            plan = await asyncio.to_thread(self._read_plan)
+            plan = await self._read_plan()
         except RaftActorsError:  # an outage, in which the call waits here as well as anywhere
             plan = self.setup.plan
         if plan is not None and plan.generation == self.setup.plan.generation:
@@ -209,19 +210,23 @@ class HostActor:
 
     # -- background work ----------------------------------------------------------------------------------------------
 
-    def _read_plan(self) -> CollectionPlan | None:
-        """Blocks. Raises the store's errors."""
+    async def _read_plan(self) -> CollectionPlan | None:
+        """Raises the store's errors. Calls that arrive together, as after a restart, share one read."""
+        if self._plan_read is None or self._plan_read.done():
+            self._plan_read = asyncio.create_task(asyncio.to_thread(self._read_plan_blocking))
+        return await asyncio.shield(self._plan_read)
+
+    def _read_plan_blocking(self) -> CollectionPlan | None:
         value = self._residents.shared.clients().store.get(PLANS + self.setup.name, None, timeout_s=PLAN_TIMEOUT_S)
         plan = None if value is None else CollectionPlan.decode(value)
         self._is_named = plan is not None and plan.generation == self.setup.plan.generation
         return plan
 
     async def _follow_plan(self) -> None:
-        """Runs the postman while the plan names this host, and ends the host when it is no longer needed."""
+        """Runs the dispatcher while the plan names this host, and ends the host when it is no longer needed."""
         while True:
             try:
-                await asyncio.to_thread(self._read_plan)
-                self._residents.suspects.begin_countdown()
+                await self._read_plan()
                 await (self._serve() if self._is_named else self._retire())
             except Exception:  # the usual cause, an outage, reaches the user in other ways
                 LOG.debug("a host of entities could not follow its plan", exc_info=True)
@@ -229,14 +234,16 @@ class HostActor:
 
     async def _serve(self) -> None:
         self._patience_s, self._needed_s = FORWARD_S, time.monotonic()
-        if self._postman is None:
-            self._postman = self._residents.start_postman(asyncio.get_running_loop(), self._index)
-        await asyncio.to_thread(self._reporter.report, self._postman)
+        if self._dispatcher is None:
+            self._dispatcher = self._residents.start_dispatcher(asyncio.get_running_loop(), self._index)
+        if self._dispatcher.is_synced:
+            self._residents.suspects.begin_countdown()
+        await asyncio.to_thread(self._reporter.report, self._dispatcher)
 
     async def _retire(self) -> None:
-        if (postman := self._postman) is not None:
-            self._postman = None
-            await asyncio.to_thread(postman.close)
+        if self._dispatcher is not None:
+            self._dispatcher.close()
+            self._dispatcher = None
         self._residents.evict(idle_s=0)
         if not self._open_count and time.monotonic() > self._needed_s + self._patience_s:
             ray.kill(runtime_context().current_actor, no_restart=True)

@@ -78,7 +78,7 @@ class LocalStream:
 
 
 class _MemoryHost:
-    """The entities of one deployment, with their event loop and their postman."""
+    """The entities of one deployment, with their event loop and their dispatcher."""
 
     def __init__(self, residents: Residents) -> None:
         self.residents: Final = residents
@@ -88,7 +88,7 @@ class _MemoryHost:
         self._thread = threading.Thread(target=asyncio.run, args=(self._run(started),), name="kv-entities", daemon=True)
         self._thread.start()
         self._loop = started.result()
-        self._postman = residents.start_postman(self._loop, 0)
+        self._dispatcher = residents.start_dispatcher(self._loop, 0)
 
     async def _run(self, started: Future[asyncio.AbstractEventLoop]) -> None:
         started.set_result(asyncio.get_running_loop())
@@ -110,11 +110,11 @@ class _MemoryHost:
         return future
 
     def drain(self) -> None:
-        self._postman.close()
+        self._dispatcher.close()
         wait(self._open_calls.copy(), END_S)
 
     def end(self) -> None:
-        self._postman.close()
+        self._dispatcher.close()
         with contextlib.suppress(RuntimeError):  # it has ended already
             self._loop.call_soon_threadsafe(self._ended.set)
         self._thread.join(END_S)

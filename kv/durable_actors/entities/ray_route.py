@@ -13,6 +13,7 @@ from ray.exceptions import RayError
 
 from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan
+from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.entities.host_actor import NAMESPACE, Envelope, HostActor, HostSetup, host_name
 from raft_actors.kv.durable_actors.entities.order import EarlierCalls, OpenCalls
 from raft_actors.kv.durable_actors.entities.routes import REFRESH_S, Route
@@ -55,7 +56,8 @@ class RayRoute(Route):
             return envelope.send(host, arguments, is_stream=is_stream)
         # Each entity of a host is a caller of its own. Otherwise its call could wait for a neighbour's call that in
         # turn waits for this entity.
-        line_key = id(running_object()), entity_id
+        caller = live_object_of(running_object())
+        line_key = caller.current.key if caller is not None and caller.current.is_entity else None, entity_id
         with self._lock:
             earlier = self._open_calls.earlier(line_key, lambda folded: _start_fold(host, folded))
             answer = envelope._replace(earlier=earlier).send(host, arguments, is_stream=is_stream)

@@ -15,7 +15,7 @@ from raft_actors.kv.durable_actors.collection_keys import (
 )
 from raft_actors.kv.durable_actors.entities.residents import Residents
 from raft_actors.kv.durable_actors.layout import MANIFESTS, ActorNotes
-from raft_actors.kv.durable_actors.mail.postman import Postman
+from raft_actors.kv.durable_actors.mail.dispatcher import Dispatcher
 from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics, are_served
 from raft_actors.kv.durable_actors.monitoring.monitor import PERIOD_S
 from raft_actors.kv.durable_actors.monitoring.notes import latest_warnings
@@ -32,13 +32,13 @@ class HostReporter:
         if self._metrics is not None:
             residents.shared.observers.append(self._metrics)
 
-    def report(self, postman: Postman) -> None:
+    def report(self, dispatcher: Dispatcher) -> None:
         """Does nothing more often than every `PERIOD_S`. Blocks, and raises the store's errors."""
         if time.monotonic() < self._reported_s + PERIOD_S:
             return
         self._reported_s = time.monotonic()
         store, notes = self._residents.shared.clients().store, ActorNotes({}, latest_warnings())
-        status = HostStatus(self._plan.generation, self._actor_id, len(self._residents), *postman.counts(), notes)
+        status = HostStatus(self._plan.generation, self._actor_id, len(self._residents), *dispatcher.counts(), notes)
         if self._metrics is not None:
             self._export(self._metrics, store, status)
         # The condition keeps a retired host from overwriting the status of its successor.

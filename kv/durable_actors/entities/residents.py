@@ -30,7 +30,8 @@ from raft_actors.kv.durable_actors.entities.suspects import Suspects
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import mail_prefix, target_of_message
-from raft_actors.kv.durable_actors.mail.postman import DueMessage, Postman, is_waiting
+from raft_actors.kv.durable_actors.mail.dispatcher import Dispatcher, is_waiting
+from raft_actors.kv.durable_actors.mail.schedule import DueMessage
 from raft_actors.kv.durable_actors.scheduling.actor_call import BodyEnding
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
@@ -113,8 +114,7 @@ class Residents:
             if self._plan.is_async:
                 items: Any = AsyncItems(instance.stream(Suspending(), method, *arguments))
             else:
-                steps = instance.stream(_blocking_in_a_thread(), method, *arguments)
-                items = _ItemsFromThreads(iter(SyncItems(steps)), self._in_thread)
+                items = _ItemsFromThreads(_blocking_items(instance, method, arguments), self._in_thread)
             async with contextlib.aclosing(items):
                 with contextlib.suppress(StopAsyncIteration):
                     with _noticing_displacement(instance, seat):
@@ -123,9 +123,9 @@ class Residents:
                         yield item
                         item = await items.asend(None)
 
-    def start_postman(self, loop: asyncio.AbstractEventLoop, index: int) -> Postman:
+    def start_dispatcher(self, loop: asyncio.AbstractEventLoop, index: int) -> Dispatcher:
         """Begins to deliver the messages of the entities that the plan gives to this host. Blocks, to connect."""
-        return Postman(
+        return Dispatcher(
             self.shared.clients().store,
             mail_prefix(self._prefix),
             lambda message: asyncio.run_coroutine_threadsafe(self._deliver(message), loop),
@@ -269,11 +269,8 @@ def _ending_of(job: Callable[[], Any]) -> BodyEnding:
         return BodyEnding(failure=failure)
 
 
-def _blocking_in_a_thread() -> Blocking:
-    """Returns a waiter that is created on the event loop, but used in pool threads."""
-    waiter = Blocking()
-    waiter.may_call_store = True
-    return waiter
+def _blocking_items(instance: DurableInstance, method: Method, arguments: Arguments) -> Iterator[Any]:
+    yield from SyncItems(instance.stream(Blocking(), method, *arguments))
 
 
 class _ItemsFromThreads:

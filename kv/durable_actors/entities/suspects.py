@@ -46,7 +46,9 @@ class Suspects:
         deaths = {entity_id: count + 1 for entity_id, count in earlier_deaths.items()}
         self._deaths: dict[str, int] = {entity_id: count for entity_id, count in deaths.items() if count < DEATHS_MAX}
         """The suspects, each with the number of deaths in a row at which it was running."""
-        self._barred_until_s: dict[str, float] = {x: end_s for x, end_s in barred_until_s.items() if end_s > time.time()}
+        self._barred_until_s: dict[str, float] = {
+            x: end_s for x, end_s in barred_until_s.items() if end_s > time.time()
+        }
         for entity_id in deaths.keys() - self._deaths.keys():
             self._barred_until_s[entity_id] = time.time() + BARRED_S
             log_error("%s", _barred(entity_id))
@@ -60,7 +62,7 @@ class Suspects:
             process.write_history(self._history())
 
     def begin_countdown(self) -> None:
-        """Call this when the store answers. Until then no retry can get as far as an entity's code."""
+        """Call this once the host has read its messages. Until then, calls and messages may be waiting for the store."""
         self._careful_until_s = min(self._careful_until_s, time.monotonic() + CAREFUL_S)
 
     def objection(self, entity_id: str) -> DurableActorError | None:

@@ -15,7 +15,13 @@ from typing import Any, Final
 
 from raft_actors.client.remote_recorder import RemoteRecorder
 from raft_actors.kv.durable_actors.hosts.host import Host
-from raft_actors.kv.durable_actors.monitoring.measuring import RUN, ActorMeter, CallMeasurement, CommitMeasurement, SnapshotCost
+from raft_actors.kv.durable_actors.monitoring.measuring import (
+    RUN,
+    ActorMeter,
+    CallMeasurement,
+    CommitMeasurement,
+    SnapshotCost,
+)
 from raft_actors.recording.recorder import Recorder
 from raft_actors.recording.schema import ATTRIBUTES_MAX
 

@@ -29,11 +29,10 @@ from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors.advice import warn_of_event, warn_once
 from raft_actors.kv.durable_actors.commit.committer import Committer
 from raft_actors.kv.durable_actors.commit.expiring_calls import ExpiringCalls
-from raft_actors.kv.durable_actors.commit.shared_parts import SharedParts
-from raft_actors.kv.durable_actors.scheduling.pool import threads_outside_pools
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, OutageWait
 from raft_actors.kv.durable_actors.commit.remembered_calls import RememberedCalls
+from raft_actors.kv.durable_actors.commit.shared_parts import SharedParts
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atomically
 from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
 from raft_actors.kv.durable_actors.hosts.host import Host
@@ -41,6 +40,7 @@ from raft_actors.kv.durable_actors.hosts.placement_groups import InitGroups
 from raft_actors.kv.durable_actors.layout import ENTITIES, FORMAT, UNNAMED, ActorManifest, Changes
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter, CommitMeasurement, stored_bytes
 from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording, EntityRecording
+from raft_actors.kv.durable_actors.scheduling.pool import threads_outside_pools
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, Timers
 from raft_actors.kv.durable_actors.settings import DurableSettings

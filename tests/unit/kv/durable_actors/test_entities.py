@@ -1,0 +1,291 @@
+"""Entities through their public handles, on a store in memory."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import sys
+import threading
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.kv.durable_actors.commit.expiring_calls import RECORD_TTL_S
+from raft_actors.kv.testing import ManualClock, memory_store
+from tests.support.kv.waiters import LONG_S, until
+
+STARTS = Counter[str]()
+"""How often `__init__` has run, by id."""
+GATE = threading.Event()
+
+
+@pytest.fixture
+def clock() -> ManualClock:
+    return ManualClock()
+
+
+@pytest.fixture(autouse=True)
+def store(clock: ManualClock) -> Iterator[kv.Client]:
+    STARTS.clear()
+    GATE.clear()
+    with memory_store(clock=clock) as client:
+        yield client
+        GATE.set()
+
+
+@kv.durable
+class Account:
+    def __init__(self, user: str) -> None:
+        if user == "broken":
+            raise ValueError("no such user")
+        STARTS[user] += 1
+        self.balance = 0
+
+    def add(self, amount: int = 1) -> int:
+        self.balance += amount
+        return self.balance
+
+    def read(self) -> int:
+        return self.balance
+
+    def count_up(self, count: int) -> Iterator[int]:
+        for _ in range(count):
+            yield self.add()
+        raise KeyError("the end")
+
+    def keep(self, value: Any) -> None:
+        self.kept = value
+
+    def exit(self) -> None:
+        sys.exit(1)
+
+    def pay(self, receiver: str, amount: int) -> None:
+        self.balance -= amount
+        kv.send(kv.entities(type(self), "bank")[receiver].add, amount)
+
+    def add_later(self, amount: int) -> None:
+        kv.send(self.add, amount, delay_s=600, timer="interest")
+
+    def send_to(self, method: str) -> None:
+        kv.send(getattr(kv.entities(type(self), "bank")["bob"], method))
+
+    def add_after_gate(self) -> Any:
+        GATE.wait(LONG_S)
+        return self.add()
+
+    def ask(self, users: list[str]) -> Any:
+        return self.add() + ((users and get(kv.entities(type(self), "bank")[users[0]].ask.remote(users[1:]))) or 0)
+
+
+class AsyncAccount(Account):
+    async def add_after_gate(self) -> Any:
+        await asyncio.to_thread(GATE.wait, LONG_S)
+        return self.add()
+
+    async def ask(self, users: list[str]) -> Any:
+        theirs = await kv.entities(type(self), "bank")[users[0]].ask.remote(users[1:]) if users else 0
+        return self.add() + theirs
+
+    async def count_slowly(self, count: int) -> AsyncIterator[int]:
+        for _ in range(count):
+            await asyncio.sleep(0)
+            yield self.add()
+
+    def add_in_background(self) -> None:
+        self.task = asyncio.create_task(self.add_after_gate())
+
+
+both_kinds = pytest.mark.parametrize("cls", [Account, AsyncAccount])
+
+
+def get(answer: Any) -> Any:
+    return answer.result(LONG_S)
+
+
+@both_kinds
+def test_an_entity_sleeps_when_idle_and_wakes_with_its_state(cls: type, clock: ManualClock, store: kv.Client) -> None:
+    bank = kv.entities(cls, "bank", idle_s=300)
+    assert [get(bank[user].add.remote(amount=5)) for user in ("ann", "bob", "ann")] == [5, 5, 10]
+    clock.advance(299)
+    assert get(bank["ann"].read.remote()) == 10
+    clock.advance(2)
+    assert [get(bank[user].read.remote()) for user in ("ann", "bob")] == [10, 5]
+    assert dict(STARTS) == {"ann": 1, "bob": 2}
+    assert kv.read_durable(store, ".entities/bank/ann") == {"balance": 10}
+
+
+@both_kinds
+def test_the_least_recently_used_entity_is_dropped_unless_it_is_busy(cls: type) -> None:
+    bank = kv.entities(cls, "bank", live_max=3)
+    busy = bank["busy"].add_after_gate.remote()
+    for user in ("ann", "bob", "ann", "eve", "ann", "bob"):
+        get(bank[user].add.remote())
+    GATE.set()
+    assert get(busy) == 1
+    assert dict(STARTS) == {"busy": 1, "ann": 1, "bob": 2, "eve": 1}
+
+
+def test_an_entity_with_a_task_stays_in_memory(clock: ManualClock) -> None:
+    bank = kv.entities(AsyncAccount, "bank", idle_s=1)
+    get(bank["ann"].add_in_background.remote())
+    clock.advance(2)
+    assert get(bank["ann"].read.remote()) == 0
+    GATE.set()
+    until(lambda: get(bank["ann"].read.remote()) == 1)
+    assert STARTS["ann"] == 1
+
+
+def test_a_sync_entity_takes_its_calls_and_streams_in_order() -> None:
+    ann = kv.entities(Account, "bank")["ann"]
+    first, stream, last = ann.add_after_gate.remote(), ann.count_up.remote(2), ann.add.remote()
+    GATE.set()
+    *items, error = stream
+    assert list(map(get, [first, *items, last])) == [1, 2, 3, 4]
+    with pytest.raises(KeyError, match="the end"):
+        get(error)
+
+
+def test_answers_and_streams_can_be_awaited() -> None:
+    async def use() -> list[int]:
+        ann = kv.entities(AsyncAccount, "bank")["ann"]  # on an event loop, as in a Serve replica
+        return [await ann.add.remote(), *[await item async for item in ann.count_slowly.remote(2)]]
+
+    assert asyncio.run(use()) == [1, 2, 3]
+
+
+@both_kinds
+def test_entities_wait_for_their_neighbours(cls: type) -> None:
+    assert get(kv.entities(cls, "bank")["ann"].ask.remote(["bob", "eve"])) == 3
+
+
+@both_kinds
+def test_a_message_and_a_timer_wake_their_entities(cls: type, clock: ManualClock) -> None:
+    bank = kv.entities(cls, "bank", idle_s=0)
+    get(bank["ann"].pay.remote("bob", 10))
+    get(bank["ann"].add_later.remote(1))
+    get(bank["ann"].add_later.remote(2))
+    clock.advance(599)
+    assert [get(bank[user].read.remote()) for user in ("ann", "bob")] == [-10, 10]
+    bank.stop()
+    clock.advance(1)
+    kv.entities(cls, "bank")
+    clock.advance(0)
+    assert get(bank["ann"].read.remote()) == -8
+
+
+@pytest.mark.parametrize(("method", "message"), [("count_up", "is a generator"), ("nothing", "has no method")])
+def test_a_message_needs_an_ordinary_method(method: str, message: str) -> None:
+    with pytest.raises(kv.InvalidArgument, match=message):
+        get(kv.entities(Account, "bank")["ann"].send_to.remote(method))
+
+
+@both_kinds
+def test_a_broken_entity_stops_no_neighbour_and_leaves_nothing(cls: type) -> None:
+    bank = kv.entities(cls, "bank")
+    with pytest.raises(ValueError, match="no such user"):
+        get(bank["broken"].add.remote())
+    with pytest.raises(kv.errors.DurableActorError, match="has raised SystemExit"):
+        get(bank["ann"].exit.remote())
+    assert get(bank["ann"].add.remote()) == 1
+    assert bank.ids() == ["ann"]
+
+
+def test_ids_are_listed_by_pages_and_deleted(clock: ManualClock, store: kv.Client) -> None:
+    bank, other = kv.entities(Account, "bank"), kv.entities(Account, "bank2")
+    for entity in (bank["a/b"], bank["a"], bank["ü"], other["x"]):
+        get(entity.add.remote())
+    get(bank["a"].add_later.remote(1))
+    assert [bank.ids(limit=2), bank.ids(start_after="a/b")] == [["a", "a/b"], ["ü"]]
+    assert [bank.delete("a", unchanged_s=60), bank.delete("a"), bank.delete("a")] == [False, True, False]
+    clock.advance(600)
+    assert bank.ids() == ["a/b", "ü"]
+    assert get(bank["a"].add.remote()) == 1
+
+
+def test_a_sleeping_entity_keeps_only_its_state(clock: ManualClock, store: kv.Client) -> None:
+    ann = kv.entities(Account, "bank")["ann"]
+    get(ann.read.remote())
+    keys = list(store.scan(".durable/"))
+    for _ in range(3):
+        get(ann.add.remote(10**700))  # a result with keys of its own
+    assert len(store.scan(".durable/")) == len(keys) + 6
+    clock.advance(RECORD_TTL_S)
+    assert list(store.scan(".durable/")) == keys
+
+
+def test_handles_can_be_pickled_and_saved(store: kv.Client) -> None:
+    bank = kv.entities(Account, "bank")
+    handles = bank, bank["bob"], bank["bob"].add
+    assert pickle.loads(pickle.dumps(handles)) == handles
+    get(bank["ann"].keep.remote(handles))
+    assert get(kv.read_durable(store, ".entities/bank/ann")["kept"][2].remote()) == 1
+
+
+def test_only_replace_deploys_and_never_a_lower_version(caplog: pytest.LogCaptureFixture) -> None:
+    @kv.durable(version=2, migrate=lambda attributes, _: {"balance": attributes["balance"] * 100})
+    class InCents(Account):
+        def currency(self) -> str:
+            return "cent"
+
+    ann = kv.entities(Account, "bank")["ann"]
+    get(ann.add.remote())
+    kv.entities(Account, "bank")
+    assert not caplog.records
+    kv.entities(InCents, "bank")
+    assert "pass replace=True" in caplog.text
+    with pytest.raises(kv.InvalidArgument, match="replace=True"):
+        ann.currency.remote()
+    bank = kv.entities(InCents, "bank", replace=True)
+    assert [get(ann.read.remote()), get(ann.currency.remote())] == [100, "cent"]
+    with pytest.raises(kv.errors.DurableActorError, match="pass the newer class"):
+        kv.entities(Account, "bank", replace=True)
+    bank.stop()
+    with pytest.raises(kv.errors.DurableActorError, match=r"start the hosts with kv\.entities"):
+        ann.read.remote()
+    kv.entities(InCents, "bank")
+    assert get(ann.read.remote()) == 100
+
+
+def test_changed_code_alone_is_warned_of(caplog: pytest.LogCaptureFixture) -> None:
+    changed = type("Account", (Account,), {"read": lambda _: 7})
+    kv.entities(Account, "bank")
+    kv.entities(changed, "bank")
+    assert "other code or settings" in caplog.text
+
+
+def with_options(**options: Any) -> type:
+    return kv.durable(**options)(type("Optioned", (Account,), {}))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"cls": dict}, "with @kv.durable"),
+        ({"cls": with_options(key="one")}, "remove key="),
+        ({"cls": with_options(across_jobs=True)}, "remove across_jobs="),
+        ({"cls": with_options(write_behind_s=1)}, "remove write_behind_s="),
+        ({"cls": kv.durable(type("Bare", (), {}))}, r"Bare\(id\)"),
+        ({"name": "a/b"}, "name="),
+        ({"hosts": 0}, "hosts="),
+        ({"live_max": 1.5}, "live_max="),
+        ({"idle_s": -1}, "idle_s="),
+    ],
+)
+def test_a_bad_class_or_setting_creates_nothing(arguments: dict[str, Any], message: str, store: kv.Client) -> None:
+    with pytest.raises(kv.ConfigError, match=message):
+        kv.entities(**{"cls": Account, "name": "bank", **arguments})
+    assert not store.scan()
+
+
+@pytest.mark.parametrize("entity_id", ["", 7, None, "ü" * 101, "\ud800"], ids=ascii)
+def test_a_bad_id_is_rejected(entity_id: Any) -> None:
+    with pytest.raises(kv.InvalidArgument, match="1 to 200 bytes"):
+        kv.types.Entities("default", "bank")[entity_id]
+
+
+def test_an_actor_cannot_take_the_key_of_an_entity() -> None:
+    with pytest.raises(kv.errors.DurableActorError, match="does not begin with"):
+        with_options(key=".entities/bank/ann")("ann").read()

@@ -1,0 +1,383 @@
+"""The inside of a host of entities, without Ray: late retries, rival hosts, shared rounds, threads and suspects."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import Future
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.kv.durable_actors.calls.wrappers import is_async_class
+from raft_actors.kv.durable_actors.collection_keys import CollectionPlan
+from raft_actors.kv.durable_actors.commit import committer, expiring_calls, staging
+from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
+from raft_actors.kv.durable_actors.commit.rounds import EncodedCommit, Rounds
+from raft_actors.kv.durable_actors.entities import suspects
+from raft_actors.kv.durable_actors.entities.residents import Displaced, Residents
+from raft_actors.kv.durable_actors.entities.seat import CallIdentity
+from raft_actors.kv.durable_actors.hosts.host import LocalHost
+from raft_actors.kv.durable_actors.scheduling import pool
+from raft_actors.kv.durable_actors.start import loading
+from tests.support.kv.durable import DurableRig, Exited, Gate, answer_lost, die, down, full, on_a_loop, passes, settle
+from tests.support.kv.waiters import LONG_S, until
+
+pytestmark = pytest.mark.usefixtures("rig")
+
+GATE = threading.Event()
+
+
+@kv.durable(keep_calls=2)
+class Tally:
+    def __init__(self, _: str) -> None:
+        self.count = 0
+
+    def add(self) -> int:
+        self.count += 1
+        return self.count
+
+    def read(self) -> int:
+        return self.count
+
+    def add_and_raise(self) -> None:
+        raise KeyError(self.add())
+
+    def add_after_gate(self) -> int:
+        GATE.wait(LONG_S)
+        return self.add()
+
+    @kv.once(by="order")
+    def add_once(self, order: str) -> int:
+        return self.add()
+
+    @kv.resumable
+    def count_to(self, end: int) -> int:
+        while self.count < end:
+            with kv.atomic(self):
+                self.add()
+        return self.count
+
+    def items(self) -> Iterator[int]:
+        yield self.add()
+
+    def grow(self, value: Any) -> int:
+        self.value = value
+        return self.add()
+
+
+class World:
+    """Makes hosts and calls, and moves the time of day together with the store's clock."""
+
+    def __init__(self, rig: DurableRig) -> None:
+        self._rig = rig
+        self.passed_s = 0.0
+        self.hosts: list[Residents] = []
+        self._sent_s: dict[str, float] = {}
+
+    def time(self) -> float:
+        return time.time() + self.passed_s
+
+    def monotonic(self) -> float:
+        return time.monotonic() + self.passed_s
+
+    def pass_time(self, seconds: float) -> None:
+        self.passed_s += seconds
+        self._rig.servers.pass_time(int(seconds * 1000))
+
+    def host(self, cls: type = Tally) -> Residents:
+        fields = dict.fromkeys(CollectionPlan.__dataclass_fields__, 100) | {"is_async": is_async_class(cls)}
+        self.hosts.append(Residents(cls, "c", CollectionPlan(**fields), LocalHost(None)))  # type: ignore[arg-type]
+        return self.hosts[-1]
+
+    def identity(self, call_id: str) -> CallIdentity:
+        """A repeat has the time of the first attempt."""
+        return CallIdentity(call_id, self._sent_s.setdefault(call_id, self.time()))
+
+    async def call(self, host: Residents, call_id: str, method: str, *args: Any, entity_id: str = "ann") -> Any:
+        return await host.call(entity_id, method, (args, {}), self.identity(call_id))
+
+
+@pytest.fixture
+def world(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
+    world = World(rig)
+    for module in (committer, expiring_calls, loading):
+        monkeypatch.setattr(module, "time", world)
+    GATE.clear()
+    yield world
+    GATE.set()
+    for host in world.hosts:
+        host.close()
+
+
+# -- retries ----------------------------------------------------------------------------------------------------------
+
+
+@on_a_loop
+async def test_a_retry_gets_its_result_and_a_late_one_raises(world: World) -> None:
+    first = world.host()
+    assert [await world.call(first, "a", "add"), await world.call(first, "b", "add_once", "order")] == [1, 2]
+    world.pass_time(590)
+    assert await world.call(world.host(), "a", "add") == 1
+    world.pass_time(20)
+    host = world.host()
+    with pytest.raises(kv.Interrupted, match="may have expired"):
+        await world.call(host, "a", "add")
+    with pytest.raises(kv.Interrupted, match="may have expired"):
+        await anext(host.stream("ann", "items", ((), {}), world.identity("a")))
+    assert await world.call(host, "b", "add_once", "order") == 2
+    assert await world.call(host, "c", "add") == 3
+
+
+@on_a_loop
+async def test_a_repeat_of_a_call_that_has_raised_does_not_run(world: World) -> None:
+    host = world.host()
+    for _ in range(2):
+        with pytest.raises(KeyError, match="1"):
+            await world.call(host, "a", "add_and_raise")
+
+
+@on_a_loop
+async def test_an_old_call_runs_until_the_live_entity_drops_a_later_record(world: World) -> None:
+    host = world.host()
+    for call_id in ("queued", "queued longer"):
+        world.identity(call_id)
+    for number in range(30):  # far beyond `keep_calls`, but young
+        await world.call(host, str(number), "add")
+    world.pass_time(700)
+    assert await world.call(host, "0", "add") == 1
+    assert await world.call(host, "queued", "add") == 31
+    for call_id in ("0", "queued longer"):
+        with pytest.raises(kv.Interrupted, match="may have expired"):
+            await world.call(host, call_id, "add")
+
+
+@on_a_loop
+async def test_a_resumable_call_resumes_after_hours_but_never_after_its_end(world: World, rig: DurableRig) -> None:
+    await world.call(host := world.host(), "start", "read")
+    rig.writes.extend([passes, die])
+    with pytest.raises(Exited):
+        await world.call(host, "a", "count_to", 3)
+    world.pass_time(10_000)
+    assert await world.call(world.host(), "a", "count_to", 3) == 3
+    world.pass_time(10_000)
+    with pytest.raises(kv.Interrupted, match="may have expired"):
+        await world.call(world.host(), "a", "count_to", 4)
+
+
+@pytest.mark.parametrize("writes_before_crash", range(5))
+@on_a_loop
+async def test_a_staged_change_and_its_record_take_effect_together(
+    writes_before_crash: int, world: World, rig: DurableRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await world.call(host := world.host(), "start", "read")
+    monkeypatch.setattr(staging, "COMMIT_KEYS_MAX", 1)
+    monkeypatch.setattr(staging, "KEYS_AT_ONCE", 1)
+    rig.writes.extend([*[passes] * writes_before_crash, die])
+    with pytest.raises(Exited):
+        await world.call(host, "a", "grow", "large")
+    host = world.host()
+    assert [await world.call(host, "a", "grow", "large"), await world.call(host, "b", "read")] == [1, 1]
+
+
+@on_a_loop
+async def test_a_full_store_keeps_expiring_records_without_results(
+    world: World, rig: DurableRig, store: kv.Client
+) -> None:
+    await world.call(host := world.host(), "start", "read")
+    keys = list(store.scan())
+    rig.writes.append(full)
+    assert await world.call(host, "a", "add") == 1
+    with pytest.raises(kv.Interrupted, match="its result is not stored"):
+        await world.call(world.host(), "a", "add")
+    world.pass_time(601)
+    assert list(store.scan()) == keys
+
+
+# -- rival hosts ------------------------------------------------------------------------------------------------------
+
+
+@on_a_loop
+async def test_a_displaced_call_is_answered_once_by_the_other_host(world: World) -> None:
+    old, new = world.host(), world.host()
+    assert [await world.call(old, "a", "add"), await world.call(new, "b", "add")] == [1, 2]
+    with pytest.raises(Displaced) as displaced:
+        await world.call(old, "c", "add")
+    assert isinstance(displaced.value.failure, kv.errors.ActorReplaced)
+    assert [await world.call(new, "c", "add"), await world.call(old, "c", "add")] == [3, 3]
+    with pytest.raises(Displaced):
+        await anext(new.stream("ann", "items", ((), {}), world.identity("d")))
+
+
+@on_a_loop
+async def test_a_start_never_puts_an_older_time_of_the_last_commit_back(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await world.call(old := world.host(), "start", "add")
+    world.pass_time(1000)
+    take, loop = CurrentInstance.take, asyncio.get_running_loop()
+
+    def take_after_a_rivals_commit(*args: Any) -> None:
+        monkeypatch.setattr(CurrentInstance, "take", take)
+        asyncio.run_coroutine_threadsafe(world.call(old, "a", "add"), loop).result(LONG_S)
+        take(*args)
+
+    monkeypatch.setattr(CurrentInstance, "take", take_after_a_rivals_commit)
+    assert await world.call(world.host(), "b", "read") == 2
+    world.pass_time(1000)
+    with pytest.raises(kv.Interrupted, match="may have expired"):
+        await world.call(world.host(), "a", "add")
+
+
+# -- threads and tasks ------------------------------------------------------------------------------------------------
+
+
+@on_a_loop
+async def test_a_cancelled_call_keeps_the_turn_until_its_thread_has_ended(world: World) -> None:
+    host = world.host()
+    first, second = (asyncio.create_task(world.call(host, x, x)) for x in ("add_after_gate", "add"))
+    for _ in range(2):
+        await settle()
+        first.cancel()
+    await settle()
+    assert not first.done()
+    GATE.set()
+    assert await second == 2
+    assert first.cancelled()
+
+
+@on_a_loop
+async def test_a_shared_task_outlives_the_entity_that_has_started_it(world: World, rig: DurableRig) -> None:
+    tasks: list[asyncio.Task[None]] = []
+
+    class WithClient(Tally):
+        def __init__(self, entity_id: str) -> None:
+            super().__init__(entity_id)
+            tasks.extend([] if tasks else [asyncio.create_task(asyncio.sleep(LONG_S))])
+
+        async def unused(self) -> None: ...
+
+    await world.call(host := world.host(WithClient), "start", "read")
+    rig.writes.extend([full, full])
+    with pytest.raises(kv.StoreFull):
+        await world.call(host, "a", "add")
+    await settle()
+    assert not tasks[0].done()
+
+
+def test_a_pool_grows_for_jobs_that_wait_but_not_for_a_burst(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pool, "EAGER_THREADS", 2)
+    monkeypatch.setattr(pool, "STALL_S", 0.002)
+    barrier, waiting = threading.Barrier(6), pool.WorkerPool()
+    assert {x.result(LONG_S) for x in [waiting.submit(lambda: barrier.wait(LONG_S)) for _ in range(6)]} == {*range(6)}
+    monkeypatch.setattr(pool, "STALL_S", 0.5)
+    GATE.clear()
+    bursting = pool.WorkerPool()
+    bursting.submit(int).result(LONG_S)
+    jobs = [bursting.submit(lambda: GATE.wait(LONG_S) and threading.current_thread()) for _ in range(100)]
+    GATE.set()
+    assert len({job.result(LONG_S) for job in jobs}) < 10
+    for each in (waiting, bursting):
+        each.stop_lingering()
+
+
+# -- rounds -----------------------------------------------------------------------------------------------------------
+
+
+def in_one_round(rig: DurableRig, versions: dict[str, int], *faults: Any) -> list[Future[Any]]:
+    """Commits one key for each of `versions`, behind a commit that is in flight."""
+    client, threads = kv.connect(allow_pickle=False), pool.WorkerPool()
+    rounds, commits = Rounds(client), list[Future[Any]]()
+    threads.stop_lingering()
+    rig.writes.extend([gate := Gate(), *faults])
+    for key, version in {"first": 0, **versions}.items():
+        commit = EncodedCommit.of(client, {key: version}, {key: "written"})
+        commits.append(threads.submit(lambda commit=commit: rounds.commit(commit)))  # type: ignore[misc]
+        until(lambda: len(rounds._waiters) == len(commits) and rig.write_count == 1)
+    gate.open()
+    until(lambda: all(each.done() for each in commits))
+    return commits[1:]
+
+
+def test_waiting_commits_share_one_round(rig: DurableRig, store: kv.Client) -> None:
+    commits = in_one_round(rig, dict.fromkeys("abc", 0))
+    assert rig.write_count == 2
+    for key, commit in zip("abc", commits, strict=True):
+        assert store.get_versioned(key) == kv.types.Versioned("written", commit.result().versions[key])
+
+
+def test_only_the_commit_at_fault_fails(rig: DurableRig, store: kv.Client) -> None:
+    assert [each.result().held for each in in_one_round(rig, {"a": 0, "b": 1, "c": 0})] == [True, False, True]
+    assert list(store.scan()) == ["a", "c", "first"]
+
+
+def test_after_a_rejected_round_each_commit_is_sent_alone(rig: DurableRig) -> None:
+    assert all(each.result().held for each in in_one_round(rig, dict.fromkeys("ab", 0), full))
+
+
+@pytest.mark.parametrize(("fault", "outcome"), [(answer_lost, "unknown"), (down, "not_done")])
+def test_each_commit_of_an_unanswered_round_gets_its_own_error(fault: Any, outcome: str, rig: DurableRig) -> None:
+    errors: Any = [each.exception() for each in in_one_round(rig, dict.fromkeys("ab", 0), fault)]
+    assert [error.outcome for error in errors] == [outcome, outcome]
+    assert errors[0] is not errors[1]
+    assert rig.write_count == 2
+
+
+@on_a_loop
+async def test_entities_settle_a_round_whose_answer_is_lost(world: World, rig: DurableRig) -> None:
+    host = world.host()
+    for entity_id in "abc":
+        await world.call(host, "start", "read", entity_id=entity_id)
+    rig.writes.extend([gate := Gate(), answer_lost])
+    calls = asyncio.gather(*(world.call(host, "x", "add", entity_id=entity_id) for entity_id in "abc"))
+    await asyncio.to_thread(until, lambda: len(host.shared.clients().rounds._waiters) == 3)
+    gate.open()
+    assert await calls == [1, 1, 1]
+    assert [await world.call(world.host(), "y", "read", entity_id=entity_id) for entity_id in "abc"] == [1, 1, 1]
+
+
+# -- suspects ---------------------------------------------------------------------------------------------------------
+
+
+def restarted(history: list[str]) -> suspects.Suspects:
+    """A new process of a host. `history`: what all its processes have written."""
+    process = SimpleNamespace(is_restarted=lambda: True, read_history=lambda: history[-1], write_history=history.append)
+    return suspects.Suspects(process)  # type: ignore[arg-type]
+
+
+async def die_while_running(history: list[str], *entity_ids: str, before: str = "") -> list[str]:
+    """Returns the history that the next process finds. `before`: an entity whose call ends before the death."""
+    process = restarted(history)
+    async with process.noting(before):
+        pass
+    async with contextlib.AsyncExitStack() as calls:
+        for entity_id in entity_ids:
+            await calls.enter_async_context(process.noting(entity_id))
+        return history.copy()
+
+
+@pytest.mark.parametrize("harmless_call", ["ann", "eve"])
+@on_a_loop
+async def test_an_entity_is_barred_after_three_deaths_in_a_row(harmless_call: str) -> None:
+    history = await die_while_running([""], "ann", "eve")
+    for _ in range(2):
+        assert restarted(history.copy()).objection("eve") is None
+        history = await die_while_running(history, "eve", before=harmless_call)
+    for _ in range(2):  # the bar outlasts a further restart
+        process = restarted(history)
+        assert process.objection("ann") is None
+        assert "3 deaths" in str(process.objection("eve"))
+
+
+@on_a_loop
+async def test_suspects_run_one_at_a_time_but_may_wait_for_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    history = await die_while_running([""], "ann", "eve")
+    monkeypatch.setattr(suspects, "TURN_S", 0.05)
+    process, began_s = restarted(history), time.monotonic()
+    async with process.noting("ann"), process.noting("eve"):
+        assert time.monotonic() - began_s > 0.04
