@@ -108,8 +108,8 @@ class RayRoute(Route):
                 ray.get([_start_fold(host, EarlierCalls()) for host in hosts], timeout=START_S)
         except RayError as failure:
             raise DurableActorError(
-                f"the hosts of the entities {self.name!r} have not started, and earlier hosts are untouched: check that "
-                f"every node can import {cls.__name__} and has free memory. The cause: {failure}",
+                f"the hosts of the entities {self.name!r} have not started, and earlier hosts are untouched: check "
+                f"that every node can import {cls.__name__} and has free memory. The cause: {failure}",
                 outcome="not_done",
             ) from failure
 

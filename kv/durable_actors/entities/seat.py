@@ -1,4 +1,4 @@
-"""`EntitySeat`: answers an entity's questions about its process (hosts/host.py), which the entity shares with others."""
+"""`EntitySeat`: answers an entity's questions about its process (hosts/host.py), which it shares with others."""
 
 from __future__ import annotations
 

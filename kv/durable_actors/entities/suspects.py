@@ -62,7 +62,7 @@ class Suspects:
             process.write_history(self._history())
 
     def begin_countdown(self) -> None:
-        """Call this once the host has read its messages. Until then, calls and messages may be waiting for the store."""
+        """Call this once the host has read its messages. Until then, a deadly call may be waiting for the store."""
         self._careful_until_s = min(self._careful_until_s, time.monotonic() + CAREFUL_S)
 
     def objection(self, entity_id: str) -> DurableActorError | None:
@@ -115,6 +115,7 @@ class Suspects:
 def _barred(entity_id: str) -> DurableActorError:
     return DurableActorError(
         f"the entity {entity_id!r} was running at {DEATHS_MAX} deaths of its host in a row, so it does not run for "
-        f"{BARRED_S:g} s: remove the cause, such as a lack of memory, and read the entity's state before you call again",
+        f"{BARRED_S:g} s: remove the cause, such as a lack of memory, and read the entity's state before you "
+        "call again",
         outcome="unknown",
     )

@@ -93,7 +93,7 @@ class Loader:
         manifest = None if found is None else ActorManifest.decode(found.value)
         head = self.current.store.get_versioned(self.current.keys.head)
         if head_version is None and self.current.is_entity:
-            # An entity's horizon relies on `committed_s`, so a rival's commit must not get between this read and `take`.
+            # An entity's horizon relies on `committed_s`, so no commit may get between this read and `take`.
             head_version = 0 if head is None else head.version
         owner = None if head is None else ActorHead.decode(head)
         committed_s = int(time.time()) if owner is None or manifest is None else owner.committed_s

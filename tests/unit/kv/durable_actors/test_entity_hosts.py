@@ -88,7 +88,8 @@ class World:
 
     def pass_time(self, seconds: float) -> None:
         self.passed_s += seconds
-        self._rig.servers.pass_time(int(seconds * 1000))
+        self._rig.servers.group.stamp_ms += int(seconds * 1000)
+        self._rig.servers.applied()
 
     def host(self, cls: type = Tally) -> Residents:
         fields = dict.fromkeys(CollectionPlan.__dataclass_fields__, 100) | {"is_async": is_async_class(cls)}
@@ -190,13 +191,13 @@ async def test_a_full_store_keeps_expiring_records_without_results(
     world: World, rig: DurableRig, store: kv.Client
 ) -> None:
     await world.call(host := world.host(), "start", "read")
-    keys = list(store.scan())
+    keys = list(await store.aio.scan())
     rig.writes.append(full)
     assert await world.call(host, "a", "add") == 1
     with pytest.raises(kv.Interrupted, match="its result is not stored"):
         await world.call(world.host(), "a", "add")
     world.pass_time(601)
-    assert list(store.scan()) == keys
+    assert list(await store.aio.scan()) == keys
 
 
 # -- rival hosts ------------------------------------------------------------------------------------------------------

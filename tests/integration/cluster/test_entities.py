@@ -1,0 +1,205 @@
+"""Entities on real Ray: what depends on Ray's references, cancellations, retries and restarts."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import ray
+from ray.exceptions import RayTaskError, TaskCancelledError
+
+from raft_actors import kv
+from raft_actors.kv.durable_actors.collection_keys import HostStatus, status_prefix
+from raft_actors.kv.durable_actors.entities.handles import route_to
+from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
+
+pytestmark = pytest.mark.cluster
+
+STORE = "entities"
+
+
+def journal_class(*, is_async: bool = False, version: int = 1) -> type:
+    """Returns a local class, which is pickled by value like the class of a user's script."""
+
+    @kv.durable(store=STORE, version=version)
+    class Journal:
+        def __init__(self, name: str) -> None:
+            self.lines: list[Any] = []
+
+        def add(self, line: Any, gate: Path | None = None) -> int:
+            while gate is not None and not gate.exists():
+                time.sleep(0.01)
+            self.lines.append(line)
+            return len(self.lines)
+
+        def add_each(self, lines: Any, gate: Path | None = None) -> Iterator[int]:
+            for index, line in enumerate(lines):
+                yield self.add(line, gate if index == 3 else None)
+
+        def read(self) -> list[Any]:
+            return self.lines
+
+        def pid(self) -> int:
+            return os.getpid()
+
+        def version(self) -> int:
+            return version
+
+        def pass_on(self, method: Any, line: Any) -> None:
+            kv.send(method, line)
+
+        def die(self) -> None:
+            os._exit(1)
+
+    class AsyncJournal(Journal):
+        async def ask(self, method: Any) -> Any:
+            await asyncio.sleep(0)
+            return await method.remote()
+
+    return AsyncJournal if is_async else Journal
+
+
+@pytest.fixture(scope="module", autouse=True)
+def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
+    with shutting_down(STORE):
+        yield kv.start(STORE, members=1, data_dir=module_data_dir, config=kv.Config(raft=FAST))
+
+
+@pytest.fixture(scope="module")
+def journals(store: kv.Client) -> Iterator[kv.types.Entities]:
+    yield (collection := kv.entities(journal_class(), "journals", hosts=1))
+    collection.stop()
+
+
+@pytest.fixture
+def name(request: pytest.FixtureRequest) -> Iterator[str]:
+    """The name of a collection that ends with the test."""
+    yield request.node.name
+    kv.types.Entities(STORE, request.node.name).stop()
+
+
+def get(reference: Any) -> Any:
+    return ray.get(reference, timeout=PATIENCE_S)
+
+
+def test_calls_keep_their_order_past_a_cancel_a_failed_argument_and_a_stream(journals: Any, tmp_path: Path) -> None:
+    journal, gate = journals["order"], tmp_path / "gate"
+    journal.add.remote(0, gate)
+    cancelled = journal.add.remote("cancelled")
+    failed = journal.add.remote(journal.add.remote("no such argument", 1, 2))
+    journal.add.remote(ray.put(1))
+    stream = journal.add_each.remote([2, 3])
+    for number in range(4, 100):
+        journal.add.remote(number)
+    lines = journal.read.remote()
+    ray.cancel(cancelled)
+    with pytest.raises(TaskCancelledError):
+        get(cancelled)
+    gate.touch()
+    assert get(lines) == list(range(100))
+    assert get(list(stream)) == [3, 4]
+    with pytest.raises(TypeError):
+        get(failed)
+
+
+def test_a_cancelled_fold_lets_no_call_overtake(journals: Any, tmp_path: Path) -> None:
+    journal, gate = journals["fold"], tmp_path / "gate"
+    *_, behind_the_fold = [journal.add.remote(number, gate) for number in range(5)]
+    route: Any = route_to(STORE, journals.name)
+    ray.cancel(route._open_calls._lines[None, "fold"].fold)
+    with pytest.raises(kv.errors.DurableActorError, match="could have overtaken"):
+        get(behind_the_fold)
+    lines = journal.read.remote()
+    gate.touch()
+    assert get(lines) == [0, 1, 2, 3]
+
+
+@pytest.mark.long
+def test_a_pickled_handle_sends_a_message_and_the_host_reports(journals: Any, store: kv.Client) -> None:
+    call = ray.remote(num_cpus=0)(lambda sender, method: ray.get(sender.pass_on.remote(method, "hello")))
+    get(call.remote(journals["sender"], journals["receiver"].add))
+    eventually(lambda: get(journals["receiver"].read.remote()) == ["hello"])
+    eventually(lambda: (status := HostStatus.decode(store.get(status_prefix("journals") + "0", None))) and status.live)
+
+
+@pytest.mark.long
+def test_a_kill_applies_each_call_once_and_interrupts_a_stream(journals: Any, tmp_path: Path) -> None:
+    gate, pid = tmp_path / "gate", get(journals["killed"].pid.remote())
+    stream = journals["streaming"].add_each.remote(range(20), gate)
+    assert [get(next(stream)) for _ in range(3)] == [1, 2, 3]
+    calls = [journals["killed"].add.remote(number, gate if number == 40 else None) for number in range(50)]
+    get(calls[10])
+    os.kill(pid, signal.SIGKILL)
+    gate.touch()
+    assert get(calls) == list(range(1, 51))
+    assert get(journals["killed"].read.remote()) == list(range(50))
+    with pytest.raises(kv.Interrupted):
+        get(next(stream))
+
+
+@pytest.mark.slow_cluster
+def test_the_calls_of_a_dead_caller_do_not_overtake(journals: Any, tmp_path: Path) -> None:
+    journal, gate = journals["orphans"], tmp_path / "gate"
+
+    def call_and_die() -> None:
+        calls = [journal.add.remote(number, gate if number == 0 else None) for number in range(20)]
+        ray.get(journals["neighbour"].pid.remote())
+        del calls
+        os._exit(1)
+
+    with pytest.raises(ray.exceptions.WorkerCrashedError):
+        get(ray.remote(num_cpus=0, max_retries=0)(call_and_die).remote())
+    gate.touch()
+    assert get(journal.read.remote()) == [0]
+
+
+@pytest.mark.slow_cluster
+def test_a_deadly_entity_is_barred_and_its_neighbours_answer(name: str) -> None:
+    journals = kv.entities(journal_class(), name, hosts=1)
+    deadly, calls = journals["deadly"].die.remote(), [journals[str(number)].add.remote(0) for number in range(10)]
+    with pytest.raises(kv.errors.DurableActorError, match="3 deaths of its host"):
+        ray.get(deadly, timeout=4 * PATIENCE_S)
+    assert get(calls) == [1] * 10
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_deployment_under_load_applies_each_call_once(is_async: bool, name: str, tmp_path: Path) -> None:
+    journals, ids = kv.entities(journal_class(is_async=is_async), name, hosts=1), "abcdef"
+    old_plan = route_to(STORE, name).plan()
+
+    def deploy() -> None:
+        kv.entities(journal_class(is_async=is_async, version=2), name, hosts=2, replace=True)
+
+    deployed, count = ray.remote(num_cpus=0)(deploy).remote(), 0
+    while get(journals["a"].version.remote()) == 1:
+        assert get([journals[each].add.remote(count) for each in ids]) == [count + 1] * len(ids)
+        count += 1
+    get(deployed)
+    # Through the old host, as from a handle that has not read the new plan yet.
+    forward = route_to(STORE, name).submit
+    assert get([forward(old_plan, each, "add", ((count,), {})) for each in ids]) == [count + 1] * len(ids)
+    assert get(list(forward(old_plan, "stream", "add_each", (("xy",), {})))) == [1, 2]
+    with pytest.raises(RayTaskError, match="not iterable"):
+        get(list(forward(old_plan, "stream", "add_each", ((7,), {}))))
+    assert get([journals[each].read.remote() for each in ids]) == [list(range(count + 1))] * len(ids)
+    if is_async:
+        assert get(journals["a"].ask.remote(journals["b"].version)) == 2
+
+
+@pytest.mark.slow_cluster
+def test_a_class_that_cannot_be_loaded_replaces_nothing(journals: Any) -> None:
+    class Unloadable:
+        def __reduce__(self) -> Any:
+            return __import__, ("no_such_module",)
+
+    broken = type("Journal", (journal_class(),), {"helper": Unloadable()})
+    with pytest.raises(kv.errors.DurableActorError, match=r"(?s)have not started.*no_such_module"):
+        kv.entities(broken, "journals", hosts=1, replace=True)
+    assert get(journals["untouched"].add.remote(0)) == 1
