@@ -19,8 +19,8 @@ Begin with `help(kv.start)` and `help(kv.Client)`. The main names, grouped by pu
 - Run a store: `start`, `connect`, `status`, `membership`, `shutdown`. Its settings are `Config`, `Limits`,
   `ArchiveConfig` and `RestoreConfig`.
 - Persist an actor's state: `durable` and `Table`. Its methods can use `once`, `stale`, `exclusive`, `resumable`,
-  `atomic` and `enqueue`. Access the state from outside the actor with `list_durable`, `read_durable` and
-  `delete_durable`.
+  `atomic`, `enqueue`, `send` and `cancel_timer`. Access the state from outside the actor with `list_durable`,
+  `read_durable` and `delete_durable`.
 - Read and write: `Client`, and `AsyncClient` (`store.aio`) for coroutines.
 - Store a class that has moved, or whose pickle loses something: `TypeRule`, `register_types`.
 - Change several keys at once: `Transaction`; `version_of` and `value_of` build the conditions of a commit.
@@ -89,11 +89,13 @@ if TYPE_CHECKING:
     from raft_actors.kv.discovery import connect as connect
     from raft_actors.kv.durable_actors.confirmation import committed as committed
     from raft_actors.kv.durable_actors.decorator import atomic as atomic
+    from raft_actors.kv.durable_actors.decorator import cancel_timer as cancel_timer
     from raft_actors.kv.durable_actors.decorator import durable as durable
     from raft_actors.kv.durable_actors.decorator import enqueue as enqueue
     from raft_actors.kv.durable_actors.decorator import exclusive as exclusive
     from raft_actors.kv.durable_actors.decorator import once as once
     from raft_actors.kv.durable_actors.decorator import resumable as resumable
+    from raft_actors.kv.durable_actors.decorator import send as send
     from raft_actors.kv.durable_actors.decorator import stale as stale
     from raft_actors.kv.durable_actors.errors import ChangesLost as ChangesLost
     from raft_actors.kv.durable_actors.errors import Interrupted as Interrupted

@@ -186,6 +186,11 @@ def resolve(name: str) -> str:
     return crash_test_store() or name
 
 
+def is_same_store(name: str, other: str) -> bool:
+    """Whether two names mean one store in this process."""
+    return (find(name) or resolve(name)) == (find(other) or resolve(other))
+
+
 def is_replaced(name: str) -> bool:
     """Whether the name means a test's store, which the code under test neither starts nor stops."""
     return find(name) is not None or crash_test_store() is not None

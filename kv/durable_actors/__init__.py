@@ -5,7 +5,7 @@ are in docs/internals/design/durable-actors.md.
 
 The files at the top are what users or stored data depend on:
 
-- decorator.py: `durable`, the decorators of methods, `atomic` and `enqueue`. settings.py: their arguments.
+- decorator.py: `durable`, the decorators of methods, `atomic`, `enqueue` and `send`. settings.py: their arguments.
 - confirmation.py: `committed`, with which a caller waits for the commit of write-behind calls.
 - table.py: `Table`. errors.py: the errors.
 - listing.py: the list of a store's actors. inspection.py: reading and deleting a state from outside.

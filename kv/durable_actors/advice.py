@@ -29,6 +29,7 @@ RESUME: Final = (
 """Advice for several messages. It always includes the repair, because `@kv.resumable` alone can give wrong results
 without any error."""
 RESTART_THE_WORK: Final = (
+    "for delayed or periodic work, use kv.send(self.method, delay_s=...), which survives a crash. For other work, "
     "note in an attribute that the work is running, and start it again in __setstate__(self, state), after "
     "self.__dict__.update(state). A crash loses the work's local variables, so also keep its position, and any item "
     "that it has taken, in attributes"
@@ -56,9 +57,9 @@ def warn_once(message: str, subject: str, *details: object) -> None:
         _keep(message + subject, message % arguments, is_event=False)
 
 
-def log_error(message: str, *details: object) -> None:
-    """Logs `message % details` as an error. `message` is a constant. Thread-safe."""
-    LOG.error(message, *details)
+def log_error(message: str, *details: object, exc_info: BaseException | None = None) -> None:
+    """Logs `message % details` as an error, with the traceback of `exc_info`. `message` is a constant. Thread-safe."""
+    LOG.error(message, *details, exc_info=exc_info)
     _keep_event(message, details)
 
 

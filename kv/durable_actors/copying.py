@@ -5,8 +5,9 @@ no process of the actor can commit (layout.py). A copy reads the source at one m
 
 1. Write the target's *guard* key, and remove what an earlier copy has left.
 2. Write the source's keys under two new generations, in steps. The target's actor keeps running on the old ones.
-3. In one commit, write a manifest that names the new generations, and mark the head. The copy has now taken effect, and
-   a running actor loads it, because the actor's next comparison of the head fails.
+3. In one commit, the *switch*, write a manifest that names the new generations, mark the head, and replace the messages
+   that the target has sent to itself by the source's. The copy has now taken effect, and a running actor loads it,
+   because the actor's next comparison of the head fails.
 4. Remove the old generations, and the guard.
 
 Every commit compares the guard and writes it again, and the commits of steps 1, 3 and 4 compare the manifest too.
@@ -18,12 +19,13 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Final
 
 from raft_actors.errors import NotFound, OperationError
 from raft_actors.kv.client import Client
-from raft_actors.kv.durable_actors.commit.owner import Expiring, add_changes
+from raft_actors.kv.durable_actors.commit.owner import OUTAGES, Expiring, add_changes
 from raft_actors.kv.durable_actors.commit.staging import in_steps
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.hosts import ray_host
@@ -40,10 +42,12 @@ from raft_actors.kv.durable_actors.layout import (
     Changes,
     new_generation,
 )
-from raft_actors.kv.errors import Conflict, InvalidArgument, StoreFull, VersionMismatch
+from raft_actors.kv.errors import Conflict, HistoryGone, InvalidArgument, VersionMismatch
 from raft_actors.kv.protocol.conditions import MISSING, version_of
 
 ATTEMPTS: Final = 3
+SWITCH_ATTEMPTS: Final = 10
+"""How often the switch is tried while the target's messages keep changing."""
 
 
 def copy_durable(store: Client, source: str, target: str, *, from_store: Client | None = None) -> None:
@@ -54,6 +58,9 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
     classes need not be importable. This process holds the whole state in memory, and the clients' timeouts apply to
     each request.
 
+    The messages that the source has sent to itself, such as its timers, replace those of the target. A running actor
+    that has never had such a message finds them at its next call. A copy undoes no message that was already delivered.
+
     Args:
         store: A client of the store that gets the copy.
         source: The key of the state to copy, as `list_durable` shows it.
@@ -63,14 +70,15 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
     Raises:
         NotFound: There is no state with the key `source`.
         InvalidArgument: The source is the target.
-        DurableActorError: The source has a lower version than the target, and the target's actor is running.
+        DurableActorError: The source has a lower version than the target, and the target's actor is running. Or a
+            message of another sender waits for the source or the target.
         StoreFull: The store has no space for the copy beside the target's present state.
         Conflict: Starts of the target's actor, deletions or other copies have interrupted every attempt.
     """
     origin = store if from_store is None else from_store
     if (origin.group, checked_key(source)) == (store.group, checked_key(target)):
         raise InvalidArgument(f"the state {source!r:.80} cannot replace itself: give another target, or another store")
-    manifest, stored = read_state(origin, source, with_records=True)
+    manifest, stored, messages = _read_source(origin, source)
     source_keys = ActorKeys(source)
     if source.startswith(UNNAMED) and origin.get(source_keys.head, None, consistency="linearizable") is None:
         raise NotFound(f"the state {source!r:.80} is being deleted, as its unnamed actor is dead: copy from a backup")
@@ -78,24 +86,54 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
         with contextlib.suppress(Conflict, VersionMismatch):
             copy = _Copy(store, target, manifest)
             copy.begin()  # a store's clock advances only with its writes, so this write precedes the next line
-            return copy.complete(_with_expiries(origin, source_keys, manifest, stored))
+            return copy.complete(_with_expiries(origin, source_keys, manifest, stored), messages)
     raise Conflict(
-        f"a start, a deletion or another copy has interrupted the copy to {target!r:.80} {ATTEMPTS} times, so nothing "
-        "was replaced: ray.kill the target's actor if it keeps restarting, and copy again",
+        f"a start, a deletion, a timer or another copy has interrupted the copy to {target!r:.80} {ATTEMPTS} times, so "
+        "nothing was replaced: ray.kill the target's actor if it keeps restarting or setting timers, and copy again",
         outcome="not_done",
     )
 
 
+def _read_source(store: Client, key: str) -> tuple[ActorManifest, Changes, Changes]:
+    """Returns the manifest, the keys as "generation/path", and the own messages by path, in commit order.
+
+    All are read at one write. Otherwise a timer's effect could be copied with the timer, or neither of the two."""
+    keys, attempts_left = ActorKeys(key), ATTEMPTS
+    while True:
+        try:
+            with store.watch(keys.mail) as watch:
+                manifest, stored, write_number = read_state(store, key, with_records=True)
+                mail = watch._state_at(write_number)
+        except HistoryGone:
+            if not (attempts_left := attempts_left - 1):
+                raise
+        else:
+            _require_only_own(key, mail)
+            return manifest, stored, {name.removeprefix(keys.own_mail): value for name, value in mail.items()}
+
+
+def _require_only_own(key: str, mail: Iterable[str]) -> None:
+    """Another sender's message belongs to two states. A copy would repeat it or lose it."""
+    others_mail = ActorKeys(key).others_mail
+    if any(name.startswith(others_mail) for name in mail):
+        raise DurableActorError(
+            f"a message of another sender waits for {key!r:.80}, so nothing was replaced: let the collection's hosts "
+            "deliver it, and copy again",
+            outcome="not_done",
+        )
+
+
 def _with_expiries(store: Client, keys: ActorKeys, manifest: ActorManifest, stored: Changes) -> Changes:
-    """Gives the results in `stored` their remaining time, and leaves out those that the source has dropped since."""
-    results = f"{manifest.records_generation}/{RESULTS}"
+    """Gives the records and results in `stored` their remaining time, and leaves out the results that the source has
+    dropped since. A record that has gone since is kept, because the copy's attributes hold the effect of its calls."""
+    records = f"{manifest.records_generation}/"
     left_ms: dict[str, int] = {}
-    while page := store._calls.wait(store._requests.expiries_page(keys.data + results, next(reversed(left_ms), None))):
+    while page := store._calls.wait(store._requests.expiries_page(keys.data + records, next(reversed(left_ms), None))):
         left_ms |= page
     kept: Changes = {}
     for path, value in stored.items():
-        is_result = path.startswith(results) and not path.startswith(f"{manifest.records_generation}/{LARGE_CALLS}")
-        if (ttl_ms := left_ms.get(keys.data + path) if is_result else 0) is not None:
+        is_result = path.startswith(records + RESULTS) and not path.startswith(records + LARGE_CALLS)
+        if (ttl_ms := left_ms.get(keys.data + path, None if is_result else 0)) is not None:
             kept[path] = Expiring(value, ttl_ms / 1000) if ttl_ms else value
     return kept
 
@@ -105,7 +143,8 @@ class _Copy:
 
     def __init__(self, store: Client, key: str, source: ActorManifest) -> None:
         """Checks that the target may be replaced, and changes nothing."""
-        self._store, self._keys, self._source = store, ActorKeys(key), source
+        self._store, self._key, self._keys, self._source = store, key, ActorKeys(key), source
+        _require_only_own(key, store.scan(self._keys.others_mail, limit=1, consistency="linearizable"))
         # The manifest comes first. Each start rewrites it, so while it is unchanged, the head names the same instance.
         manifest = store.get_versioned(self._keys.manifest, consistency="linearizable")
         head = store.get_versioned(self._keys.head, consistency="linearizable")
@@ -129,8 +168,8 @@ class _Copy:
         self._commit(self._marked_head() if self._stored is None else {})
         self._remove_unused()
 
-    def complete(self, stored: Changes) -> None:
-        """Steps 2 to 4. `stored`: the source's keys, each as "generation/path"."""
+    def complete(self, stored: Changes, messages: Changes) -> None:
+        """Steps 2 to 4, with the results of `_read_source`."""
         source, fields, records = self._source, new_generation(), new_generation()
         prefixes = {source.fields_generation: fields, source.records_generation: records}
         parts = ((*name.partition("/"), value) for name, value in stored.items())
@@ -141,12 +180,30 @@ class _Copy:
         try:
             for step in in_steps(values):
                 self._add(step)
-            self._commit({self._keys.manifest: new.encode(), **self._marked_head()})
-        except StoreFull:
-            self._clean_up()
+            self._switch(new, messages)
+        except OperationError as failure:
+            if failure.outcome != "unknown" and not isinstance(failure, OUTAGES):
+                self._clean_up()
             raise
         self._stored = new
         self._clean_up()
+
+    def _switch(self, manifest: ActorManifest, messages: Changes) -> None:
+        """Step 3. The target's actor may be setting timers, so the commit requires that its messages are unchanged."""
+        keys = self._keys
+        changes = {keys.guard: True, keys.manifest: manifest.encode(), keys.head: MISSING} | self._marked_head()
+        changes |= {keys.own_mail + path: value for path, value in messages.items()}
+        for attempts_left in reversed(range(SWITCH_ATTEMPTS)):
+            try:
+                with self._store.transaction() as transaction:
+                    _require_only_own(self._key, present := transaction.scan(keys.mail))
+                    removals = {name: MISSING for name in present if name not in changes}
+                    add_changes(transaction, changes | removals, if_versions=self._versions)
+                break
+            except Conflict:
+                if not attempts_left:
+                    raise
+        self._note_versions(transaction.versions)
 
     def _marked_head(self) -> Changes:
         """The head still names the actor's instance, which has not lost. But the value is one that no instance writes,
@@ -181,6 +238,7 @@ class _Copy:
         conditions = [version_of(key) == version for key, version in self._versions.items()]
         if not (committed := self._store.commit(compare=conditions, then={self._keys.guard: True, **changes})).held:
             raise Conflict("the target has changed during the copy: copy again")
-        self._versions |= {
-            key: x for key, x in committed.versions.items() if key in (*self._versions, self._keys.guard)
-        }
+        self._note_versions(committed.versions)
+
+    def _note_versions(self, written: Mapping[str, int]) -> None:
+        self._versions |= {key: x for key, x in written.items() if key in (*self._versions, self._keys.guard)}

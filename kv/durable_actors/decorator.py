@@ -1,8 +1,8 @@
 """The public API for writing a durable actor: a Ray actor whose attributes survive a restart.
 
 `durable` makes a class save its attributes in a store. `once`, `stale`, `exclusive` and `resumable` mark its methods,
-and `atomic` and `enqueue` are used inside them. calls/wrappers.py turns the methods into calls that commit their
-changes.
+and `atomic`, `enqueue`, `send` and `cancel_timer` are used inside them. calls/wrappers.py turns the methods into calls
+that commit their changes.
 """
 
 from __future__ import annotations
@@ -16,15 +16,16 @@ from raft_actors.errors import ConfigError
 from raft_actors.kv import cpython
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors import probing
-from raft_actors.kv.durable_actors.calls import nested
+from raft_actors.kv.durable_actors.calls import nested, sending
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.calls.methods import MARKS, is_generator, target_of
 from raft_actors.kv.durable_actors.calls.wrappers import make_durable
-from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.commit.live import LiveObject, live_object_of
 from raft_actors.kv.durable_actors.commit.owner import OutgoingItem
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.hosts.ray_host import is_actor_factory
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending, is_on_event_loop
 from raft_actors.kv.durable_actors.settings import ActorConsistency, DurableSettings, Migration, checked_names
 from raft_actors.kv.errors import Conflict, UseAio
@@ -121,7 +122,7 @@ def durable(
             the members run at nearly the same rate; see `kv.connect`. Calls that change something are not affected.
         write_behind_s: If given, a call answers at once, and is committed about this many seconds later. **A crash then
             loses the latest answered calls**, while Ray retries the later ones. A caller that must be sure uses
-            `committed`. Calls that use `once` or `enqueue` still wait for their commit.
+            `committed`. Calls that use `once`, `enqueue` or `send` still wait for their commit.
         keep_calls: The number of recent calls that are remembered, so that a retry does not run them again. This covers
             calls that changed something, and calls of `once` methods.
         keep_large_calls: The number of such calls with a result above 50 KiB that are remembered in addition, at 8
@@ -318,7 +319,70 @@ def enqueue(
         DurableActorError: `actor` is not a durable object.
     """
     live = run(_live_object(actor, Blocking()))
-    run(nested.enqueue(live, OutgoingItem(queue, live.current.encode_item(item), key, delay_s)))
+    run(nested.enqueue(live, OutgoingItem(queue, live.current.encode_item(item), key, delay_s), "kv.enqueue"))
+
+
+def send(method: object, /, *args: Any, delay_s: float = 0, timer: str | None = None, **kwargs: Any) -> None:
+    """Sends a message: a later call of a method, which is committed with the running code's changes.
+
+    The message takes effect exactly once, also after a crash, so it serves as a durable timer and as a safe call of an
+    entity. The target's due messages run in the order of their commits, and each runs alone, like an `exclusive`
+    method. The result is dropped. If the method raises without having changed anything, it runs again after 1 s,
+    doubling up to an hour, and later messages overtake it.
+
+    This function returns at once and is not awaited. What `__init__` sends is sent only at the start that creates the
+    state. A thread of the actor sends to an entity from inside `with kv.atomic(self):`.
+
+    Args:
+        method: A method of `self`, or of an entity in the same store. It is neither a generator nor `resumable`.
+        *args: The method's arguments. They are copied now, and cannot hold an `ObjectRef`.
+        delay_s: Seconds from now until the message is due, by the time of day.
+        timer: A name for a message to `self`, of at most 200 bytes. The message replaces a waiting one of that name.
+        **kwargs: The method's keyword arguments.
+
+    Raises:
+        DurableActorError: The running code is not part of a durable object.
+        InvalidArgument: The method cannot be a target, or `delay_s` or `timer` is invalid.
+        TypeMismatch: An argument cannot be saved.
+        SizeLimitExceeded: The arguments are larger than one value of the store may be.
+
+    Example:
+        def say(self, text):
+            self.history.append(text)
+            kv.send(self.remind, delay_s=600, timer="idle")
+    """
+    live = _sender("kv.send", getattr(method, "__self__", None))
+    run(nested.enqueue(live, sending.new_message(live, method, (args, kwargs), delay_s, timer), "kv.send"))
+
+
+def cancel_timer(name: str) -> None:
+    """Removes the waiting message that the running durable object has sent with `timer=name`, if there is one.
+
+    The removal is committed with the running code's changes. The message does not run afterwards, even if it is already
+    due. A thread of the actor calls this function inside `with kv.atomic(self):`.
+
+    Args:
+        name: The timer's name.
+
+    Raises:
+        DurableActorError: The running code is not part of a durable object.
+        InvalidArgument: The name is not a str of 1 to 200 bytes.
+    """
+    live = _sender("kv.cancel_timer")
+    run(nested.enqueue(live, sending.cancellation(live, name), "kv.cancel_timer"))
+
+
+def _sender(function: str, owner: object = None) -> LiveObject:
+    """Returns the object whose code is running. A thread does not know that, but may have named a method of `owner`."""
+    live = live_object_of(running_object()) or live_object_of(owner)
+    if live is None:
+        if probing.probe is not None:
+            probing.probe.note_needs_decorator()
+        raise DurableActorError(
+            f"{function} is committed with a durable object's changes, and no such object is running: call it in a "
+            "method of a class with @kv.durable, or in a thread inside `with kv.atomic(self):`"
+        )
+    return live
 
 
 async def _live_object(actor: object, waiter: CallWaiter) -> LiveObject:

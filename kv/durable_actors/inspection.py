@@ -10,9 +10,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterator
 from itertools import chain, islice
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raft_actors.errors import NotFound
 from raft_actors.kv import discovery
@@ -24,7 +23,6 @@ from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
 from raft_actors.kv.durable_actors.state.unpickling import readable_attributes
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.protocol.conditions import MISSING, version_of
-from raft_actors.kv.protocol.encoded import Encoded, Versioned
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
@@ -56,23 +54,32 @@ def read_with_sizes(store: Client, key: str) -> tuple[dict[str, Any], dict[str, 
 
 def _read(store: Client, key: str) -> tuple[dict[str, Any], ObjectSnapshots, dict[str, Any]]:
     """Returns the attributes, the snapshot that has loaded them, and its stored keys by path."""
-    (manifest, stored), allow_pickle = read_state(store, key), store._requests.allow_pickle
+    (manifest, stored, _), allow_pickle = read_state(store, key), store._requests.allow_pickle
     snapshots = ObjectSnapshots(manifest.class_name, StateCodec(None, allow_pickle=allow_pickle, timeout_s=0), stored)
     return readable_attributes(snapshots, allow_pickle=allow_pickle), snapshots, stored
 
 
-def read_state(store: Client, key: str, *, with_records: bool = False) -> tuple[ActorManifest, dict[str, Any]]:
-    """Returns the manifest, and the result of `read_generation` that belongs to it. Raises `NotFound`."""
+class StateAtWrite(NamedTuple):
+    """A state's keys, as they were at one moment."""
+
+    manifest: ActorManifest
+    stored: dict[str, Any]
+    write_number: int
+    """The number of the store's last write at that moment."""
+
+
+def read_state(store: Client, key: str, *, with_records: bool = False) -> StateAtWrite:
+    """Repeats `read_generation` until its result belongs to the manifest. Raises `NotFound`."""
     keys = ActorKeys(checked_key(key))
     while (manifest := _read_manifest(store, keys)) is not None:
-        if (stored := read_generation(store, keys, manifest, with_records=with_records)) is not None:
-            return manifest, stored
+        if (state := read_generation(store, keys, manifest, with_records=with_records)) is not None:
+            return state
     raise NotFound(f"the store has no durable actor {key!r:.80}: `raft-kv actors` and kv.list_durable show the keys")
 
 
 def read_generation(
     store: Client, keys: ActorKeys, manifest: ActorManifest, *, with_records: bool = False
-) -> dict[str, Any] | None:
+) -> StateAtWrite | None:
     """Returns the attributes' generation by path, all from one moment, even while an instance writes. Returns None if
     the manifest has changed meanwhile. `with_records`: returns all generations, by "generation/path"."""
     prefix, stored = keys.data if with_records else keys.prefix(manifest.fields_generation), {}
@@ -80,22 +87,13 @@ def read_generation(
         while not watch.synced:
             change = next(watch)
             stored[change.key] = change.value
+        write_number = watch._tracker.until
     if _read_manifest(store, keys) != manifest:
         return None
     for step in StagingArea(keys, manifest.fields_generation).remaining_steps(stored):
         apply_changes(stored, step)
-    return {key.removeprefix(prefix): value for key, value in stored.items() if key.startswith(prefix)}
-
-
-def scan_versioned(store: Client, prefix: str, at: int | None = None) -> Iterator[tuple[str, Versioned[Encoded]]]:
-    """Yields the keys under a prefix with their versions. `at`: as they were after the write with this number, which
-    may raise `HistoryGone`."""
-    last, has_more = None, True
-    while has_more:
-        request = store._requests.read_at(at, store._requests.page(prefix, last, KEYS_AT_ONCE), ())
-        page = store._calls.wait(request).found
-        yield from page.items.items()
-        last, has_more = next(reversed(page.items), None), page.more
+    by_path = {key.removeprefix(prefix): value for key, value in stored.items() if key.startswith(prefix)}
+    return StateAtWrite(manifest, by_path, write_number)
 
 
 def _read_manifest(store: Client, keys: ActorKeys) -> ActorManifest | None:

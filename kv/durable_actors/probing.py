@@ -22,7 +22,7 @@ class CrashProbe(Protocol):
         """May kill the process. No caller has yet learned of the commit."""
 
     def note_needs_decorator(self) -> None:
-        """An ordinary object has used `kv.atomic` or `kv.enqueue`."""
+        """An ordinary object has used `kv.atomic`, `kv.enqueue` or `kv.send`."""
 
 
 probe: CrashProbe | None = None

@@ -105,6 +105,8 @@ class Method:
     is_generator: bool = False
     names_atomic: bool = False
     """Whether the method's own code uses the name `atomic`. Only warnings depend on this."""
+    is_delivery: bool = False
+    """Whether this stands for the delivery of a message, which has no caller and no call id."""
 
     @property
     def runs_alone(self) -> bool:

@@ -163,6 +163,17 @@ class Watch(_Watch):
             raise StopIteration
         return self._take()
 
+    def _state_at(self, write_number: int) -> dict[str, Any]:
+        """Returns the keys and encoded values as they were after a write, in version order. The watch must have begun
+        before that write, must not have been read, and is used up. Raises `HistoryGone` after a gap."""
+        state: dict[str, Any] = {}
+        for change in (*self._ready, *self._calls.run(self._tracker.until_now())):
+            if change.version <= write_number:
+                state.pop(change.key, None)
+                if change.kind == "put":
+                    state[change.key] = change.value
+        return state
+
     def __enter__(self) -> Self:
         return self
 
@@ -307,7 +318,7 @@ class _ChangeTracker:
         """Whether a gap requires reading the state again. It stays set if that read is interrupted."""
         self._has_gap = False
         """Whether there was a gap, and no change has been reported since."""
-        self._until = inbox.position or 0
+        self.until = inbox.position or 0
         """Every change up to this number has been reported."""
 
     async def begin(self) -> list[Change]:
@@ -323,18 +334,24 @@ class _ChangeTracker:
         self._subscription.begin()
         return await (self._catch_up() if self._needs_state else self._receive())
 
+    async def until_now(self) -> list[Change]:
+        """Returns all changes up to the present, with encoded values. Raises `HistoryGone` after a gap."""
+        if (fresh := await self._subscription.until_fresh()) is None:
+            raise HistoryGone("the store has changed too fast to be read at one moment: try again under less load")
+        return [change for news in fresh for row in news.changes if (change := self._record(*row)) is not None]
+
     async def _receive(self) -> list[Change]:
         if (item := await self._subscription.receive()) is None:
             self._needs_state = self._has_gap = True
             return await self._catch_up()
-        self._until = max(self._until, item.news.until)
+        self.until = max(self.until, item.news.until)
         return [change for row in item.news.changes if (change := self._record(*row)) is not None]
 
     async def _catch_up(self) -> list[Change]:
         """Reads the state, and returns how it differs from what was reported."""
         if self.is_resumed:
             raise HistoryGone(
-                f"the watch cannot resume, because no member has the changes after version {self._until}: watch again "
+                f"the watch cannot resume, because no member has the changes after version {self.until}: watch again "
                 "without since=, and replace your cached state with the keys that the new watch yields first"
             )
         while (state := await self._read_state()) is None:
@@ -400,7 +417,7 @@ class _ChangeTracker:
         If it came after a put at 120, a reader that resumed from 120 might never learn of the deletion.
         """
         reported, self._reported = self._reported, {key: found.version for key, found in state.items()}
-        reported_until, self._until = self._until, until
+        reported_until, self.until = self.until, until
         changes = []
         for key in reported.keys() | state.keys():
             found, before = state.get(key), reported.get(key, 0)

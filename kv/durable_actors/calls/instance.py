@@ -26,16 +26,19 @@ from types import AsyncGeneratorType, GeneratorType
 from typing import Any, Final
 
 from raft_actors.kv.calls import discard_coroutine
+from raft_actors.kv.durable_actors.calls.delivery import Delivery
 from raft_actors.kv.durable_actors.calls.generators import emit
 from raft_actors.kv.durable_actors.calls.hints import ConcurrencyHint
 from raft_actors.kv.durable_actors.calls.lifecycle import NO_STORE, ObjectLifecycle
+from raft_actors.kv.durable_actors.calls.own_mail import OwnMail
 from raft_actors.kv.durable_actors.calls.progress import ObjectDiscarded
 from raft_actors.kv.durable_actors.calls.streams import StreamBody
 from raft_actors.kv.durable_actors.commit.committer import ANSWER_NOW, StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.shared import SharingObject
 from raft_actors.kv.durable_actors.hosts.host import Host
-from raft_actors.kv.durable_actors.layout import RecordedEnding
+from raft_actors.kv.durable_actors.layout import ENTITIES, RecordedEnding
+from raft_actors.kv.durable_actors.mail.schedule import DueMessage
 from raft_actors.kv.durable_actors.monitoring.measuring import CallEvents
 from raft_actors.kv.durable_actors.scheduling.actor_call import (
     ENDINGS,
@@ -65,6 +68,7 @@ class DurableInstance(ObjectLifecycle):
         self._concurrency_hint = ConcurrencyHint(self._class_name)
         self._sharing = SharingPolicy()
         self.has_own_process: Final = host.has_own_process
+        self._own_mail = OwnMail(self.deliver, is_on_ray=host.has_own_process)
         self._open_calls: dict[str, Latch] = {}
         """By id, the open calls that may release the mutex before their end. Each latch opens when its call has
         ended."""
@@ -103,7 +107,8 @@ class DurableInstance(ObjectLifecycle):
             call = ActorCall(name, *identify(method, *arguments), method, None, measured)
             measured.identified(call.id, is_once=True)
             return await self._call(waiter, method, call, arguments)
-        call = ActorCall(name, self._host.call_id(method.name), None, method, items, measured)
+        call_id = None if method.is_delivery else self._host.call_id(method.name)
+        call = ActorCall(name, call_id, None, method, items, measured)
         measured.identified(call.id, is_once=False)
         # A call without an id has no repeats. If a call keeps the mutex to its end, the mutex makes a repeat wait.
         if call.id is None or (method.runs_alone and not method.may_commit_midway):
@@ -137,6 +142,22 @@ class DurableInstance(ObjectLifecycle):
                 if (reply := await emit(self._host.failed_item(method.name, ending.failure))).failure is not None:
                     return reply
         return ending
+
+    async def deliver(self, waiter: CallWaiter, message: DueMessage) -> None:
+        """Applies a message, unless it is no longer waiting (delivery.py). Raises `MessageFailed` if the message is at
+        fault, and otherwise what any call can raise."""
+        delivery = Delivery(message, is_async=self._is_async)
+        try:
+            ending = await self.call(waiter, delivery.method, (), {})
+        except Exception:
+            delivery.raise_if_at_fault()
+            raise
+        ending.unwrap()
+
+    def _adopt(self, live: LiveObject) -> None:
+        super()._adopt(live)
+        if not live.current.key.startswith(ENTITIES):  # an entity's host delivers its messages
+            self._own_mail.follow(live)
 
     @contextlib.contextmanager
     def counting_deaths(self, name: str, *, is_stream: bool) -> Iterator[None]:
@@ -254,9 +275,9 @@ class DurableInstance(ObjectLifecycle):
                         # state, because a restore may have undone the record.
                         call.measured.replayed()
                         return replay(recorded, live.codec, call.name, call.arguments), live.checkpoint(call)
-                # If write-behind has lost answered calls, the next new call raises `ChangesLost`. A method without a
-                # name does not: it is our own commit after `__ray_call__` (ray_methods.py).
-                if self._crashes.loss is not None and recorded is None and method.name:
+                # If write-behind has lost answered calls, the next new call raises `ChangesLost`. No caller would get
+                # that error from a delivery, or from our own commit after `__ray_call__`, whose method has no name.
+                if self._crashes.loss is not None and recorded is None and method.name and not method.is_delivery:
                     self._crashes.raise_loss(f"this call of {call.name}", is_in_doubt=call.earlier_runs.may_have_part)
                 _require_runnable(call, arguments)
                 assert arguments is not None
@@ -269,7 +290,8 @@ class DurableInstance(ObjectLifecycle):
                 took_s = time.monotonic() - began_s
                 # Even a call without changes needs a record, if it replaces an earlier one or is a `once` call.
                 is_recorded = recorded is not None or (method.once_by is not None and ending.failure is None)
-                checkpoint = live.end_call(call, ending, is_recorded=is_recorded, is_stale=method.is_stale)
+                is_stale = method.is_stale and not call.needs_commit
+                checkpoint = live.end_call(call, ending, is_recorded=is_recorded, is_stale=is_stale)
                 if live.is_costly_to_pickle:
                     self._sharing.note_call(method, took_s, ending, writes=call.has_changed or bool(checkpoint.shared))
                 return ending, checkpoint

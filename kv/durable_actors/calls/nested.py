@@ -1,4 +1,4 @@
-"""Runs what a durable actor's own code invokes: its other methods, `kv.atomic` blocks and `kv.enqueue`.
+"""Runs what a durable actor's own code invokes: its other methods, `kv.atomic` blocks, `kv.enqueue` and `kv.send`.
 
 For example, `transfer` invokes `self.withdraw(5)`. That is no new call and has no commit of its own: the changes are
 committed with those of `transfer`. The decorators of `withdraw` still apply. With `@kv.exclusive` it keeps the actor's
@@ -20,7 +20,7 @@ from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls.progress import commit_block
 from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.commit.owner import OutgoingItem
+from raft_actors.kv.durable_actors.commit.owner import Outgoing
 from raft_actors.kv.durable_actors.monitoring.measuring import COMMIT
 from raft_actors.kv.durable_actors.scheduling.actor_call import ENDINGS, ActorCall, BodyEnding, replay, undone
 from raft_actors.kv.durable_actors.scheduling.arguments import identify
@@ -99,7 +99,7 @@ async def _run_once(
         if (recorded := live.find(call_id)[0]) is not None:
             live.require_commit()  # the first run may not be committed yet
             return replay(recorded, live.codec, method.name, arguments)
-        _has_changed(live)  # takes a snapshot, so that the next one shows only this method's changes
+        has_changed(live)  # takes a snapshot, so that the next one shows only this method's changes
         scope, unsent = live.scheduler.scope, live.unsent
         count_before = len(unsent.items) + len(unsent.endings)
         live.running_once[call_id] = ended = asyncio.Event()
@@ -111,12 +111,12 @@ async def _run_once(
             ended.set()
         # A method that has raised gets no record, and so may run again, unless it has changed, enqueued or recorded
         # something.
-        if ending.failure is None or _has_changed(live) or len(unsent.items) + len(unsent.endings) > count_before:
+        if ending.failure is None or has_changed(live) or len(unsent.items) + len(unsent.endings) > count_before:
             live.record(call_id, ending.record(live.codec, arguments))
         return ending
 
 
-def _has_changed(live: LiveObject) -> bool:
+def has_changed(live: LiveObject) -> bool:
     """Takes a snapshot, and returns whether the state has changed. Nothing is committed before the hold ends.
 
     In the middle of a method, an attribute may hold what cannot be saved. The result is then True, the safe answer."""
@@ -126,8 +126,9 @@ def _has_changed(live: LiveObject) -> bool:
         return True
 
 
-async def enqueue(live: LiveObject, item: OutgoingItem) -> None:
-    with await _begin_hold(live, Blocking(), "kv.enqueue"):
+async def enqueue(live: LiveObject, item: Outgoing, name: str) -> None:
+    """`name`: the public function that the code has called."""
+    with await _begin_hold(live, Blocking(), name):
         live.enqueue(item)
 
 

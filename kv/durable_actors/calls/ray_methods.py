@@ -7,9 +7,10 @@ Ray reaches an actor's code in two ways, which need different forms of one metho
 - A compiled graph, a function of `__ray_call__`, `len` and `repr` look the method up on the object, the *facade*
   (wrappers.py), and need the result at once. So the facade has a class of its own, with the forms that the user wrote.
 
-Three methods are added or wrapped, although the user may not have written them:
+Four methods are added or wrapped, although the user may not have written them:
 
 - `__kv_committed__` answers the entry and the exit of a caller's `kv.committed` block.
+- `__kv_deliver__` applies a message that the actor has sent to itself (own_mail.py).
 - `__ray_call__`, with which Ray runs any function on the actor, commits what the function has changed.
 - `__ray_shutdown__` commits the calls that write-behind has already answered, and then runs the user's own hook.
 
@@ -22,7 +23,7 @@ import asyncio
 import contextlib
 import functools
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextvars import copy_context
 from types import MethodType
 from typing import Any, Final
@@ -30,7 +31,9 @@ from typing import Any, Final
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls import methods
 from raft_actors.kv.durable_actors.calls.methods import INSTANCES, IS_INSPECTING, WRAPPED, method_of, within, wrap
+from raft_actors.kv.durable_actors.calls.own_mail import DELIVER
 from raft_actors.kv.durable_actors.hosts.ray_host import HANDLE_ATTRIBUTES
+from raft_actors.kv.durable_actors.mail.schedule import DueMessage
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending, submit_once
 from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.network import ray_internals
@@ -51,12 +54,6 @@ def reachable_members(cls: type) -> dict[str, Any]:
 def adapt(cls: Any, *, is_async: bool) -> None:
     """Gives Ray's subclass its entries, and makes it create objects of the facade's class."""
 
-    def confirm_sync(self: Any, object_id: str | None) -> str | None:
-        return run(confirm(self, Blocking(), object_id))
-
-    async def confirm_async(self: Any, object_id: str | None) -> str | None:
-        return await confirm(self, Suspending(), object_id)
-
     def new(wanted: type, /, *args: Any, **kwargs: Any) -> Any:
         create, wanted = cls.__base__.__new__, facade_class(cls) if wanted is cls else wanted
         return create(wanted) if create is object.__new__ else create(wanted, *args, **kwargs)
@@ -67,11 +64,24 @@ def adapt(cls: Any, *, is_async: bool) -> None:
             setattr(cls, name, wrap(getattr(member, WRAPPED, None) or method_of(name, member), is_async=is_async))
         elif isinstance(member, staticmethod | classmethod) and inspect.isfunction(function := member.__func__):
             setattr(cls, name, type(member)(_counted(name, function)))
-    method = confirm_async if is_async else confirm_sync
-    method.__name__ = CONFIRM
-    setattr(cls, CONFIRM, method)
+    setattr(cls, CONFIRM, _added_entry(CONFIRM, confirm, is_async=is_async))
+    setattr(cls, DELIVER, _added_entry(DELIVER, deliver, is_async=is_async))
     ray_internals.wrap_function_calls(cls, lambda each: _counted(each.__name__, _committing(each, is_async=is_async)))
     cls.__new__ = staticmethod(new)
+
+
+def _added_entry(
+    name: str, serve: Callable[[object, CallWaiter, Any], Coroutine[Any, Any, Any]], *, is_async: bool
+) -> Callable[..., Any]:
+    def call(self: Any, argument: Any) -> Any:
+        return run(serve(self, Blocking(), argument))
+
+    async def call_async(self: Any, argument: Any) -> Any:
+        return await serve(self, Suspending(), argument)
+
+    entry = call_async if is_async else call
+    entry.__name__ = name
+    return entry
 
 
 @functools.lru_cache(256)
@@ -128,6 +138,10 @@ async def confirm(facade: object, waiter: CallWaiter, object_id: str | None) -> 
     not durable, as in the run of a crash test that uses the plain class."""
     instance = INSTANCES.get(id(facade))
     return None if instance is None else await instance.confirm(waiter, object_id)
+
+
+async def deliver(facade: object, waiter: CallWaiter, message: DueMessage) -> None:
+    await INSTANCES[id(facade)].deliver(waiter, message)
 
 
 def before_exit(facade: object) -> None:

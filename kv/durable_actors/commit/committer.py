@@ -29,7 +29,7 @@ from typing import Final
 
 from raft_actors.errors import OperationError, UnknownStore
 from raft_actors.kv.durable_actors.advice import log_error
-from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, OutgoingItem
+from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, MailChange, Outgoing
 from raft_actors.kv.durable_actors.commit.remembered_calls import RecordsUpdate, RememberedCalls
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atomically
 from raft_actors.kv.durable_actors.layout import ActorManifest, Changes, RecordedEnding
@@ -56,8 +56,8 @@ class StateCheckpoint:
     """The changed keys of the attributes, by path (layout.py)."""
     growth_bytes: int = 0
     """How much larger the changes make the attributes; negative for smaller."""
-    items: list[OutgoingItem] = field(default_factory=list)
-    """The items from `kv.enqueue`."""
+    items: list[Outgoing] = field(default_factory=list)
+    """The items from `kv.enqueue`, and the messages that are sent, cancelled or applied."""
     endings: dict[str, RecordedEnding] = field(default_factory=dict)
     """The endings to record, by the call's id."""
     authors: set[ActorCall] = field(default_factory=set)
@@ -88,6 +88,9 @@ class StateCheckpoint:
         """Whether nothing is lost if this checkpoint is not committed: it writes nothing, and write-behind has answered
         none of its calls."""
         return not self.writes and self.answered_s is None
+
+    def changes_mail(self, key: str) -> bool:
+        return any(isinstance(item, MailChange) and item.key == key for item in self.items)
 
     def blame(self, failure: Exception) -> None:
         """Gives the error to the calls that have caused it. If only background work has, the waiting call gets it.
@@ -188,6 +191,11 @@ class Committer:
                 return queued, False
             found = self._remembered.find(call_id)
             return found, found is not None
+
+    def changes_mail(self, key: str) -> bool:
+        """Whether a checkpoint in the queue stores or removes the message with this key."""
+        with self._lock:
+            return any(checkpoint.changes_mail(key) for checkpoint in self._queue)
 
     def admit_answer(self, age_s_max: float) -> bool:
         """For write-behind: returns whether a call may answer before its commit, and if so counts the call as part of
@@ -404,7 +412,7 @@ class Committer:
         # Calls that do not grow the state must succeed in a full store, although their commit may take space: for the
         # ids, a diff or staged values. So try again without the results, and let such a commit use the overdraft.
         except StoreFull:
-            growth_bytes = sum(each.growth_bytes for each in checkpoints) + sum(len(x.value.data) for x in items)
+            growth_bytes = sum(each.growth_bytes for each in checkpoints) + sum(x.size_bytes for x in items)
             if growth_bytes > 0 and not endings:
                 raise
             update = self._remembered.prepare_for_full_store(endings, time.monotonic())

@@ -26,13 +26,13 @@ import contextlib
 import threading
 import time
 import weakref
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from functools import cached_property
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.commit.committer import Committer, StateCheckpoint
-from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, OutgoingItem
+from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, MailChange, Outgoing
 from raft_actors.kv.durable_actors.layout import ATTRIBUTES, Changes, RecordedEnding
 from raft_actors.kv.durable_actors.monitoring.measuring import SnapshotCost, warn_of_lost_measurement
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
@@ -47,6 +47,7 @@ from raft_actors.kv.durable_actors.state.kinds import TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.primitives import PrimitiveReducer, is_held
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
+from raft_actors.kv.protocol.conditions import MISSING
 
 AUTOSAVE_S: Final = 1.0
 """Seconds after which the changes of background work are committed, if no call has ended before."""
@@ -97,6 +98,8 @@ class LiveObject:
         """The calls whose bodies have begun and not ended."""
         self.running_once: Final[dict[str, asyncio.Event]] = {}
         """The nested async `once` methods that are running, by id."""
+        self.on_own_mail: Callable[[], None] = lambda: None
+        """Called when the object sends a message to itself."""
         self._settings = settings
         self._deferred_changes: Changes = {}
         """Changes that the start could not write into a full store (see `open`). They join the next real change."""
@@ -366,8 +369,8 @@ class LiveObject:
             )
 
     def _note_own_change(self) -> None:
-        """Notes a change by the running code that no snapshot shows: a queue item, or a nested `once` method's
-        record."""
+        """Notes a change by the running code that no snapshot shows: a queue item, a message, or a nested `once`
+        method's record."""
         for call in self.require_commit():
             self._note_change(call)
 
@@ -383,7 +386,8 @@ class LiveObject:
             "a thread of %s has changed a saved attribute outside any call, so a snapshot may catch half of such a "
             "change: make the change inside `with kv.atomic(self):`. That block waits for any running sync method, so "
             "a method that waits for the thread must be `async def`, and wait in asyncio.to_thread. A crash loses the "
-            "thread's local variables, so keep any item that it has taken in an attribute",
+            "thread's local variables, so keep any item that it has taken in an attribute. For delayed or periodic "
+            "work, kv.send(self.method, delay_s=...) needs no thread",
             type(self.actor).__name__,
         )
 
@@ -400,9 +404,20 @@ class LiveObject:
         self._note_own_change()
         self.unsent.endings[call_id] = ending
 
-    def enqueue(self, item: OutgoingItem) -> None:
+    def enqueue(self, item: Outgoing) -> None:
         self._note_own_change()
         self.unsent.items.append(item)
+        if (
+            isinstance(item, MailChange)
+            and item.value is not MISSING
+            and item.key.startswith(self.current.keys.own_mail)
+        ):
+            self.current.has_own_mail = True
+            self.on_own_mail()
+
+    def is_changing_mail(self, key: str) -> bool:
+        """Whether a change that is not committed yet stores or removes the message with this key."""
+        return self.unsent.changes_mail(key) or self.committer.changes_mail(key)
 
     def end_call(self, call: ActorCall, ending: BodyEnding, *, is_recorded: bool, is_stale: bool) -> StateCheckpoint:
         """Takes the call's last snapshot, records its result or exception (`ending`), and queues a checkpoint. Returns

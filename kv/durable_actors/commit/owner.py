@@ -34,7 +34,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeAlias
 
 from raft_actors.client.operation_rows import LAST_OP_ID
 from raft_actors.errors import (
@@ -84,6 +84,24 @@ class OutgoingItem(NamedTuple):
     key: str | None
     delay_s: float
 
+    @property
+    def size_bytes(self) -> int:
+        return len(self.value.data)
+
+
+class MailChange(NamedTuple):
+    """A message of `kv.send` that is stored or removed with a commit."""
+
+    key: str
+    value: Any
+    """`MISSING` removes the message."""
+    size_bytes: int
+    """By how much the change grows the store, as far as that is known; negative if it frees space."""
+
+
+Outgoing: TypeAlias = OutgoingItem | MailChange
+"""What a commit writes outside the actor's own state. It is never staged: it joins the commit that takes effect."""
+
 
 class Expiring(NamedTuple):
     """A value that the store removes after `ttl_s` seconds."""
@@ -92,14 +110,15 @@ class Expiring(NamedTuple):
     ttl_s: float
 
 
-def add_changes(transaction: Transaction, changes: Mapping[str, Any]) -> None:
+def add_changes(transaction: Transaction, changes: Mapping[str, Any], if_versions: Mapping[str, int] = NOTHING) -> None:
+    """`if_versions`: the versions that some of the changed keys must have."""
     for key, value in changes.items():
         if value is MISSING:
-            transaction.delete(key)
+            transaction.delete(key, if_version=if_versions.get(key))
         elif type(value) is Expiring:
-            transaction.put(key, value.value, ttl_s=value.ttl_s)
+            transaction.put(key, value.value, ttl_s=value.ttl_s, if_version=if_versions.get(key))
         else:
-            transaction.put(key, value)
+            transaction.put(key, value, if_version=if_versions.get(key))
 
 
 class OutageWait:
@@ -147,6 +166,8 @@ class CurrentInstance:
         self.has_unsaved_answers: Callable[[], object] = bool
         """Returns a true value if giving up in an outage would lose calls that write-behind has answered. The default,
         `bool`, returns False."""
+        self.has_own_mail = False
+        """Whether this instance has ever loaded or sent a message of the actor to itself."""
         self._first_attempt_version = 0
         """Stands in for `began` if this instance has tried to take the head, and failed (`note_attempt`). 0: no such
         failure."""
@@ -315,14 +336,15 @@ class CurrentInstance:
         return outage
 
     def write(
-        self, changes: Mapping[str, Any], items: Sequence[OutgoingItem] = (), *, may_overdraw: bool = False
+        self, changes: Mapping[str, Any], outgoing: Sequence[Outgoing] = (), *, may_overdraw: bool = False
     ) -> None:
-        """Commits the changes and the queue items, provided that the head is still this instance's last write.
+        """Commits the changes, queue items and messages, provided that the head is still this instance's last write.
         `may_overdraw`: whether the commit may exceed the store's quota by the overdraft.
 
         Once the commit may have been sent, this method waits through any outage to learn the outcome. Raises
         `HeadChanged`, or an `OperationError` after which the commit is known not to be applied."""
-        outage = None
+        items = [each for each in outgoing if isinstance(each, OutgoingItem)]
+        changes, outage = {**changes, **_mail_by_key(outgoing)}, None
         while True:
             head = self._next_head()
             try:
@@ -385,6 +407,16 @@ class CurrentInstance:
             raise HeadChanged(is_in_doubt=True)
         self._last_applied = found
         return bool(found.value == sent)
+
+
+def _mail_by_key(outgoing: Sequence[Outgoing]) -> dict[str, Any]:
+    """Returns the last change of each message. Their order gives the keys the versions that order the deliveries."""
+    mail: dict[str, Any] = {}
+    for each in outgoing:
+        if isinstance(each, MailChange):
+            mail.pop(each.key, None)
+            mail[each.key] = each.value
+    return mail
 
 
 def _version(found: Versioned[Any] | None) -> int:

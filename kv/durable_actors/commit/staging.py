@@ -3,7 +3,7 @@
 `write_atomically` first tries a single commit. A change that does not fit, such as a new model of 100 MB, is *staged*:
 
 1. The new values are written under a staging prefix, in steps. So are lists of the keys to remove.
-2. One commit writes a marker, with the queue items. From here on the change has taken effect.
+2. One commit writes a marker, with the queue items and messages. From here on the change has taken effect.
 3. Each value moves to its place, the listed keys are removed, and the marker is removed last. None of this grows the
    store, so a full store cannot reject it.
 
@@ -30,7 +30,7 @@ from raft_actors.kv.durable_actors.commit.owner import (
     Expiring,
     HeadChanged,
     OutageWait,
-    OutgoingItem,
+    Outgoing,
 )
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, Changes
 from raft_actors.kv.errors import BATCH_TOO_LARGE, SizeLimitExceeded
@@ -111,9 +111,9 @@ def _size_bytes(value: Any) -> int:
 
 
 def write_atomically(
-    current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[OutgoingItem], *, may_overdraw: bool
+    current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[Outgoing], *, may_overdraw: bool
 ) -> None:
-    """Commits changes of any size and the queue items, all or nothing, provided that this process still owns the state.
+    """Commits changes of any size and the `items`, all or nothing, provided that this process still owns the state.
     `may_overdraw`: see `CurrentInstance.write`. Raises `HeadChanged`, or an `OperationError` after which the change has
     not taken effect."""
     if probing.probe is not None:
@@ -124,7 +124,7 @@ def write_atomically(
 
 
 def _write(
-    current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[OutgoingItem], *, may_overdraw: bool
+    current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[Outgoing], *, may_overdraw: bool
 ) -> None:
     """Tries a single commit, and stages the change if that commit is too large."""
     if len(changes) + len(items) <= COMMIT_KEYS_MAX:
@@ -143,7 +143,7 @@ def _write(
 
 
 def _commit_staged(
-    current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[OutgoingItem], *, may_overdraw: bool
+    current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[Outgoing], *, may_overdraw: bool
 ) -> Changes:
     """Steps 1 and 2. Returns the staged keys."""
     removals = [key for key, value in changes.items() if value is MISSING]

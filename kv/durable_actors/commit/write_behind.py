@@ -75,7 +75,7 @@ class WriteBehindObject(LiveObject):
         self._result_bytes = 0
         """The size of the results in `unsent`."""
         self._method_needs_commit: dict[str, bool] = {}
-        """By name: whether a method is known to use `kv.once` or `kv.enqueue`."""
+        """By name: whether a method is known to use `kv.once`, `kv.enqueue` or `kv.send`."""
         self._methods_with_large_results: set[str] = set()
         """The methods that have returned a large result, or one that cannot be stored."""
         self._is_timer_set = False
@@ -110,7 +110,7 @@ class WriteBehindObject(LiveObject):
         """Whether the method's calls will probably wait for their commit. The first guess comes from the method's
         code."""
         if (known := self._method_needs_commit.get(method.name)) is None:
-            guess = method.once_by is not None or cpython.uses_name(method.function, "enqueue")
+            guess = method.is_delivery or method.once_by is not None or cpython.uses_name(method.function, "enqueue")
             known = self._method_needs_commit.setdefault(method.name, guess)
         return known
 

@@ -13,6 +13,7 @@ import operator
 import os
 import re
 import threading
+from concurrent.futures import Future
 from typing import Any, Final
 
 import ray
@@ -46,6 +47,12 @@ def find_actor(name: str, namespace: str | None) -> Any:
     """Raises `ValueError` if there is no such actor, and `HeadUnreachable`."""
     with head_timeout():
         return ask_head(lambda: ray.get_actor(name, namespace))
+
+
+def call_own_actor(method: str, argument: object) -> Future[Any]:
+    """Calls the actor of this process through Ray, from any thread. Such a handle does not keep the actor alive."""
+    future: Future[Any] = getattr(runtime_context().current_actor, method).remote(argument).future()
+    return future
 
 
 def current_job() -> str:

@@ -21,9 +21,9 @@ from typing import Final
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.advice import log_error
 from raft_actors.kv.durable_actors.errors import MessageFailed
-from raft_actors.kv.durable_actors.inspection import scan_versioned
-from raft_actors.kv.durable_actors.layout import ActorKeys, Message, target_of_message
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, Message, target_of_message
 from raft_actors.kv.durable_actors.mail.schedule import DueMessage, Schedule
+from raft_actors.kv.durable_actors.scheduling.waiting import submit_once
 from raft_actors.kv.protocol.conditions import MISSING, version_of
 from raft_actors.kv.recipes.watch import Change, Watch
 
@@ -172,10 +172,8 @@ class Dispatcher:
     def _note_ending(self, message: DueMessage, delivery: Future[None]) -> None:
         target = target_of_message(message.key)
         failure = CancelledError() if delivery.cancelled() else delivery.exception()
-        if failure is not None and not self._is_closed:
-            log_error(
-                "the message to %s of %r has had no effect, and will run again: %s", message.method, target, failure
-            )
+        if not (isinstance(failure, MessageFailed | None) or self._is_closed):  # the target logs a failed message
+            log_error("the messages for %r wait, because it cannot take a call: %s", target, failure)
         with self._changed:
             now_ms = time_of_day_ms(self._store)
             if failure is None:
@@ -198,14 +196,22 @@ class Dispatcher:
     def settle(self, until_s: float) -> int:
         while not self._is_closed and time.monotonic() < until_s:
             ended_count = self._ended_count
-            every = scan_versioned(self._store, self._prefix)
-            stored = {key: found.version for key, found in every if self._is_mine(target_of_message(key))}
+            stored = submit_once(self._read_versions).result()  # this thread may be that of an event loop
             with self._changed:
                 self._changed.notify_all()  # the time may have changed
                 is_quiet = self._changed.wait_for(partial(self._is_quiet, stored), SETTLE_POLL_S)
                 if is_quiet and ended_count == self._ended_count:  # or else the scan may have missed a new message
                     break
         return self._ended_count
+
+    def _read_versions(self) -> dict[str, int]:
+        versions: dict[str, int] = {}
+        while True:
+            request = self._store._requests.page(self._prefix, next(reversed(versions), None), KEYS_AT_ONCE)
+            page = self._store._calls.wait(request)
+            versions |= {key: found.version for key, found in page.items.items()}
+            if not page.more:
+                return {key: version for key, version in versions.items() if self._is_mine(target_of_message(key))}
 
     def _is_quiet(self, stored: dict[str, int]) -> bool:
         """Whether the schedule has exactly these messages, and no delivery is left to wait for."""

@@ -112,7 +112,8 @@ class ActorCall:
     has_changed: bool = False
     """Whether the call has changed the state, as a snapshot has found, or has added a queue item or a nested record."""
     needs_commit: bool = False
-    """Whether the call has used `kv.enqueue` or a nested `once` method, so that write-behind does not apply."""
+    """Whether the call has used `kv.enqueue`, `kv.send` or a nested `once` method, or has run a message. Neither
+    write-behind nor `kv.stale` then applies."""
     has_blocks: bool = False
     """Whether the call has entered a `kv.atomic` block."""
 

@@ -70,6 +70,7 @@ def _delete(store: Client, keys: ActorKeys) -> None:
     """Unlike `kv.delete_durable`, removes the manifest last, so that an interrupted deletion is found again. Nothing
     can load the half that is left."""
     store.commit(then={keys.head: MISSING})  # no late commit applies after this
-    while page := [each for each, _ in islice(store.scan_iter(keys.data, limit=KEYS_AT_ONCE), KEYS_AT_ONCE)]:
-        store.commit(then=dict.fromkeys(page, MISSING))
+    for prefix in (keys.own_mail, keys.data):
+        while page := [each for each, _ in islice(store.scan_iter(prefix, limit=KEYS_AT_ONCE), KEYS_AT_ONCE)]:
+            store.commit(then=dict.fromkeys(page, MISSING))
     store.commit(then={keys.manifest: MISSING})

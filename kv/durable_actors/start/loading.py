@@ -26,6 +26,7 @@ from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFai
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.inspection import read_generation
 from raft_actors.kv.durable_actors.layout import (
+    ENTITIES,
     KEYS_AT_ONCE,
     REPLACED_MAX,
     ActorHead,
@@ -167,10 +168,10 @@ class Loader:
         admission = self.admit()
         found, old = admission.found, admission.manifest
         if old is not None and (admission.predecessor is not None or old.version != self.settings.version):
-            if (attributes := read_generation(self.current.store, self.current.keys, old)) is None:
+            if (state := read_generation(self.current.store, self.current.keys, old)) is None:
                 raise HeadChanged
             # The running instance may still change these attributes, so `_read` reads them again.
-            self._check_and_record_attempt(admission, lambda: trial(old, attributes))
+            self._check_and_record_attempt(admission, lambda: trial(old, state.stored))
         manifest = old or ActorManifest(
             class_name=self.class_name,
             version=self.settings.version,
@@ -204,6 +205,10 @@ class Loader:
             # Any other key is removed, except for notes that this Ray actor has written and that are not empty.
             elif key != keys.notes or not any(ActorNotes.of_actor(self.host.actor_id, value)):
                 leftovers.append((key, MISSING))
+        if not state.exists:  # a deletion was interrupted, and no timer of the old state may fire on the new one
+            leftovers += [(key, MISSING) for key, _ in self.current.store.scan_iter(keys.own_mail, limit=KEYS_AT_ONCE)]
+        elif not self.current.key.startswith(ENTITIES):  # a host watches the messages of all its entities anyway
+            self.current.has_own_mail |= bool(self.current.store.count(keys.own_mail, consistency="linearizable"))
         for step in in_steps(leftovers):  # they may be an unfinished copy, which must then fail (copying.py)
             self.current.write(step | {keys.guard: MISSING})
         return state

@@ -24,6 +24,11 @@ from raft_actors.kv.testing.survival.values import changed_attributes, first_dif
 REFERENCE_REPEATS: Final = 2
 """How often the reference runs again before a difference is blamed on the class."""
 ATTRIBUTES_SHOWN: Final = 5
+REPEATED_CALL_ADVICE: Final = (
+    "If a retry has repeated a call to another actor, make that actor an entity, and call it with kv.send. Or mark its "
+    "method with @kv.once, and build the id from ray.get_runtime_context().get_task_id() and a number for each call "
+    "that the task makes."
+)
 ORDER_ADVICE: Final = (
     "Ray may retry overlapping calls in another order, so the scenario's result must not depend on their order: sort "
     "what you return, or wait for each call before you send the next."
@@ -67,7 +72,7 @@ class CrashTest:
         """Makes the plain class the reference, if it can run."""
         run = self._run("the plain class", is_plain=True)
         if run.notes.needs_decorator:
-            self._say("the class uses kv.atomic or kv.enqueue, so the durable class is the reference")
+            self._say("the class uses kv.atomic, kv.enqueue or kv.send, so the durable class is the reference")
         elif run.ending.kind != "returned" and hasattr(self._cls, "__setstate__"):
             self._say("that run has failed, perhaps for lack of __setstate__, so the durable class is the reference")
         else:
@@ -178,6 +183,7 @@ class CrashTest:
                 "such state in the actor's attributes. A crash also skips `finally` blocks, and a retried call repeats "
                 "its effects outside the actor."
             )
+            yield REPEATED_CALL_ADVICE
             yield ORDER_ADVICE
         elif self._is_reference_plain or not self._references:
             yield "If the class or the scenario is not meant to work without kv.durable, pass compare_with_plain=False."

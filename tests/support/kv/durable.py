@@ -23,6 +23,7 @@ from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.hosts.host import LocalHost
 from raft_actors.kv.durable_actors.layout import UNNAMED
 from raft_actors.kv.recipes.renewal import process_renewer
+from raft_actors.kv.testing import ManualClock
 from tests.support.kv.waiters import LONG_S, until
 from tests.support.kv.watched import WatchedServers
 
@@ -130,6 +131,9 @@ class DurableRig:
         self.servers = servers
         self.limits = Limits()
         self.renewer = process_renewer()
+        self.clock = ManualClock()
+        """Only the messages of `kv.send` follow this clock."""
+        self.alarms = self.clock._alarms
         self.writes: deque[Fault] = deque()
         """The faults of the next writes."""
         self.reads: deque[Fault] = deque()
@@ -146,6 +150,9 @@ class DurableRig:
         """From now on the object's requests do not reach the store. Its open calls raise `Exited`."""
         self._crashed.append(live(actor).current.store._calls)
         live(actor).discard()
+
+    def time_of_day_ms(self) -> int:
+        return self.clock._began_ms + self.clock._now_ms
 
     def make_client(self) -> GroupClient:
         return GroupClient(self.name, self.servers)

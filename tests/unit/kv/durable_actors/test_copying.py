@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 from collections.abc import Callable, Iterator
+from contextvars import Context
 from typing import Any
 from unittest import mock
 
@@ -62,7 +63,8 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 def copy(source: str = "source", target: str = "it", before: Callable[[], object] = bool) -> None:
     with kv.connect() as store:
         wait = store._calls.wait
-        with mock.patch.object(store._calls, "wait", lambda *args: (before(), wait(*args))[1]):
+        # A new context, because `before` stands for another process, which is not inside the copy's transactions.
+        with mock.patch.object(store._calls, "wait", lambda *args: (Context().run(before), wait(*args))[1]):
             kv.admin.copy_durable(store, source, target)
 
 
@@ -200,7 +202,7 @@ def test_a_copy_within_a_rival_loses_no_key(
         monkeypatch.setattr(copying._Copy, "_add", mock.Mock(side_effect=Exited))
     monkeypatch.setattr(staging, "COMMIT_KEYS_MAX", 4)  # the first start is staged
     shop("source").add("new")
-    for position in itertools.count():
+    for position in itertools.count(rival == "deletion"):  # a deletion's first read precedes its first commit
         kv.delete_durable(store, "it")
         if rival != "first start":
             shop().add("old")
@@ -225,15 +227,15 @@ def test_a_rival_that_began_first_and_removes_one_page_of_the_copy_ends_it(
 
     def complete_it() -> None:
         with pytest.raises(kv.errors.VersionMismatch):
-            copies.pop().complete(stored)
+            copies.pop().complete(stored, {})
 
     shop("source"), shop()
-    copies, (manifest, stored) = list[Any](), inspection.read_state(store, "source", with_records=True)
+    copies, (manifest, stored, _) = list[Any](), inspection.read_state(store, "source", with_records=True)
     if rival == "start":
         rig.writes.extend([lambda send: (send(), begin_a_copy())[0], passes, after(complete_it)])
         shop()
     else:
-        rig.reads.extend([after(begin_a_copy), after(complete_it)])
+        rig.reads.extend([passes, passes, after(begin_a_copy), after(complete_it)])  # two scans of messages come first
         kv.delete_durable(store, "it")
     assert [*copies, *rig.reads, *rig.writes] == []
 
@@ -243,7 +245,7 @@ def test_a_first_start_cannot_commit_the_staged_keys_that_a_copy_has_removed(
     rig: DurableRig, store: kv.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop("source")
-    manifest, _ = inspection.read_state(store, "source")
+    manifest = inspection.read_state(store, "source").manifest
     monkeypatch.setattr(staging, "COMMIT_KEYS_MAX", 4)
     rig.writes.extend([passes, passes, after(lambda: copying._Copy(store, "it", manifest).begin()), die])
     with pytest.raises(Exited):

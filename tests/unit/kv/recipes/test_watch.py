@@ -221,7 +221,7 @@ class TestGaps:
                 drop_histories(servers)
                 servers.silence()
                 reading = asyncio.ensure_future(anext(changes))
-                while changes._tracker._until < 2:
+                while changes._tracker.until < 2:
                     await asyncio.sleep(0.005)
                 await store.aio.put_many({"b": 1, "c": 1})
                 assert [(await reading).after_gap, (await anext(changes)).after_gap] == [True, False]

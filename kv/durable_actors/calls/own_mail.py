@@ -1,0 +1,102 @@
+"""Delivers the messages that a durable actor or object sends to itself. An entity's host does that for the entity.
+
+The `Dispatcher` starts at the first such message, or at a load that finds one, so an actor without timers has no thread
+for them. A Ray actor's dispatcher calls the actor through Ray, so that the method runs in the usual thread. Outside Ray
+a delivery runs in a thread of its own, or on the event loop of an async object.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+import weakref
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future, wait
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+from raft_actors.kv import cpython
+from raft_actors.kv.calls import run
+from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
+from raft_actors.kv.durable_actors.errors import ActorReplaced
+from raft_actors.kv.durable_actors.hosts import ray_host
+from raft_actors.kv.durable_actors.mail.dispatcher import Dispatcher
+from raft_actors.kv.durable_actors.mail.schedule import DueMessage
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending, submit_once
+
+DELIVER: Final = "__kv_deliver__"
+"""The name of the method through which a Ray actor gets its own messages."""
+LOOP_POLL_S: Final = 0.05
+"""Seconds between checks whether the event loop of a delivery has been closed, which nothing announces."""
+
+_Deliver: TypeAlias = Callable[[CallWaiter, DueMessage], Coroutine[Any, Any, None]]
+
+
+class OwnMail:
+    """The dispatcher of one instance. It does not keep the instance alive, and ends with it. Thread-safe."""
+
+    _live: weakref.ref[LiveObject]
+    """The instance's latest object. `follow` sets it."""
+
+    def __init__(self, deliver: _Deliver, *, is_on_ray: bool) -> None:
+        """`deliver`: the instance's method of that name."""
+        self._deliver = weakref.WeakMethod(deliver, lambda _: self._close())
+        self._is_on_ray = is_on_ray
+        self._lock = threading.Lock()
+        self._dispatcher: Dispatcher | None = None
+
+    def follow(self, live: LiveObject) -> None:
+        """Called with each new object of the instance."""
+        self._live = weakref.ref(live)
+        live.on_own_mail = partial(self._start, live.current)
+        if live.current.has_own_mail:
+            live.on_own_mail()
+
+    def _start(self, current: CurrentInstance) -> None:
+        with self._lock:
+            self._dispatcher = self._dispatcher or Dispatcher(
+                current.store, current.keys.own_mail, self._begin_delivery, is_blocked=self._is_loop_blocked
+            )
+
+    def _close(self) -> None:
+        if self._dispatcher is not None:
+            self._dispatcher.close()
+
+    def _begin_delivery(self, message: DueMessage) -> Future[None]:
+        if self._is_on_ray:
+            return ray_host.call_own_actor(DELIVER, message)
+        return submit_once(partial(self._deliver_here, message))
+
+    # -- outside Ray --------------------------------------------------------------------------------------------------
+
+    def _deliver_here(self, message: DueMessage) -> None:
+        """Blocks until the delivery has ended."""
+        if (deliver := self._deliver()) is None or (live := self._live()) is None:
+            return
+        try:
+            if live.is_async:
+                _run_on(live.scheduler.loop, partial(deliver, Suspending(), message))
+            else:
+                run(deliver(Blocking(), message))
+        except ActorReplaced:  # the later object has a dispatcher of its own
+            self._close()
+
+    def _is_loop_blocked(self) -> bool:
+        """Whether the object's event loop is open, and cannot run while the asking thread waits."""
+        loop = None if (live := self._live()) is None else live.scheduler.loop
+        return loop is not None and not loop.is_closed() and (loop is cpython.running_loop() or not loop.is_running())
+
+
+def _run_on(loop: asyncio.AbstractEventLoop | None, delivery: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    """Runs a delivery on the loop. If that loop ends first, as after each `asyncio.run`, uses a new one instead."""
+    if loop is not None:
+        ended: Future[asyncio.Task[None]] = Future()
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            loop.call_soon_threadsafe(lambda: loop.create_task(delivery()).add_done_callback(ended.set_result))
+        while not (ended.done() or loop.is_closed()):
+            wait([ended], LOOP_POLL_S)
+        if ended.done() and not ended.result().cancelled():
+            return ended.result().result()
+    return asyncio.run(delivery())
