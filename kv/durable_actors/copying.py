@@ -127,15 +127,27 @@ def _with_expiries(store: Client, keys: ActorKeys, manifest: ActorManifest, stor
     """Gives the records and results in `stored` their remaining time, and leaves out the results that the source has
     dropped since. A record that has gone since is kept, because the copy's attributes hold the effect of its calls."""
     records = f"{manifest.records_generation}/"
-    left_ms: dict[str, int] = {}
-    while page := store._calls.wait(store._requests.expiries_page(keys.data + records, next(reversed(left_ms), None))):
-        left_ms |= page
+    left_ms = _expiries_ms(store, keys.data + records, [keys.data + x for x in stored if x.startswith(records)])
     kept: Changes = {}
     for path, value in stored.items():
         is_result = path.startswith(records + RESULTS) and not path.startswith(records + LARGE_CALLS)
         if (ttl_ms := left_ms.get(keys.data + path, None if is_result else 0)) is not None:
             kept[path] = Expiring(value, ttl_ms / 1000) if ttl_ms else value
     return kept
+
+
+def _expiries_ms(store: Client, prefix: str, keys: list[str]) -> dict[str, int]:
+    """Returns the milliseconds until each of the keys expires, if it exists; 0: never. Each page begins just before a
+    wanted key, so the reading does not chase the new records of a busy actor."""
+    left_ms: dict[str, int] = {}
+    last = ""
+    for key in sorted(keys):
+        while last < key:
+            if not (page := store._calls.wait(store._requests.expiries_page(prefix, max(last, key[:-1])))):
+                return left_ms
+            left_ms |= page
+            last = next(reversed(page))
+    return left_ms
 
 
 class _Copy:
