@@ -207,13 +207,6 @@ class PeerEngine:
             self.snapshots.want(number, self.state.commit_index)  # clients learn what is applied before we do
             self._ports.tick_soon()
 
-    def snapshot_unreadable(self, index: LogIndex, why: str) -> bool:
-        """Renew a snapshot whose file cannot be read. Returns False if that is impossible: no application with the
-        state is attached, and the application may be waiting for this very file."""
-        if self.feed.epoch is not None:
-            self.snapshots.unreadable(index, why)
-        return self.feed.epoch is not None
-
     def ask(self, question_id: int, question: Callable[..., events.Question]) -> None:
         """Handle another process's question, supplying its id and time. Calls `answered`, now or later."""
         self.handle(question(question_id=question_id, now_ms=self._clock.now_ms()))

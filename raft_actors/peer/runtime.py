@@ -49,7 +49,7 @@ from raft_actors.protocol import application_messages
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.entries import CodecError
 from raft_actors.protocol.peer_messages import decode_ended, decode_envelope, decode_hello, encode_envelope
-from raft_actors.protocol.slices import INLINE_BYTES_MAX, SLICE_REQUEST, Slice
+from raft_actors.protocol.slices import INLINE_BYTES_MAX, SLICE_REQUEST, Slice, SliceRequest
 from raft_actors.storage.interface import SnapshotSource, Storage
 
 T = TypeVar("T")
@@ -336,8 +336,8 @@ class Runtime:
     def read_snapshot(self, data: bytes) -> tuple[Slice, bytes] | None:
         """Returns a slice of a local snapshot, for another peer or our application; None without that snapshot.
 
-        An unreadable file is replaced from the application's memory. Without an application the process ends, and the
-        restart recovers from the previous snapshot.
+        An unreadable file is replaced from the application's memory. If the application needs the file itself, the
+        process ends, and the restart recovers from the previous snapshot.
         """
         request = self._decoded(SLICE_REQUEST.decode, data)
         if request is None:
@@ -349,7 +349,7 @@ class Runtime:
         try:
             return self._snapshot_reader.read(request, max(1, min(request.bytes_max, bytes_max)))
         except (StorageError, OSError) as damage:
-            self.run(partial(self._renew_or_fail, request.index, str(damage)))
+            self.run(partial(self._renew_or_fail, request, str(damage)))
             return None
 
     def _open_snapshot(self, storage: Storage, index: LogIndex) -> SnapshotSource:
@@ -360,8 +360,11 @@ class Runtime:
             self._queues.inbox.put(lambda engine: engine.snapshots.unreadable(index, "its file is gone"))
             raise
 
-    def _renew_or_fail(self, index: LogIndex, why: str, engine: PeerEngine) -> None:
-        if not engine.snapshot_unreadable(index, why):
+    def _renew_or_fail(self, request: SliceRequest, why: str, engine: PeerEngine) -> None:
+        # A detached application may still have the state. If it lacks the state, it asks for the file itself.
+        if engine.feed.epoch is not None or engine.state.configurations.in_force.find_directory(request.asker):
+            engine.snapshots.unreadable(request.index, why)
+        else:
             self._failed(why, StorageFailed(why))
 
     def renew_snapshot(self, after: LogIndex) -> bool:

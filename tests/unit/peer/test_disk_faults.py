@@ -9,10 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from raft_actors.core.types import DirectoryId
 from raft_actors.errors import DirectoryLocked, LogDamaged, StorageError
 from raft_actors.peer import disk_faults, snapshots
 from raft_actors.peer import peer as peer_module
 from raft_actors.peer.disk_faults import WriteWatch
+from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.peer import Peer
 from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.protocol.entries import encode_genesis
@@ -83,12 +85,12 @@ def fault_of(peer: Peer) -> str | None:
     return peer.describe()["disk_fault"]
 
 
-def can_send_snapshot(peer: Peer) -> bool:
-    """Asks for the newest snapshot, as a new member would."""
+def can_send_snapshot(peer: Peer, asker: DirectoryId | None = None) -> bool:
+    """Asks for the newest snapshot, as a new member or a server would."""
     state = runtime_of(peer).engine.state
     request = SliceRequest(
         cluster_id=state.cluster_id,
-        asker=directory_id(2),
+        asker=asker or directory_id(2),
         term=state.snapshot.last.term,
         index=state.snapshot.last.index,
         offset=0,
@@ -190,6 +192,22 @@ def test_an_idle_leader_replaces_a_snapshot_that_it_cannot_send(begin: Begin, tm
     wait_for(lambda: can_send_snapshot(peer))
     peer.kill(LONG_S)  # raises if the peer has failed
     assert not node.end_reasons
+
+
+def test_without_its_server_a_peer_ends_only_if_the_server_needs_the_damaged_file(begin: Begin, tmp_path: Path) -> None:
+    """A server that has lost its link may come back with the state in memory."""
+    node = NodeWithFiles(tmp_path)
+    peer = leading(begin, node)
+    peer.save_snapshot(LONG_S)
+    (file,) = node.path.glob("*.snap")
+    file.write_bytes(file.read_bytes()[:-1])
+    runtime = runtime_of(peer)
+    runtime.run(PeerEngine.application_gone)
+    assert not can_send_snapshot(peer, asker=peer.describe()["directory_id"])  # the only member of the group
+    assert runtime.query(lambda _: True, int(LONG_S * 1000))
+    assert peer.describe()["state"] == "running"
+    assert not can_send_snapshot(peer)
+    wait_for(lambda: node.end_reasons)
 
 
 @pytest.mark.parametrize("fault", ["rot", errno.EIO, errno.ENOSPC], ids=str)
