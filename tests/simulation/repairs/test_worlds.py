@@ -33,11 +33,9 @@ def test_a_group_with_an_archive_is_moved_or_recovered_after_a_drain() -> None:
 
 
 def test_the_keeper_may_crash_before_every_change_of_a_repair() -> None:
-    counts = World.crash_everywhere(32) + World.crash_everywhere(50)
-    counts += World.crash_everywhere(11, drains_with_archive=True) + World.crash_everywhere(
-        132, drains_with_archive=True
-    )
-    counts += BadDiskWorld.crash_everywhere(32)
+    counts = World.crash_everywhere(32) + World.crash_everywhere(8) + BadDiskWorld.crash_everywhere(32)
+    for seed in (43, 132):
+        counts += World.crash_everywhere(seed, drains_with_archive=True)
     assert {*calls.CRASHED_IN_REPAIRS, "server ended", "peer left"} - calls_crashed_before(counts) == set()
 
 
