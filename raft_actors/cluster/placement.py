@@ -146,7 +146,7 @@ def first_pin(member_id: MemberId, placement: Placement, reports: Sequence[NodeR
     """
     occupied: list[RayNode] = []
     for number in range(member_id + 1):  # each member's node depends on the nodes of the members before it
-        wanted = {} if placement is None else placement[number]
+        wanted = {} if placement is None else placement[number % len(placement)]  # a moved member keeps its labels
         nodes = sorted((each.node for each in reports if _matches(wanted, each.node)), key=preference, reverse=True)
         candidates = [each for each in nodes if not each.draining] or nodes
         machines = {node.address: node for node in candidates}  # keeps each machine's last node, which is its best

@@ -96,13 +96,14 @@ def _disk_repair(
         return (
             f"the keeper is moving member {member_id} to another machine: see its progress with `raft-kv member list`"
         )
-    is_running = description is not None and description["state"] == PeerState.RUNNING.value
-    if bad_disks.may_repair(options, repairs, directory_id, is_running=is_running):
+    if bad_disks.may_repair(options, repairs, directory_id):
         return (
             f"the keeper replaces member {member_id} by itself if the fault of its disk lasts, once the leader has "
             f"written a new snapshot and a node can take the member; to replace the member now, run {command}"
         )
-    is_silent = not is_running or (description is not None and description["disk_fault"] == "stuck")
+    is_silent = (
+        not description or description["state"] != PeerState.RUNNING.value or description["disk_fault"] == "stuck"
+    )
     if is_silent and options.replace_after_s not in (None, math.inf):  # the member is replaced for its silence
         return _replacement(state, answers, member_id)
     if repairs.are_used_up:

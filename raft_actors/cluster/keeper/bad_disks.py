@@ -47,11 +47,10 @@ def is_lasting(fault: DiskFault | None) -> bool:
     return fault is not None and (fault.kind == "damaged" or fault.for_s >= LASTING_S)
 
 
-def may_repair(options: GroupOptions, repairs: DiskRepairs, directory_id: DirectoryId, *, is_running: bool) -> bool:
+def may_repair(options: GroupOptions, repairs: DiskRepairs, directory_id: DirectoryId) -> bool:
     """Whether the options and the count of repairs let the keeper replace this member for its disk."""
     is_counted = repairs.current is not None and repairs.current.directory_id == directory_id
-    needs_move = is_running and options.placement is not None  # the successor's id would have no labels
-    return options.replace_after_s != math.inf and not needs_move and (is_counted or not repairs.are_used_up)
+    return options.replace_after_s != math.inf and (is_counted or not repairs.are_used_up)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,9 +87,7 @@ class Suspects:
         for member in voters:
             directory_id, description = member.directory_id, descriptions.get(member.member_id)
             assert directory_id is not None, "a voter has a directory"
-            if is_lasting(fault_of(description, directory_id)) and may_repair(
-                options, repairs, directory_id, is_running=_runs(member, description)
-            ):
+            if is_lasting(fault_of(description, directory_id)) and may_repair(options, repairs, directory_id):
                 self._since.setdefault(directory_id, self._since_before.get(directory_id, view.commit_index))
                 if directory_id in self._since_before:
                     confirmed[member.member_id] = self._since[directory_id]

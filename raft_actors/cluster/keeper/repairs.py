@@ -35,7 +35,8 @@ The rules here protect against the *next* failure:
 - Members come to share a machine only if a drain would otherwise take the majority. Before its first repair, the keeper
   records in the log over how many machines the members are spread, and it restores that spread when it can.
 - In a group without an archive, no member moves from a persistent disk to a disk that is lost with its container.
-- A group with a `placement` moves no member, and replaces a silent one only after an explicit `replace_after_s`.
+- A group with a `placement` moves a member only off a bad disk, to another node with the member's labels. It replaces a
+  silent member only after an explicit `replace_after_s`.
 - A member with a bad disk is replaced on a machine without a member, or, if only its data is damaged, on its own. The
   log counts each such repair before it begins, and names the bad disk until the repair has ended.
 """
@@ -367,7 +368,8 @@ class _Planner:
 
     def _move(self, kind: RepairKind, source: MemberId, reason: str) -> Repair:
         taken = {*self._members, *self._situation.sites}
-        target = next(MemberId(number) for number in count() if number not in taken)
+        step = len(self._options.placement or ()) or 1  # the successor's id determines its labels (`_placed_as`)
+        target = next(MemberId(number) for number in count(source % step, step) if number not in taken)
         change = BeginMove(source=source, target=target)
         return Repair(kind, change, f"member {source} moves, and will become member {target}, because {reason}")
 
@@ -442,7 +444,7 @@ class _Planner:
 
     def _successor_home(self, source: MemberId) -> RayNode | None:
         """Returns the node for the member that will take over from `source`, or None if no node fits."""
-        if self._is_doomed(source):
+        if self._may_move and self._is_doomed(source):
             return self._best_node(source, self._suitable(source), may_share=self._would_lose_majority())
         if (disk := self._bad_disk_of(source)) is not None:
             return self._disk_home(disk)
@@ -453,7 +455,8 @@ class _Planner:
         its own machine if the disk is usable and has space. None if there is no such node."""
         member_id, failures = disk.member_id, self._situation.failures
         working = [each for each in self._situation.reports if failures.get(each.node.node_id, 0) < FAILURES_MAX]
-        allowed = [each for each in working if placement.allows(self._options.placement, member_id, each.node)]
+        placed_as = self._placed_as(member_id)
+        allowed = [each for each in working if placement.allows(self._options.placement, placed_as, each.node)]
         elsewhere = [
             each for each in self._suitable(member_id) if each in allowed and each.node.address != disk.address
         ]
@@ -529,7 +532,17 @@ class _Planner:
         taken = set() if may_share else {node.address for node in occupied}
         nodes = [each.node for each in reports if each.node.address not in taken]
         request, failures = self._situation.requests.get(member_id), self._situation.failures
-        return placement.for_empty_slot(member_id, request, self._options.placement, nodes, occupied, failures)
+        placed_as = self._placed_as(member_id)
+        return placement.for_empty_slot(placed_as, request, self._options.placement, nodes, occupied, failures)
+
+    def _placed_as(self, member_id: MemberId) -> MemberId:
+        """Returns the id whose labels in `placement` apply to this member.
+
+        With three selectors, member 1 moves to id 4, which then has the labels of member 1, and later back to id 1. A
+        member 4 that a user has added beside member 1 has no labels.
+        """
+        first = member_id if self._options.placement is None else MemberId(member_id % len(self._options.placement))
+        return first if first not in self._members or first == self._targets.get(member_id) else member_id
 
     def _occupied(self, without: MemberId | None = None) -> list[RayNode]:
         """Returns the node of each member that stays or is about to be created."""
@@ -619,9 +632,9 @@ class _Planner:
 
     def _has_stopped(self, member: MemberView) -> bool:
         """Whether the member is doomed and already silent, or its slot is empty. Such a member will not return soon,
-        although it may not count as lost yet."""
+        although it may not count as lost yet. With a `placement`, a member is expected to return with its disk."""
         is_silent = not self._answers(member) and not self._site(member.member_id).is_running
-        return member.directory_id is None or (is_silent and self._is_doomed(member.member_id))
+        return member.directory_id is None or (is_silent and self._may_move and self._is_doomed(member.member_id))
 
     def _find_lost(self) -> list[MemberView]:
         """Returns the voters that have been silent for too long, if they and the unfilled slots are a minority."""

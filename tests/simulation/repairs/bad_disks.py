@@ -116,7 +116,7 @@ class BadDiskChecks(Checks):
             return
         if origin is not next(reversed(world.repaired), None) or self._is_doomed(origin):
             return
-        labels = {} if world.options.placement is None else world.options.placement[member_id]
+        labels = {} if world.options.placement is None else world.options.placement[member_id % world.size]
         is_placed = machine is origin.machine or placement.takes(machine.node, {"label_selector": labels})
         require(is_placed, f"member {member_id} leaves its placement")
         if machine is origin.machine and world.spread == world.size:
@@ -138,6 +138,10 @@ class BadDiskWorld(World):
         super().__init__(seed, crash_at, **options)
         self.rounds = self.rng.choice((1, 1, 2, 5))
         self.model.nearly_full = {each for each in self.ray.machines if self.rng.random() < 0.2}
+        self._spares = (self.options.placement or ()) * (seed % 2 == 0)
+        """The labels of the spare nodes: one for each member of the `placement`, or none."""
+        for labels in self._spares:
+            self._add_machine(is_persistent=True, labels=labels)
 
     def _incident(self) -> None:
         rng, ray = self.rng, self.ray
@@ -173,7 +177,9 @@ class BadDiskWorld(World):
         is_stopped = annotations.disk_repairs.are_used_up and annotations.disk_repairs.current is None
         for each in bad if group.is_confirmed and not configuration.moves else ():
             is_disk_fault = each.failure in (None, "damaged")
-            # A member with a placement has one node, and no machine is asked for while the others keep the spread.
+            if self._spares and self.now_s < each.machine.disk_fault_s[0] + 2 * LASTING_S < math.inf:
+                continue  # the spare node may still be free
+            # A member with a placement has few nodes, and no machine is asked for while the others keep the spread.
             needs_node = each.machine.disk_fault is not None or each.machine in self.model.nearly_full
             has_no_node = needs_node and (options.placement is not None or self._shares_its_machine(each))
             if is_stopped or not is_disk_fault or has_no_node or options.replace_after_s == math.inf:

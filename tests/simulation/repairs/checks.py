@@ -56,12 +56,10 @@ class Checks:
         require(len(after.slots()) == len(before.slots()), f"{change} changes the size of the group")
         match change:
             case BeginMove(source=source):
-                require(self._world.options.placement is None, "a member with a placement moves")
                 directory = self._directory(before.find(source))
                 shares = sum(self._directory(member).machine is directory.machine for member in before.voters()) > 1
-                has_reason = (
-                    self._is_doomed(directory) or shares or self._is_replaced_for_its_disk(directory, moves=True)
-                )
+                has_reason = self._world.options.placement is None and (self._is_doomed(directory) or shares)
+                has_reason = has_reason or self._is_replaced_for_its_disk(directory, moves=True)
                 require(has_reason, f"member {source} moves without a reason")
             case AddMember(member=member):
                 self._before_adding(self._directory(member))

@@ -84,22 +84,32 @@ def test_a_member_stays_if_its_disk_recovers_during_the_move() -> None:
 
 
 @pytest.mark.parametrize(
-    ("zones", "fault", "node"), [("abcd", "damaged", 1), ("abcd", "failing", None), ("abcb", "failing", 3)]
+    ("zones", "fault", "node"),
+    [("abcd", "damaged", 1), ("abcd", "failing", None), ("abcd", "stuck", None), ("abcb", "failing", 3)],
 )
 def test_the_new_member_keeps_to_its_placement(zones: str, fault: str, node: int | None) -> None:
     @Scenario(zones, placement=BY_ZONE).play
     def _(world: Scenario) -> None:
         (machine,) = (each for each in world.homes() if each.labels == BY_ZONE[1])
         old = spoil(world, fault, machine)
-        assert world.wait(120, lambda: len(world.homes()) == 3) == (node is not None)
+        assert world.wait(120, lambda: not is_listed(old) and len(world.homes()) == 3) == (node is not None)
         assert is_listed(old) if node is None else world.zones() == "abc"
         assert not world.autoscaler.launched
 
 
-@pytest.mark.parametrize(
-    ("options", "fault"),
-    [({"replace_after_s": math.inf}, "damaged"), ({"placement": BY_ZONE}, "stuck"), ({}, "another state hash")],
-)
+def test_a_member_keeps_its_labels_through_two_moves() -> None:
+    @Scenario("abcdbb", placement=BY_ZONE).play
+    def _(world: Scenario) -> None:
+        for member_id in (1, 4):
+            (machine,) = (each for each in world.homes() if each.labels == BY_ZONE[1])
+            old = spoil(world, "stuck", machine)
+            assert world.wait(120, lambda old=old: not is_listed(old))  # type: ignore[misc]
+            world.heal()
+            assert (old.member_id, world.zones()) == (member_id, "abc")
+        assert world.has_logged("repair=finish_move") == 2
+
+
+@pytest.mark.parametrize(("options", "fault"), [({"replace_after_s": math.inf}, "damaged"), ({}, "another state hash")])
 def test_these_members_wait_for_a_person(options: dict[str, Any], fault: str) -> None:
     @Scenario("abcb", **options).play
     def _(world: Scenario) -> None:
