@@ -38,7 +38,7 @@ from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.shared import SharingObject
 from raft_actors.kv.durable_actors.errors import Interrupted
 from raft_actors.kv.durable_actors.hosts.host import Host
-from raft_actors.kv.durable_actors.layout import ENTITIES, RecordedEnding
+from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.mail.schedule import DueMessage
 from raft_actors.kv.durable_actors.monitoring.measuring import CallEvents
 from raft_actors.kv.durable_actors.scheduling.actor_call import (
@@ -158,7 +158,7 @@ class DurableInstance(ObjectLifecycle):
 
     def _adopt(self, live: LiveObject) -> None:
         super()._adopt(live)
-        if not live.current.key.startswith(ENTITIES):  # an entity's host delivers its messages
+        if not self._is_entity:  # an entity's host delivers its messages
             self._own_mail.follow(live)
 
     @contextlib.contextmanager

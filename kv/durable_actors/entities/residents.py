@@ -14,7 +14,7 @@ import contextlib
 import contextvars
 import time
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -44,6 +44,8 @@ T = TypeVar("T")
 
 EXAMINED_AT_A_CALL: Final = 8
 """The most entities that the end of a call examines for eviction. Thousands may be busy."""
+_END: Final = object()
+"""Follows the last item of a stream."""
 
 
 class Displaced(Exception):
@@ -111,17 +113,13 @@ class Residents:
         """Yields the items of a generator method. Raises `Displaced` only before the first item."""
         method = self._method(name, is_stream=True)
         async with self._using(entity_id, identity, is_stream=True) as (instance, seat):
-            if self._plan.is_async:
-                items: Any = AsyncItems(instance.stream(Suspending(), method, *arguments))
-            else:
-                items = _ItemsFromThreads(_blocking_items(instance, method, arguments), self._in_thread)
-            async with contextlib.aclosing(items):
-                with contextlib.suppress(StopAsyncIteration):
-                    with _noticing_displacement(instance, seat):
-                        item = await items.asend(None)
-                    while True:
-                        yield item
-                        item = await items.asend(None)
+            items_of = _items_on_the_loop if self._plan.is_async else self._items_from_threads
+            async with contextlib.aclosing(items_of(instance, method, arguments)) as items:
+                with _noticing_displacement(instance, seat):
+                    item = await anext(items, _END)
+                while item is not _END:
+                    yield item
+                    item = await anext(items, _END)
 
     def start_dispatcher(self, loop: asyncio.AbstractEventLoop, index: int) -> Dispatcher:
         """Begins to deliver the messages of the entities that the plan gives to this host. Blocks, to connect."""
@@ -204,6 +202,19 @@ class Residents:
             return await steps(Suspending())
         return await self._in_thread(lambda: run(steps(Blocking())))
 
+    async def _items_from_threads(
+        self, instance: DurableInstance, method: Method, arguments: Arguments
+    ) -> AsyncGenerator[Any, None]:
+        def blocking_items() -> Generator[Any, None, None]:
+            yield from SyncItems(instance.stream(Blocking(), method, *arguments))
+
+        items = blocking_items()
+        try:
+            while (item := await self._in_thread(partial(next, items, _END))) is not _END:
+                yield item
+        finally:
+            await self._in_thread(items.close)
+
     async def _in_thread(self, job: Callable[[], T]) -> T:
         """A cancellation cannot stop the thread, so the entity keeps its turn until the job has ended."""
         future = self._method_pool.submit(partial(contextvars.copy_context().run, _ending_of, job))
@@ -240,7 +251,7 @@ class Residents:
 def _noticing_displacement(instance: DurableInstance, seat: EntitySeat) -> Iterator[None]:
     try:
         yield
-    except (asyncio.CancelledError, StopAsyncIteration):
+    except asyncio.CancelledError:
         raise
     except BaseException as failure:  # what `Host.failed_stream` returns is no `Exception`
         if seat.has_ended:
@@ -269,20 +280,15 @@ def _ending_of(job: Callable[[], Any]) -> BodyEnding:
         return BodyEnding(failure=failure)
 
 
-def _blocking_items(instance: DurableInstance, method: Method, arguments: Arguments) -> Iterator[Any]:
-    yield from SyncItems(instance.stream(Blocking(), method, *arguments))
-
-
-class _ItemsFromThreads:
-    """Has the methods of an async generator, and takes each step of a sync generator in a pool thread."""
-
-    def __init__(self, items: Any, in_thread: Callable[[Callable[[], Any]], Awaitable[Any]]) -> None:
-        self._items, self._in_thread = items, in_thread
-
-    async def asend(self, _: None) -> Any:
-        if (item := await self._in_thread(partial(next, self._items, self))) is self:
-            raise StopAsyncIteration
-        return item
-
-    async def aclose(self) -> None:
-        await self._in_thread(self._items.close)
+async def _items_on_the_loop(
+    instance: DurableInstance, method: Method, arguments: Arguments
+) -> AsyncGenerator[Any, None]:
+    items = AsyncItems(instance.stream(Suspending(), method, *arguments))
+    with contextlib.suppress(StopAsyncIteration):
+        while True:
+            item = await items.asend(None)
+            try:
+                yield item
+            except BaseException:  # the consumer has left
+                await items.aclose()
+                raise

@@ -26,7 +26,6 @@ from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFai
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.inspection import read_generation
 from raft_actors.kv.durable_actors.layout import (
-    ENTITIES,
     KEYS_AT_ONCE,
     REPLACED_MAX,
     ActorHead,
@@ -210,7 +209,7 @@ class Loader:
                 leftovers.append((key, MISSING))
         if not state.exists:  # a deletion was interrupted, and no timer of the old state may fire on the new one
             leftovers += [(key, MISSING) for key, _ in self.current.store.scan_iter(keys.own_mail, limit=KEYS_AT_ONCE)]
-        elif not self.current.key.startswith(ENTITIES):  # a host watches the messages of all its entities anyway
+        elif not self.current.is_entity:  # a host watches the messages of all its entities anyway
             self.current.has_own_mail |= bool(self.current.store.count(keys.own_mail, consistency="linearizable"))
         for step in in_steps(leftovers):  # they may be an unfinished copy, which must then fail (copying.py)
             self.current.write(step | {keys.guard: MISSING})

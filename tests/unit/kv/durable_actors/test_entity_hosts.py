@@ -89,7 +89,7 @@ class World:
     def pass_time(self, seconds: float) -> None:
         self.passed_s += seconds
         self._rig.servers.group.stamp_ms += int(seconds * 1000)
-        self._rig.servers.applied()
+        self._rig.servers.group.apply_due()
 
     def host(self, cls: type = Tally) -> Residents:
         fields = dict.fromkeys(CollectionPlan.__dataclass_fields__, 100) | {"is_async": is_async_class(cls)}
