@@ -55,6 +55,7 @@ nav:
       - guide/index.md
       - guide/durable-actors.md
       - guide/durable-recipes.md
+      - guide/entities.md
       - guide/outliving-the-cluster.md
       - guide/keys-and-values.md
       - guide/expiry-and-quota.md
@@ -135,6 +136,7 @@ nav:
       - internals/architecture.md
       - Design:
           - internals/design/durable-actors.md
+          - internals/design/entities.md
           - internals/design/keeper.md
           - internals/design/archive.md
           - internals/design/client.md

@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from raft_actors.cluster.keeper.metrics import METRICS
-from raft_actors.kv.durable_actors.monitoring.metrics import ACTOR_METRICS
+from raft_actors.kv.durable_actors.monitoring.metrics import ACTOR_METRICS, COLLECTION_METRICS
 from tests.support.cluster.metrics import labels_by_name
 
 MONITORING = Path(__file__).resolve().parents[2] / "docs" / "monitoring"
@@ -40,7 +40,7 @@ def test_a_query_uses_existing_metrics_and_labels(expression: str) -> None:
 
 def test_every_metric_is_documented() -> None:
     text = PAGE.read_text()
-    for name in (*METRICS, *ACTOR_METRICS):
+    for name in (*METRICS, *ACTOR_METRICS, *COLLECTION_METRICS):
         assert f"`ray_{name}`" in text, name
 
 

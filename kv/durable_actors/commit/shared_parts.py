@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from typing import Final
 
 from raft_actors.kv import discovery
@@ -31,13 +30,11 @@ class SharedParts:
         """The threads for loads and commits. No method runs there, so a commit never queues behind methods."""
         self.observers: Final[list[ActorObserver]] = []
         self._settings = settings
-        self._lock = threading.Lock()
-        self._clients: StoreClients | None = None
+        self._clients: list[StoreClients] = []
 
     def clients(self) -> StoreClients:
         """Connects at the first use, because a host may start while its store is down. Raises like `kv.connect`."""
-        if self._clients is None:
-            clients = StoreClients(self._settings)  # without the lock, or in an outage the timeouts would add up
-            with self._lock:
-                self._clients = self._clients or clients
-        return self._clients
+        # Several threads may connect at once, or in an outage their timeouts would add up. All use the first result.
+        if not self._clients:
+            self._clients.append(StoreClients(self._settings))
+        return self._clients[0]

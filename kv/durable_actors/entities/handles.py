@@ -38,7 +38,7 @@ _ROUTES_LOCK: Final = threading.Lock()
 def route_to(store: str, name: str) -> Route:
     """Returns this process's route to the collection. All handles share it, so their calls keep one order."""
     scope = stand_ins.scope_of(store)
-    stand_in = scope and scope.stand_in
+    stand_in = None if scope is None else scope.stand_in
     setting = scope, None if stand_in else connection()
     with _ROUTES_LOCK:
         if (found := _ROUTES.get((store, name))) is None or found[0] != setting:

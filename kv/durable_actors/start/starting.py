@@ -121,7 +121,7 @@ class ObjectBuilder:
         self._scope = stand_ins.scope_of(settings.store)
         """Set in a test. An object whose first connection has failed must not connect to the next test's store."""
         self.timers: Final = Timers()
-        self._thread = BackgroundThread(construction.shared and construction.shared.pool)
+        self._thread = BackgroundThread(None if construction.shared is None else construction.shared.pool)
         self._store_lock = threading.Lock()
         """Lets one job at a time use the store. A load continues even after the call that started it is cancelled."""
         self.current: CurrentInstance | None = None
