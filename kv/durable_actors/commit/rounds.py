@@ -97,7 +97,7 @@ class _Waiter:
     """The round's operation in a recorded run."""
 
 
-class Rounds:
+class CommitRounds:
     """Sends commits in rounds, one round at a time. Thread-safe."""
 
     def __init__(self, store: Client) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raft_actors.kv import discovery
-from raft_actors.kv.durable_actors.commit.rounds import Rounds
+from raft_actors.kv.durable_actors.commit.rounds import CommitRounds
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorObserver
 from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
 from raft_actors.kv.durable_actors.settings import DurableSettings
@@ -19,7 +19,7 @@ class StoreClients:
         self.store: Final = discovery.connect(settings.store, timeout_s=settings.timeout_s, allow_pickle=False)
         self.encoder: Final = discovery.connect(settings.store, allow_pickle=settings.allow_pickle)
         """A second client, which only encodes queue items, and may pickle them if the class allows that."""
-        self.rounds: Final = Rounds(self.store)
+        self.rounds: Final = CommitRounds(self.store)
 
 
 class SharedParts:

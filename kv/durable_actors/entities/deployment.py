@@ -17,9 +17,9 @@ from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.calls.wrappers import SETTINGS, is_async_class, methods_of
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, MethodKind
+from raft_actors.kv.durable_actors.entities.context import PRESENT_CALL
 from raft_actors.kv.durable_actors.entities.handles import ID_BYTES_MAX, Entities, blocking, is_valid_id, route_to
-from raft_actors.kv.durable_actors.entities.routes import Route
-from raft_actors.kv.durable_actors.entities.seat import PRESENT_CALL
+from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.hosts.ray_host import is_actor_factory
 from raft_actors.kv.durable_actors.layout import new_generation
@@ -28,18 +28,24 @@ from raft_actors.kv.durable_actors.state.fingerprints import fingerprint
 
 
 def entities(
-    cls: type, name: str, *, hosts: int = 2, idle_s: float = 300, live_max: int = 10_000, replace: bool = False
+    durable_class: type,
+    name: str,
+    *,
+    hosts: int = 2,
+    idle_s: float = 300,
+    live_max: int = 10_000,
+    replace: bool = False,
 ) -> Entities:
     """Returns a collection of entities: durable objects that are loaded by their id, and share a few processes.
 
-    The entity `collection[id]` is `cls(id)`. Its first call creates it, and a later call or a message wakes it. The
+    The entity `collection[id]` is `durable_class(id)`. Its first call creates it, and a call or a message wakes it. The
     entities run in detached Ray actors, the *hosts*, which this function starts unless they are running. Inside an
     entity, this function only returns the collection, which is how a class reaches its neighbours.
 
     Unlike in a durable actor, sync methods run in changing threads, one call at a time for each entity.
 
     Args:
-        cls: A class with `@kv.durable`, and without `@ray.remote`.
+        durable_class: A class with `@kv.durable`, and without `@ray.remote`.
         name: The collection's name in the class's store. It has no "/".
         hosts: The number of hosts.
         idle_s: Seconds without a call after which an entity is dropped from memory.
@@ -65,27 +71,31 @@ def entities(
         sessions = kv.entities(Session, "chat")
         ray.get(sessions["ann"].say.remote("hi"))
     """
-    settings = _checked_settings(cls)
+    settings = _checked_settings(durable_class)
     _require_valid(name, hosts, idle_s, live_max)
     if PRESENT_CALL.get() is None:
         stand_ins.reject_in_crash_test("kv.entities")
-        methods = methods_of(cls)
-        plan = CollectionPlan(
-            generation=new_generation(),
-            hosts=hosts,
-            class_name=cls.__name__,
-            version=settings.version,
-            code=fingerprint([_bytecode(each) for each in (cls.__init__, *(x.function for x in methods.values()))]),  # type: ignore[misc]
-            is_async=is_async_class(cls),
-            methods={each: _kind(method) for each, method in methods.items() if not each.startswith("_")},
-            idle_s=idle_s,
-            live_max=live_max,
-        )
-        blocking(lambda: _deploy(route_to(settings.store, name), cls, plan, replaces=replace))
+        plan = _new_plan(durable_class, hosts, idle_s, live_max)
+        blocking(lambda: _deploy(route_to(settings.store, name), durable_class, plan, replaces=replace))
     return Entities(settings.store, name)
 
 
-def _deploy(route: Route, cls: type, plan: CollectionPlan, *, replaces: bool) -> None:
+def _new_plan(cls: Any, hosts: int, idle_s: float, live_max: int) -> CollectionPlan:
+    methods = methods_of(cls)
+    return CollectionPlan(
+        generation=new_generation(),
+        hosts=hosts,
+        class_name=cls.__name__,
+        version=getattr(cls, SETTINGS).version,
+        code=fingerprint([_bytecode(cls.__init__), *(_bytecode(method.function) for method in methods.values())]),
+        is_async=is_async_class(cls),
+        methods={name: _kind(method) for name, method in methods.items() if not name.startswith("_")},
+        idle_s=idle_s,
+        live_max=live_max,
+    )
+
+
+def _deploy(route: CollectionRoute, cls: type, plan: CollectionPlan, *, replaces: bool) -> None:
     while True:
         old, version = route.read_plan()
         if old is not None and not replaces and route.has_hosts(old):
@@ -110,7 +120,7 @@ def _deploy(route: Route, cls: type, plan: CollectionPlan, *, replaces: bool) ->
         plan, replaces = with_fields(plan, generation=new_generation()), False
 
 
-def _attach(route: Route, cls: type, wanted: CollectionPlan, running: CollectionPlan) -> None:
+def _attach(route: CollectionRoute, cls: type, wanted: CollectionPlan, running: CollectionPlan) -> None:
     if with_fields(wanted, generation=running.generation) != running:
         warn_once(
             "the running hosts of the entities %r have other code or settings than this call of kv.entities, and keep "

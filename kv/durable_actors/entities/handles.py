@@ -1,7 +1,7 @@
 """The handles of a collection, of an entity and of its method, as in `sessions["ann"].say.remote("hi")`.
 
 A handle holds only names, so it can be pickled and saved in a state. Stored pickles name these three classes, so never
-move one without a row in kv/protocol/renamed.py. What a process knows about the hosts is in the collection's `Route`.
+move one without a row in kv/protocol/renamed.py. What a process knows about the hosts is in the collection's `CollectionRoute`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, state_prefix
 from raft_actors.kv.durable_actors.entities.in_memory import MemoryRoute
 from raft_actors.kv.durable_actors.entities.ray_route import RayRoute
-from raft_actors.kv.durable_actors.entities.routes import Route
+from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
 from raft_actors.kv.durable_actors.inspection import delete_state
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS
 from raft_actors.kv.durable_actors.mail.addresses import Addressed
@@ -30,12 +30,12 @@ T = TypeVar("T")
 
 ID_BYTES_MAX: Final = 200
 
-_ROUTES: Final[dict[tuple[str, str], tuple[object, Route]]] = {}
+_ROUTES: Final[dict[tuple[str, str], tuple[object, CollectionRoute]]] = {}
 """By store and collection: the route, after the test's scope and the connection to Ray for which it was made."""
 _ROUTES_LOCK: Final = threading.Lock()
 
 
-def route_to(store: str, name: str) -> Route:
+def route_to(store: str, name: str) -> CollectionRoute:
     """Returns this process's route to the collection. All handles share it, so their calls keep one order."""
     scope = stand_ins.scope_of(store)
     stand_in = None if scope is None else scope.stand_in
@@ -136,7 +136,7 @@ class Entities:
         blocking(self._route.stop)
 
     @property
-    def _route(self) -> Route:
+    def _route(self) -> CollectionRoute:
         return route_to(self.store, self.name)
 
 
@@ -192,7 +192,7 @@ class EntityMethod(Addressed):
             )
         return collection.store, state_prefix(collection.name) + self._entity._id, self._name
 
-    def _plan(self, route: Route, *, is_fresh: bool = False) -> CollectionPlan:
+    def _plan(self, route: CollectionRoute, *, is_fresh: bool = False) -> CollectionPlan:
         """Returns a plan that has this method. The method may be newer than the route's copy of the plan."""
         plan = route.plan(is_fresh=is_fresh)
         if self._name not in plan.methods and self._name not in (plan := route.plan(is_fresh=True)).methods:

@@ -23,10 +23,10 @@ from ray.exceptions import RayError, RayTaskError
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan
+from raft_actors.kv.durable_actors.entities.context import NO_CALL, PRESENT_CALL, CallIdentity
 from raft_actors.kv.durable_actors.entities.order import EarlierCalls
 from raft_actors.kv.durable_actors.entities.reporting import HostReporter
 from raft_actors.kv.durable_actors.entities.residents import Displaced, Residents, to_its_end
-from raft_actors.kv.durable_actors.entities.seat import NO_CALL, PRESENT_CALL, CallIdentity
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.hosts.ray_host import RayHost, find_actor
 from raft_actors.kv.durable_actors.mail.dispatcher import Dispatcher
@@ -43,7 +43,7 @@ PLAN_TIMEOUT_S: Final = 2.0
 FORWARD_S: Final = 60.0
 """Seconds without an open call after which a retired host ends."""
 UNNAMED_S: Final = 600.0
-"""The same for a host that no plan has named yet, because its creator may still be waiting for the other hosts."""
+"""Seconds after which a host ends that no plan has named. Its creator may still be waiting for the other hosts."""
 
 
 def host_name(store: str, name: str, plan: CollectionPlan, index: int) -> str:
@@ -60,7 +60,7 @@ class HostSetup(NamedTuple):
     """Ray unpickles the host's class in each process that has a handle, and such a process needs no entity's class."""
 
 
-class Envelope(NamedTuple):
+class CallEnvelope(NamedTuple):
     """A call without its arguments, which travel beside it so that Ray resolves their `ObjectRef`s."""
 
     entity_id: str
@@ -73,7 +73,7 @@ class Envelope(NamedTuple):
     def send(self, host: Any, arguments: Arguments, *, is_stream: bool) -> Any:
         return (host.stream if is_stream else host.call).remote(self, *arguments[0], **arguments[1])
 
-    def as_received(self) -> Envelope:
+    def as_received(self) -> CallEnvelope:
         """Returns the envelope to run or to forward, once the earlier calls have ended."""
         return self._replace(earlier=EarlierCalls(), call_id=self.call_id or runtime_context().get_task_id())
 
@@ -98,7 +98,8 @@ class HostActor:
         self._is_named = False
         """Whether the last plan that was read names this host."""
         self._plan_read: asyncio.Task[CollectionPlan | None] | None = None
-        self._patience_s = UNNAMED_S
+        self._unused_s_max = UNNAMED_S
+        """Seconds after `_needed_s` at which this host ends, unless the plan names it."""
         self._open_count = 0
         self._needed_s = time.monotonic()
         """When this host was last known to be named, or had an open call."""
@@ -106,7 +107,7 @@ class HostActor:
 
     # -- what Ray calls. The envelope's name is one that no method's keyword will have ---------------------------------
 
-    async def call(self, _kv_envelope: Envelope, *args: Any, **kwargs: Any) -> Any:
+    async def call(self, _kv_envelope: CallEnvelope, *args: Any, **kwargs: Any) -> Any:
         with self._counting():
             await _kv_envelope.earlier.wait()
             envelope, arguments = _kv_envelope.as_received(), (args, kwargs)
@@ -121,7 +122,7 @@ class HostActor:
             # If this call ended before the forwarded one, the caller's next call could overtake that one.
             return await to_its_end(forwarded, partial(ray.cancel, forwarded))
 
-    async def stream(self, _kv_envelope: Envelope, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
+    async def stream(self, _kv_envelope: CallEnvelope, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
         with self._counting():
             with self._failing_the_stream():
                 await _kv_envelope.earlier.wait()
@@ -151,7 +152,7 @@ class HostActor:
 
     # -- forwarding ---------------------------------------------------------------------------------------------------
 
-    async def _successor(self, envelope: Envelope, displaced: Displaced | None) -> Any:
+    async def _successor(self, envelope: CallEnvelope, displaced: Displaced | None) -> Any:
         """Returns the host to which the call has to go; None: this one. `displaced`: how the last try here has ended.
 
         Only a plan that was just read sends a call away, or two hosts could pass the call back and forth."""
@@ -175,7 +176,9 @@ class HostActor:
             outcome="unknown",
         )
 
-    async def _forwarded_items(self, envelope: Envelope, host: Any, arguments: Arguments) -> AsyncGenerator[Any, None]:
+    async def _forwarded_items(
+        self, envelope: CallEnvelope, host: Any, arguments: Arguments
+    ) -> AsyncGenerator[Any, None]:
         """Passes on errors as items too, because their number matters after a retry (`DurableInstance.stream`)."""
         references = envelope.send(host, arguments, is_stream=True)
         try:
@@ -233,7 +236,7 @@ class HostActor:
             await asyncio.sleep(TICK_S)
 
     async def _serve(self) -> None:
-        self._patience_s, self._needed_s = FORWARD_S, time.monotonic()
+        self._unused_s_max, self._needed_s = FORWARD_S, time.monotonic()
         if self._dispatcher is None:
             self._dispatcher = self._residents.start_dispatcher(asyncio.get_running_loop(), self._index)
         if self._dispatcher.is_synced:
@@ -245,7 +248,7 @@ class HostActor:
             self._dispatcher.close()
             self._dispatcher = None
         self._residents.evict(idle_s=0)
-        if not self._open_count and time.monotonic() > self._needed_s + self._patience_s:
+        if not self._open_count and time.monotonic() > self._needed_s + self._unused_s_max:
             ray.kill(runtime_context().current_actor, no_restart=True)
 
     async def _evict_and_watch_loop(self) -> None:

@@ -19,9 +19,9 @@ from dataclasses import replace
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan
+from raft_actors.kv.durable_actors.entities.context import CallIdentity
 from raft_actors.kv.durable_actors.entities.residents import Displaced, Residents
-from raft_actors.kv.durable_actors.entities.routes import Route
-from raft_actors.kv.durable_actors.entities.seat import CallIdentity
+from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
 from raft_actors.kv.durable_actors.hosts.host import LocalHost
 from raft_actors.kv.durable_actors.scheduling.actor_call import pickled_copy
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
@@ -120,7 +120,7 @@ class _MemoryHost:
         self._thread.join(END_S)
 
 
-class MemoryRoute(Route):
+class MemoryRoute(CollectionRoute):
     """Belongs to one test's store, and its hosts end with that store."""
 
     def __init__(self, store_name: str, name: str, scope: StoreScope, clock: Callable[[], float]) -> None:

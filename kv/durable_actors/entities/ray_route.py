@@ -14,16 +14,17 @@ from ray.exceptions import RayError
 from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan
 from raft_actors.kv.durable_actors.commit.live import live_object_of
-from raft_actors.kv.durable_actors.entities.host_actor import NAMESPACE, Envelope, HostActor, HostSetup, host_name
+from raft_actors.kv.durable_actors.entities.host_actor import NAMESPACE, CallEnvelope, HostActor, HostSetup, host_name
 from raft_actors.kv.durable_actors.entities.order import EarlierCalls, OpenCalls
-from raft_actors.kv.durable_actors.entities.routes import REFRESH_S, Route
+from raft_actors.kv.durable_actors.entities.routes import REFRESH_S, CollectionRoute
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.hosts import package_files
 from raft_actors.kv.durable_actors.hosts.ray_host import find_actor
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
 from raft_actors.network import ray_internals
-from raft_actors.network.actors import connection
+from raft_actors.network.actors import connection, head_timeout
+from raft_actors.network.head import ask_head
 
 START_S: Final = 120.0
 HOST_OPTIONS: Final[dict[str, Any]] = {
@@ -38,12 +39,14 @@ HOST_OPTIONS: Final[dict[str, Any]] = {
 }
 
 
-class RayRoute(Route):
+class RayRoute(CollectionRoute):
     """Belongs to one connection to Ray."""
 
     def __init__(self, store_name: str, name: str) -> None:
         super().__init__(store_name, name)
         self._connection = connection()
+        self._plans_of_test: list[CollectionPlan] = []
+        """The plans whose hosts this route has started on a test's store."""
         self._lock = threading.RLock()
         self._open_calls = OpenCalls()
         self._hosts: dict[int, tuple[str, Any, float]] = {}
@@ -51,7 +54,7 @@ class RayRoute(Route):
 
     def submit(self, plan: CollectionPlan, entity_id: str, method: str, arguments: Arguments) -> Any:
         host, is_stream = self._host_of(plan, entity_id), plan.methods[method] == "stream"
-        envelope = Envelope(entity_id, method, time.time())
+        envelope = CallEnvelope(entity_id, method, time.time())
         if plan.is_async:
             return envelope.send(host, arguments, is_stream=is_stream)
         # Each entity of a host is a caller of its own. Otherwise its call could wait for a neighbour's call that in
@@ -96,12 +99,10 @@ class RayRoute(Route):
         setup = HostSetup(self._store_name, self.name, plan, cloudpickle.dumps(cls))
         factory: Any = ray.remote(type(f"{cls.__name__}Host", (HostActor,), {"setup": setup}))
         ray_internals.export_class(factory, package_files.with_installer)
-        hosts = [
-            factory.options(name=host_name(self._store_name, self.name, plan, index), **HOST_OPTIONS).remote(index)
-            for index in missing
-        ]
+        hosts = [_create(factory, host_name(self._store_name, self.name, plan, index), index) for index in missing]
         self._hosts = {}
         if (scope := self.store._scope) is not None:  # a detached host would outlive the test
+            self._plans_of_test.append(plan)
             scope.at_end(self, RayRoute._end_with_test)
         try:
             with ray_internals.no_blocking_get_warning():
@@ -122,8 +123,13 @@ class RayRoute(Route):
                 ray.kill(host)
 
     def _end_with_test(self) -> None:
-        if self._plan is not None and connection() == self._connection:
-            self.end_hosts(self._plan)
+        for plan in self._plans_of_test if connection() == self._connection else ():
+            self.end_hosts(plan)
+
+
+@head_timeout()
+def _create(factory: Any, name: str, index: int) -> Any:
+    return ask_head(lambda: factory.options(name=name, **HOST_OPTIONS).remote(index), once=True)
 
 
 def _start_fold(host: Any, folded: EarlierCalls) -> Any:

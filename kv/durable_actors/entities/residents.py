@@ -4,7 +4,7 @@ For example, the first call of `sessions["ann"]` creates a `DurableInstance`, as
 does, and that instance loads the state. From there the call takes the path of any durable call (calls/instance.py).
 
 An async class runs on the host's event loop. A sync class runs in pool threads, so that an entity can wait for its
-neighbour. Its calls take *turns*: each entity runs one at a time, in the order in which they have reached this file.
+neighbour. A mutex for each entity lets its calls run one at a time, in the order in which they have arrived here.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.calls.wrappers import SETTINGS, methods_of
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, state_prefix
 from raft_actors.kv.durable_actors.commit.shared_parts import SharedParts
-from raft_actors.kv.durable_actors.entities.seat import NO_CALL, PRESENT_CALL, CallIdentity, EntitySeat
-from raft_actors.kv.durable_actors.entities.suspects import Suspects
+from raft_actors.kv.durable_actors.entities.context import NO_CALL, PRESENT_CALL, CallIdentity, EntityContext
+from raft_actors.kv.durable_actors.entities.suspects import EntitySuspects
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import mail_prefix, target_of_message
@@ -64,8 +64,8 @@ class _Resident:
 
     used_s: float
     open_calls: int = 0
-    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
-    loaded: tuple[DurableInstance, EntitySeat] | None = None
+    mutex: asyncio.Lock = field(default_factory=asyncio.Lock)
+    loaded: tuple[DurableInstance, EntityContext] | None = None
 
     @property
     def is_idle(self) -> bool:
@@ -86,7 +86,7 @@ class Residents:
         """`process`: the `Host` of the whole process. `clock`: measures for how many seconds an entity is idle."""
         self.settings: Final[DurableSettings] = getattr(cls, SETTINGS)
         self.shared: Final = SharedParts(self.settings)
-        self.suspects: Final = Suspects(process)
+        self.suspects: Final = EntitySuspects(process)
         self._cls, self._plan, self._process, self._clock = cls, plan, process, clock
         self._prefix = state_prefix(name)
         self._methods = methods_of(cls)
@@ -102,8 +102,8 @@ class Residents:
     async def call(self, entity_id: str, name: str, arguments: Arguments, identity: CallIdentity) -> Any:
         """Returns the method's result, or raises its exception. Raises `Displaced`."""
         method = self._method(name, is_stream=False)
-        async with self._using(entity_id, identity) as (instance, seat):
-            with _noticing_displacement(instance, seat):
+        async with self._using(entity_id, identity) as (instance, context):
+            with _noticing_displacement(instance, context):
                 ending = await self._run(lambda waiter: instance.call(waiter, method, *arguments))
             return ending.unwrap()
 
@@ -112,10 +112,10 @@ class Residents:
     ) -> AsyncGenerator[Any, None]:
         """Yields the items of a generator method. Raises `Displaced` only before the first item."""
         method = self._method(name, is_stream=True)
-        async with self._using(entity_id, identity, is_stream=True) as (instance, seat):
+        async with self._using(entity_id, identity, is_stream=True) as (instance, context):
             items_of = _items_on_the_loop if self._plan.is_async else self._items_from_threads
             async with contextlib.aclosing(items_of(instance, method, arguments)) as items:
-                with _noticing_displacement(instance, seat):
+                with _noticing_displacement(instance, context):
                     item = await anext(items, _END)
                 while item is not _END:
                     yield item
@@ -151,8 +151,8 @@ class Residents:
     @contextlib.asynccontextmanager
     async def _using(
         self, entity_id: str, identity: CallIdentity, *, is_stream: bool = False
-    ) -> AsyncIterator[tuple[DurableInstance, EntitySeat]]:
-        """Gives the block the entity's instance, and for a sync class its turn. Meanwhile the entity is not evicted."""
+    ) -> AsyncIterator[tuple[DurableInstance, EntityContext]]:
+        """Gives the block the entity's instance, and for a sync class its mutex. Meanwhile the entity is not evicted."""
         if (barred := self.suspects.objection(entity_id)) is not None:
             raise self._process.failed_stream(barred) if is_stream else barred
         PRESENT_CALL.set(identity)
@@ -161,8 +161,8 @@ class Residents:
         resident.open_calls += 1
         try:
             async with (
-                contextlib.nullcontext() if self._plan.is_async else resident.turn,
-                self.suspects.noting(entity_id),
+                contextlib.nullcontext() if self._plan.is_async else resident.mutex,
+                self.suspects.watching(entity_id),
             ):
                 if resident.loaded is None or resident.loaded[1].has_ended:
                     resident.unload()
@@ -182,7 +182,7 @@ class Residents:
             if len(self._residents) > self._plan.live_max:
                 self.evict(examined_max=EXAMINED_AT_A_CALL)
 
-    def _new_instance(self, entity_id: str) -> tuple[DurableInstance, EntitySeat]:
+    def _new_instance(self, entity_id: str) -> tuple[DurableInstance, EntityContext]:
         """The instance loads the state at its first call."""
         construction = Construction(
             cls=self._cls,
@@ -194,8 +194,8 @@ class Residents:
             key=None,
             shared=self.shared,
         )
-        seat = EntitySeat(self._prefix + entity_id, self._process)
-        return DurableInstance(construction, self.settings, seat, lambda _: None), seat
+        context = EntityContext(self._prefix + entity_id, self._process)
+        return DurableInstance(construction, self.settings, context, lambda _: None), context
 
     async def _run(self, steps: Callable[[CallWaiter], Coroutine[Any, Any, T]]) -> T:
         if self._plan.is_async:
@@ -216,7 +216,7 @@ class Residents:
             await self._in_thread(items.close)
 
     async def _in_thread(self, job: Callable[[], T]) -> T:
-        """A cancellation cannot stop the thread, so the entity keeps its turn until the job has ended."""
+        """A cancellation cannot stop the thread, so the entity keeps its mutex until the job has ended."""
         future = self._method_pool.submit(partial(contextvars.copy_context().run, _ending_of, job))
         result: T = (await to_its_end(asyncio.wrap_future(future))).unwrap()
         return result
@@ -248,13 +248,13 @@ class Residents:
 
 
 @contextlib.contextmanager
-def _noticing_displacement(instance: DurableInstance, seat: EntitySeat) -> Iterator[None]:
+def _noticing_displacement(instance: DurableInstance, context: EntityContext) -> Iterator[None]:
     try:
         yield
     except asyncio.CancelledError:
         raise
     except BaseException as failure:  # what `Host.failed_stream` returns is no `Exception`
-        if seat.has_ended:
+        if context.has_ended:
             raise Displaced(failure, is_rejected=instance.is_rejected) from None
         raise
 

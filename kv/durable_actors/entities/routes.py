@@ -1,4 +1,4 @@
-"""`Route`: one process's way to the plan and the hosts of one collection. ray_route.py and in_memory.py implement it.
+"""`CollectionRoute`: one process's way to the plan and the hosts of one collection. ray_route.py and in_memory.py implement it.
 
 A route keeps a copy of the plan, so that a call needs no read of the store. An old copy is safe: a replaced host
 forwards its calls for a minute, and the route reads the plan again well before that.
@@ -32,7 +32,7 @@ TRUSTED_S: Final = 40.0
 REFRESH_TIMEOUT_S: Final = 2.0
 
 
-class Route(ABC):
+class CollectionRoute(ABC):
     """Thread-safe. Its calls may block briefly, also on an event loop, as Ray's own `.remote()` does."""
 
     def __init__(self, store_name: str, name: str) -> None:

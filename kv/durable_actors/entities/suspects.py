@@ -30,13 +30,13 @@ from raft_actors.kv.durable_actors.hosts.host import Host
 
 CAREFUL_S: Final = 10.0
 """Seconds for which a restarted host notes every entity. Ray's retries arrive in that time."""
-TURN_S: Final = 5.0
+ALONE_S: Final = 5.0
 """Seconds after which the next suspect begins anyway. The running one may be a long stream, or wait for that one."""
 DEATHS_MAX: Final = 3
 BARRED_S: Final = 600.0
 
 
-class Suspects:
+class EntitySuspects:
     """What one process of a host knows about its earlier deaths. Only the host's event loop uses it."""
 
     def __init__(self, process: Host) -> None:
@@ -55,7 +55,7 @@ class Suspects:
         self._careful_until_s = math.inf if is_restarted else -math.inf
         self._running = Counter[str]()
         """The noted calls of each entity."""
-        self._turn = asyncio.Lock()
+        self._mutex = asyncio.Lock()
         self._saving = asyncio.Lock()
         self._is_saved = True
         if is_restarted:  # or a death in which no entity has a part would count against the same suspects again
@@ -70,7 +70,7 @@ class Suspects:
         return _barred(entity_id) if self._barred_until_s.get(entity_id, 0) > time.time() else None
 
     @contextlib.asynccontextmanager
-    async def noting(self, entity_id: str) -> AsyncIterator[None]:
+    async def watching(self, entity_id: str) -> AsyncIterator[None]:
         """Wraps the load and the call of an entity, so that a death meanwhile counts against the entity."""
         if entity_id not in self._deaths and time.monotonic() > self._careful_until_s:
             yield
@@ -91,10 +91,10 @@ class Suspects:
 
     @contextlib.asynccontextmanager
     async def _alone(self) -> AsyncIterator[None]:
-        await self._turn.acquire()
-        with contextlib.ExitStack() as turn:
-            turn.callback(self._turn.release)
-            turn.callback(asyncio.get_running_loop().call_later(TURN_S, turn.close).cancel)
+        await self._mutex.acquire()
+        with contextlib.ExitStack() as releases:
+            releases.callback(self._mutex.release)
+            releases.callback(asyncio.get_running_loop().call_later(ALONE_S, releases.close).cancel)
             yield
 
     async def _save(self) -> None:

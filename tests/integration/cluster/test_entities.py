@@ -191,6 +191,13 @@ def test_a_deployment_under_load_applies_each_call_once(is_async: bool, name: st
     assert get([journals[each].read.remote() for each in ids]) == [list(range(count + 1))] * len(ids)
     if is_async:
         assert get(journals["a"].ask.remote(journals["b"].version)) == 2
+        return
+    cancelled = forward(old_plan, "cancelled", "add", ((0, gate := tmp_path / "gate"), {}))
+    eventually(lambda: "cancelled" in journals.ids())  # the new host is running the call
+    ray.cancel(cancelled)
+    later = journals["cancelled"].add.remote(1)
+    gate.touch()
+    assert get(later) == 2
 
 
 @pytest.mark.slow_cluster

@@ -263,11 +263,11 @@ def with_options(**options: Any) -> type:
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({"cls": dict}, "with @kv.durable"),
-        ({"cls": with_options(key="one")}, "remove key="),
-        ({"cls": with_options(across_jobs=True)}, "remove across_jobs="),
-        ({"cls": with_options(write_behind_s=1)}, "remove write_behind_s="),
-        ({"cls": kv.durable(type("Bare", (), {}))}, r"Bare\(id\)"),
+        ({"durable_class": dict}, "with @kv.durable"),
+        ({"durable_class": with_options(key="one")}, "remove key="),
+        ({"durable_class": with_options(across_jobs=True)}, "remove across_jobs="),
+        ({"durable_class": with_options(write_behind_s=1)}, "remove write_behind_s="),
+        ({"durable_class": kv.durable(type("Bare", (), {}))}, r"Bare\(id\)"),
         ({"name": "a/b"}, "name="),
         ({"hosts": 0}, "hosts="),
         ({"live_max": 1.5}, "live_max="),
@@ -276,7 +276,7 @@ def with_options(**options: Any) -> type:
 )
 def test_a_bad_class_or_setting_creates_nothing(arguments: dict[str, Any], message: str, store: kv.Client) -> None:
     with pytest.raises(kv.ConfigError, match=message):
-        kv.entities(**{"cls": Account, "name": "bank", **arguments})
+        kv.entities(**{"durable_class": Account, "name": "bank", **arguments})
     assert not store.scan()
 
 

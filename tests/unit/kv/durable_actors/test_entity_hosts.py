@@ -18,10 +18,10 @@ from raft_actors.kv.durable_actors.calls.wrappers import is_async_class
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan
 from raft_actors.kv.durable_actors.commit import committer, expiring_calls, staging
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
-from raft_actors.kv.durable_actors.commit.rounds import EncodedCommit, Rounds
+from raft_actors.kv.durable_actors.commit.rounds import CommitRounds, EncodedCommit
 from raft_actors.kv.durable_actors.entities import suspects
+from raft_actors.kv.durable_actors.entities.context import CallIdentity
 from raft_actors.kv.durable_actors.entities.residents import Displaced, Residents
-from raft_actors.kv.durable_actors.entities.seat import CallIdentity
 from raft_actors.kv.durable_actors.hosts.host import LocalHost
 from raft_actors.kv.durable_actors.scheduling import pool
 from raft_actors.kv.durable_actors.start import loading
@@ -239,7 +239,7 @@ async def test_a_start_never_puts_an_older_time_of_the_last_commit_back(
 
 
 @on_a_loop
-async def test_a_cancelled_call_keeps_the_turn_until_its_thread_has_ended(world: World) -> None:
+async def test_a_cancelled_call_keeps_the_mutex_until_its_thread_has_ended(world: World) -> None:
     host = world.host()
     first, second = (asyncio.create_task(world.call(host, x, x)) for x in ("add_after_gate", "add"))
     for _ in range(2):
@@ -293,7 +293,7 @@ def test_a_pool_grows_for_jobs_that_wait_but_not_for_a_burst(monkeypatch: pytest
 def in_one_round(rig: DurableRig, versions: dict[str, int], *faults: Any) -> list[Future[Any]]:
     """Commits one key for each of `versions`, behind a commit that is in flight."""
     client, threads = kv.connect(allow_pickle=False), pool.WorkerPool()
-    rounds, commits = Rounds(client), list[Future[Any]]()
+    rounds, commits = CommitRounds(client), list[Future[Any]]()
     threads.stop_lingering()
     rig.writes.extend([gate := Gate(), *faults])
     for key, version in {"first": 0, **versions}.items():
@@ -345,20 +345,20 @@ async def test_entities_settle_a_round_whose_answer_is_lost(world: World, rig: D
 # -- suspects ---------------------------------------------------------------------------------------------------------
 
 
-def restarted(history: list[str]) -> suspects.Suspects:
+def restarted(history: list[str]) -> suspects.EntitySuspects:
     """A new process of a host. `history`: what all its processes have written."""
     process = SimpleNamespace(is_restarted=lambda: True, read_history=lambda: history[-1], write_history=history.append)
-    return suspects.Suspects(process)  # type: ignore[arg-type]
+    return suspects.EntitySuspects(process)  # type: ignore[arg-type]
 
 
 async def die_while_running(history: list[str], *entity_ids: str, before: str = "") -> list[str]:
     """Returns the history that the next process finds. `before`: an entity whose call ends before the death."""
     process = restarted(history)
-    async with process.noting(before):
+    async with process.watching(before):
         pass
     async with contextlib.AsyncExitStack() as calls:
         for entity_id in entity_ids:
-            await calls.enter_async_context(process.noting(entity_id))
+            await calls.enter_async_context(process.watching(entity_id))
         return history.copy()
 
 
@@ -378,7 +378,7 @@ async def test_an_entity_is_barred_after_three_deaths_in_a_row(harmless_call: st
 @on_a_loop
 async def test_suspects_run_one_at_a_time_but_may_wait_for_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
     history = await die_while_running([""], "ann", "eve")
-    monkeypatch.setattr(suspects, "TURN_S", 0.05)
+    monkeypatch.setattr(suspects, "ALONE_S", 0.05)
     process, began_s = restarted(history), time.monotonic()
-    async with process.noting("ann"), process.noting("eve"):
+    async with process.watching("ann"), process.watching("eve"):
         assert time.monotonic() - began_s > 0.04

@@ -1,4 +1,4 @@
-"""`EntitySeat`: answers an entity's questions about its process (hosts/host.py), which it shares with others."""
+"""`EntityContext`: answers an entity's questions about its process (hosts/host.py), which it shares with others."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ PRESENT_CALL: Final[ContextVar[CallIdentity | None]] = ContextVar("entity call",
 """None: the running code is no part of a host."""
 
 
-class EntitySeat(LocalHost):
-    """The `Host` of one entity. All seats count as processes of one actor, so a move to another host is a restart."""
+class EntityContext(LocalHost):
+    """The `Host` of one entity. All entities count as processes of one actor, so a move to another host is a restart."""
 
     def __init__(self, key: str, process: Host) -> None:
         """`process`: the `Host` of the whole process."""
