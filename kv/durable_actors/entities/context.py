@@ -23,7 +23,7 @@ PRESENT_CALL: Final[ContextVar[CallIdentity | None]] = ContextVar("entity call",
 
 
 class EntityContext(LocalHost):
-    """The `Host` of one entity. All entities count as processes of one actor, so a move to another host is a restart."""
+    """The `Host` of one entity. All hosts count as processes of one actor, so an entity's move is a restart."""
 
     def __init__(self, key: str, process: Host) -> None:
         """`process`: the `Host` of the whole process."""

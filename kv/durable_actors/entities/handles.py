@@ -1,7 +1,7 @@
 """The handles of a collection, of an entity and of its method, as in `sessions["ann"].say.remote("hi")`.
 
 A handle holds only names, so it can be pickled and saved in a state. Stored pickles name these three classes, so never
-move one without a row in kv/protocol/renamed.py. What a process knows about the hosts is in the collection's `CollectionRoute`.
+move one without a row in kv/protocol/renamed.py. What a process knows about the hosts is in routes.py.
 """
 
 from __future__ import annotations

@@ -31,6 +31,7 @@ from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.hosts.ray_host import RayHost, find_actor
 from raft_actors.kv.durable_actors.mail.dispatcher import Dispatcher
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, copy_arguments
+from raft_actors.network import ray_internals
 from raft_actors.network.actors import runtime_context
 
 LOG: Final = logging.getLogger("raft_actors.kv")
@@ -94,6 +95,9 @@ class HostActor:
         cls = cloudpickle.loads(self.setup.pickled_class)
         self._residents = Residents(cls, self.setup.name, self.setup.plan, self._process)
         self._reporter = HostReporter(self._residents, self.setup.name, self.setup.plan, index, self._process.actor_id)
+        self._for_ever = contextlib.ExitStack()
+        if not self.setup.plan.is_async:  # Ray would warn of a `ray.get` in a sync method, which blocks no event loop
+            self._for_ever.enter_context(ray_internals.no_blocking_get_warning())
         self._dispatcher: Dispatcher | None = None
         self._is_named = False
         """Whether the last plan that was read names this host."""

@@ -152,7 +152,7 @@ class Residents:
     async def _using(
         self, entity_id: str, identity: CallIdentity, *, is_stream: bool = False
     ) -> AsyncIterator[tuple[DurableInstance, EntityContext]]:
-        """Gives the block the entity's instance, and for a sync class its mutex. Meanwhile the entity is not evicted."""
+        """Gives the block the entity's instance, and for a sync class its mutex. Meanwhile the entity stays live."""
         if (barred := self.suspects.objection(entity_id)) is not None:
             raise self._process.failed_stream(barred) if is_stream else barred
         PRESENT_CALL.set(identity)

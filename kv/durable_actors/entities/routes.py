@@ -1,4 +1,4 @@
-"""`CollectionRoute`: one process's way to the plan and the hosts of one collection. ray_route.py and in_memory.py implement it.
+"""A *route* is one process's way to the plan and the hosts of a collection: see ray_route.py and in_memory.py.
 
 A route keeps a copy of the plan, so that a call needs no read of the store. An old copy is safe: a replaced host
 forwards its calls for a minute, and the route reads the plan again well before that.

@@ -8,24 +8,30 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
+from ray.util.metrics import Metric
 
-from raft_actors import kv
-from raft_actors.kv.durable_actors.calls.wrappers import is_async_class
-from raft_actors.kv.durable_actors.collection_keys import CollectionPlan
+from raft_actors import analysis, kv
+from raft_actors.kv.durable_actors.collection_keys import PLANS, STATUSES
 from raft_actors.kv.durable_actors.commit import committer, expiring_calls, staging
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
 from raft_actors.kv.durable_actors.commit.rounds import CommitRounds, EncodedCommit
-from raft_actors.kv.durable_actors.entities import suspects
+from raft_actors.kv.durable_actors.entities import reporting, suspects
 from raft_actors.kv.durable_actors.entities.context import CallIdentity
+from raft_actors.kv.durable_actors.entities.deployment import _new_plan
 from raft_actors.kv.durable_actors.entities.residents import Displaced, Residents
 from raft_actors.kv.durable_actors.hosts.host import LocalHost
+from raft_actors.kv.durable_actors.monitoring.metrics import COLLECTION_METRICS
 from raft_actors.kv.durable_actors.scheduling import pool
 from raft_actors.kv.durable_actors.start import loading
+from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.kv.durable import DurableRig, Exited, Gate, answer_lost, die, down, full, on_a_loop, passes, settle
+from tests.support.kv.recorded import recording_into
 from tests.support.kv.waiters import LONG_S, until
 
 pytestmark = pytest.mark.usefixtures("rig")
@@ -92,8 +98,8 @@ class World:
         self._rig.servers.group.apply_due()
 
     def host(self, cls: type = Tally) -> Residents:
-        fields = dict.fromkeys(CollectionPlan.__dataclass_fields__, 100) | {"is_async": is_async_class(cls)}
-        self.hosts.append(Residents(cls, "c", CollectionPlan(**fields), LocalHost(None)))  # type: ignore[arg-type]
+        plan = _new_plan(cls, hosts=1, idle_s=300, live_max=100)
+        self.hosts.append(Residents(cls, "c", plan, LocalHost(None)))
         return self.hosts[-1]
 
     def identity(self, call_id: str) -> CallIdentity:
@@ -340,6 +346,41 @@ async def test_entities_settle_a_round_whose_answer_is_lost(world: World, rig: D
     gate.open()
     assert await calls == [1, 1, 1]
     assert [await world.call(world.host(), "y", "read", entity_id=entity_id) for entity_id in "abc"] == [1, 1, 1]
+
+
+# -- what an operator sees --------------------------------------------------------------------------------------------
+
+
+def test_a_recorded_run_has_wakings_and_calls_but_no_restarts(world: World, tmp_path: Path) -> None:
+    with RunWriter(tmp_path / "run", RunFacts(cluster_size=1, began="created")) as writer, recording_into(writer):
+        for call_id in "ab":
+            asyncio.run(world.call(world.host(), call_id, "add"))
+    run = analysis.load_run(writer.directory)
+    assert not run.meta["malformed"]
+    assert sorted(run.calls["method"]) == ["(wake)", "(wake)", "add", "add"]
+    assert set(run.calls["key"]) == {".entities/c/ann"}
+    assert not run.events["kind"].str.startswith("actor").any()
+
+
+def test_a_host_reports_its_status_and_metrics_while_the_plan_names_it(
+    world: World, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    values: dict[str, float] = {}
+    monkeypatch.setattr(Metric, "_record", lambda metric, value, tags: values.update({metric.info["name"]: value}))
+    monkeypatch.setattr(reporting, "are_served", lambda: True)
+    monkeypatch.setattr(reporting, "PERIOD_S", 0)
+    asyncio.run(world.call(world.host(), "a", "add", entity_id="sleeping"))
+    host, dispatcher = world.host(), Mock(counts=lambda: (3, 4))
+    reporter = reporting.HostReporter(host, "c", host._plan, 0, "actor")
+    asyncio.run(world.call(host, "b", "add"))
+    reporter.report(dispatcher)
+    assert values["raft_durable_calls_total"] == 1
+    assert not store.scan(STATUSES)
+    store.put(PLANS + "c", host._plan.encode())
+    for _ in range(2):
+        reporter.report(dispatcher)
+    assert store.get(STATUSES + "c/0")[2:5] == [1, 3, 4]
+    assert [values[name] for name in COLLECTION_METRICS] == [1, 1, 3, 4]
 
 
 # -- suspects ---------------------------------------------------------------------------------------------------------
