@@ -6,6 +6,7 @@ move one without a row in kv/protocol/renamed.py. What a process knows about the
 
 from __future__ import annotations
 
+import contextlib
 import math
 import threading
 from collections.abc import Callable
@@ -18,9 +19,11 @@ from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, state_
 from raft_actors.kv.durable_actors.entities.in_memory import MemoryRoute
 from raft_actors.kv.durable_actors.entities.ray_route import RayRoute
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
+from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.inspection import delete_state
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS
 from raft_actors.kv.durable_actors.mail.addresses import Addressed
+from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.waiting import is_on_event_loop, submit_once
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.protocol.values import plain
@@ -178,10 +181,15 @@ class EntityMethod(Addressed):
             InvalidArgument: The deployed class has no such method.
             DurableActorError: The hosts are not running.
         """
+        with contextlib.suppress(DurableActorError):  # hosts may have started since the route has read the plan
+            return self._submit((args, kwargs), is_fresh=False)
+        return self._submit((args, kwargs), is_fresh=True)
+
+    def _submit(self, arguments: Arguments, *, is_fresh: bool) -> Any:
         route = self._entity._collection._route
-        if not (plan := self._plan(route)).hosts and not (plan := self._plan(route, is_fresh=True)).hosts:
+        if not (plan := self._plan(route, is_fresh=is_fresh)).hosts:
             raise route.no_hosts()
-        return route.submit(plan, self._entity._id, self._name, (args, kwargs))
+        return route.submit(plan, self._entity._id, self._name, arguments)
 
     def _address(self) -> tuple[str, str, str]:
         collection = self._entity._collection

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import sys
 import time
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator
@@ -223,10 +224,10 @@ class Residents:
 
     # -- eviction -----------------------------------------------------------------------------------------------------
 
-    def evict(self, *, idle_s: float | None = None, examined_max: int | None = None) -> None:
+    def evict(self, *, idle_s: float | None = None, examined_max: int = sys.maxsize) -> None:
         """Drops the entities that have been idle for `idle_s`, by default the plan's, and those beyond `live_max`."""
         unused_since_s = self._clock() - (self._plan.idle_s if idle_s is None else idle_s)
-        for _ in range(examined_max or len(self._residents)):
+        for _ in range(min(examined_max, len(self._residents))):
             entity_id, resident = next(iter(self._residents.items()))
             if resident.used_s > unused_since_s and len(self._residents) <= self._plan.live_max:
                 return

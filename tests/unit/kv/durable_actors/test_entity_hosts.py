@@ -97,8 +97,8 @@ class World:
         self._rig.servers.group.stamp_ms += int(seconds * 1000)
         self._rig.servers.group.apply_due()
 
-    def host(self, cls: type = Tally) -> Residents:
-        plan = _new_plan(cls, hosts=1, idle_s=300, live_max=100)
+    def host(self, cls: type = Tally, *, idle_s: float = 300, live_max: int = 100) -> Residents:
+        plan = _new_plan(cls, hosts=1, idle_s=idle_s, live_max=live_max)
         self.hosts.append(Residents(cls, "c", plan, LocalHost(None)))
         return self.hosts[-1]
 
@@ -256,6 +256,13 @@ async def test_a_cancelled_call_keeps_the_mutex_until_its_thread_has_ended(world
     GATE.set()
     assert await second == 2
     assert first.cancelled()
+
+
+@on_a_loop
+async def test_the_end_of_a_call_may_drop_every_entity(world: World) -> None:
+    host = world.host(idle_s=0, live_max=1)
+    assert [await world.call(host, "a", "add", entity_id=entity_id) for entity_id in "ab"] == [1, 1]
+    assert len(host) == 0
 
 
 @on_a_loop
