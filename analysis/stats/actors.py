@@ -16,6 +16,8 @@ from raft_actors.recording.schema import CALL_PHASES
 RESULTS: Final = "(results)"
 OTHERS: Final = "(other attributes)"
 """Labels in place of an attribute's name: for stored results, and for bytes that a commit's row does not itemise."""
+_ENTITY_KEY: Final = r"(?s)^(\.entities/[^/]+)/.*"
+"""Matches the key of an entity. The first group is the key of its collection."""
 P99_CALLS_MIN: Final = 100
 _CRASH_TYPES: Final = {
     **dict.fromkeys(["key", "class_name", "process"], "string"),
@@ -29,6 +31,8 @@ _CRASH_TYPES: Final = {
 def call_times(calls: Run | pd.DataFrame, by: str | Sequence[str] = ("key", "class_name", "method")) -> pd.DataFrame:
     """Says where the time of durable actors' calls went, with the slowest group first.
 
+    The entities of a collection count as one actor, whose `key` is ".entities/" and the collection's name.
+
     Args:
         calls: A run, or its `calls`.
         by: The columns of `calls` to group by.
@@ -40,7 +44,7 @@ def call_times(calls: Run | pd.DataFrame, by: str | Sequence[str] = ("key", "cla
     Raises:
         ConfigError: The data is neither a run nor a frame of calls. Or it lacks a column of `by`.
     """
-    frame = frame_of(calls, "calls", "total_ms", "error", *CALL_PHASES).dropna(subset="total_ms")
+    frame = _by_collection(frame_of(calls, "calls", "total_ms", "error", *CALL_PHASES).dropna(subset="total_ms"))
     groups = frame.groupby(columns_of(frame, by, "calls"), observed=True, dropna=False)
     total, count = groups["total_ms"], groups.size()
     table = pd.DataFrame(
@@ -60,7 +64,8 @@ def call_times(calls: Run | pd.DataFrame, by: str | Sequence[str] = ("key", "cla
 def attribute_writes(commits: Run | pd.DataFrame) -> pd.DataFrame:
     """Says how much each attribute of each durable actor wrote, with the largest first.
 
-    Starts and background work count too. The attribute "(results)" stands for the stored results of calls.
+    Starts and background work count too. The attribute "(results)" stands for the stored results of calls. The
+    entities of a collection count as one actor, as in `call_times`.
 
     Args:
         commits: A run, or its `commits`.
@@ -74,7 +79,8 @@ def attribute_writes(commits: Run | pd.DataFrame) -> pd.DataFrame:
     """
     needed, by = ["key", "class_name", "bytes", "attributes", "result_bytes"], ["key", "class_name", "attribute"]
     rows = []
-    for key, class_name, total, text, results in frame_of(commits, "commits", *needed)[needed].itertuples(index=False):
+    frame = _by_collection(frame_of(commits, "commits", *needed)[needed])
+    for key, class_name, total, text, results in frame.itertuples(index=False):
         written = json.loads(text)
         written |= {OTHERS: total - sum(written.values()), RESULTS: results}
         rows += [(key, class_name, name, size_bytes) for name, size_bytes in written.items() if size_bytes]
@@ -84,6 +90,13 @@ def attribute_writes(commits: Run | pd.DataFrame) -> pd.DataFrame:
         bytes_per_commit=table["bytes"] // table["commits"], share=table["bytes"] / writes["bytes"].sum()
     )
     return table.sort_values("bytes", ascending=False, kind="stable").reset_index()
+
+
+def _by_collection(frame: pd.DataFrame) -> pd.DataFrame:
+    """Replaces the key of each entity by that of its collection."""
+    if "key" not in frame:
+        return frame
+    return frame.assign(key=frame["key"].astype("string").str.replace(_ENTITY_KEY, r"\1", regex=True))
 
 
 def actor_crashes(run: Run) -> pd.DataFrame:

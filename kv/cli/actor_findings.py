@@ -2,7 +2,7 @@
 
 There are two sources, and neither needs the actors to answer. `start_findings` reads the restarts that the actors have
 reported to Ray's head, and finds crash loops and failed loads. `stored_findings` reads what the actors have written
-to the store: their warnings, and which release they run.
+to the store: their warnings, which release they run, and the messages that wait in a collection of entities.
 """
 
 from __future__ import annotations
@@ -17,8 +17,14 @@ from raft_actors import __version__, kv
 from raft_actors.cluster.start_reports import WINDOW_S, StartReport, read_reports
 from raft_actors.errors import HeadUnreachable, RaftActorsError
 from raft_actors.kv.cli.render import ago, cell
-from raft_actors.kv.durable_actors.layout import LoggedWarning
-from raft_actors.kv.durable_actors.listing import ListedActor, listed_actors, running_other_releases
+from raft_actors.kv.durable_actors.layout import ActorNotes, LoggedWarning
+from raft_actors.kv.durable_actors.listing import (
+    ListedActor,
+    ListedCollection,
+    listed_actors,
+    listed_collections,
+    running_other_releases,
+)
 from raft_actors.network.actors import head_timeout
 
 EVENT_S: Final = 3600
@@ -63,16 +69,42 @@ def _loop_text(report: StartReport) -> str:
 
 
 def stored_findings(group: str, timeout_s: float) -> tuple[list[str], list[str]]:
-    """Returns the problems (actors of another release) and the risks (the actors' warnings, and a check that did not
-    finish in time)."""
-    until_s, actors, unread = time.monotonic() + timeout_s, list[ListedActor](), []
+    """Returns the problems (actors of another release, dead hosts and overdue messages) and the risks (failing
+    messages, the actors' warnings, and a check that did not finish in time)."""
+    until_s, actors, collections, unread = (
+        time.monotonic() + timeout_s,
+        list[ListedActor](),
+        list[ListedCollection](),
+        [],
+    )
     try:
-        with kv.connect(group, connect_timeout_s=timeout_s, allow_pickle=False) as store:
+        with kv.connect(group, connect_timeout_s=timeout_s, allow_pickle=False) as store, head_timeout(timeout_s):
             actors += listed_actors(store, until_s=until_s)  # an error keeps those that were read before it
+            collections += listed_collections(store, until_s=until_s)
     except RaftActorsError as failure:
         unread = [f"the warnings of some durable actors could not be read: {failure}"]
     with head_timeout(max(until_s - time.monotonic(), 0.001)):
-        return other_release_problems(running_other_releases(group, actors)), [*_sentences(actors), *unread]
+        problems, risks = other_release_problems(running_other_releases(group, actors)), list[str]()
+    for collection in collections:
+        _add_collection_findings(collection, problems, risks)
+    notes = [(x.key, x.notes) for x in actors] + [(x.key, host.notes) for x in collections for host in x.hosts]
+    return problems, [*risks, *_sentences(notes), *unread]
+
+
+def _add_collection_findings(collection: ListedCollection, problems: list[str], risks: list[str]) -> None:
+    name, has_hosts = f"collection {collection.name!r} ({collection.plan.class_name})", collection.status != "dead"
+    cure = "look for the cause in the logs of its hosts" if has_hosts else "call kv.entities to start its hosts"
+    if collection.dead_count:
+        problems.append(f"{name} has lost {collection.dead_count} of its {collection.plan.hosts} hosts: {cure}")
+    if collection.overdue:
+        problems.append(
+            f"{name} has messages that have been due for over a minute, {collection.overdue} in all: {cure}"
+        )
+    if collection.failing:
+        risks.append(
+            f"{name} has messages that have failed and will run again, {collection.failing} in all: look for the cause "
+            "in the logs of its hosts"
+        )
 
 
 def other_release_problems(keys: Sequence[str]) -> list[str]:
@@ -85,19 +117,19 @@ def other_release_problems(keys: Sequence[str]) -> list[str]:
     return [sentence] if keys else []
 
 
-def current_warnings(actor: ListedActor) -> dict[str, LoggedWarning]:
-    """Returns the actor's warnings by name, without those about events that are older than `EVENT_S`."""
+def current_warnings(notes: ActorNotes) -> dict[str, LoggedWarning]:
+    """Returns an actor's warnings by name, without those about events that are older than `EVENT_S`."""
     since_s = time.time() - EVENT_S
-    return {name: each for name, each in actor.notes.warnings.items() if not each.is_event or each.time_s > since_s}
+    return {name: each for name, each in notes.warnings.items() if not each.is_event or each.time_s > since_s}
 
 
-def _sentences(actors: Iterable[ListedActor]) -> list[str]:
+def _sentences(notes_by_key: Iterable[tuple[str, ActorNotes]]) -> list[str]:
     """Returns a sentence for each distinct warning, so that 100 actors with the same warning share one sentence."""
     # The actors' warnings by actor key, grouped by the text of an event or by the name of any other warning.
     alike = defaultdict[str, dict[str, LoggedWarning]](dict)
-    for actor in actors:
-        for name, warning in current_warnings(actor).items():
-            alike[warning.text if warning.is_event else name][actor.key] = warning
+    for key, notes in notes_by_key:
+        for name, warning in current_warnings(notes).items():
+            alike[warning.text if warning.is_event else name][key] = warning
     sentences = []
     for by_key in alike.values():
         latest, keys = max(by_key.values()), ", ".join(map(repr, list(by_key)[:KEYS_NAMED]))

@@ -17,6 +17,7 @@ from raft_actors.kv.durable_actors.inspection import read_with_sizes
 from raft_actors.kv.durable_actors.listing import describe_actors, listed_actors
 
 COLUMNS: Final = ("key", "class_name", "version", "status", "restarts", "size", "quota_use", "last_commit")
+COLLECTION_COLUMNS: Final = ("live", "sleeping", "overdue", "failing")
 
 
 @click.command(cls=DataCommand)
@@ -28,10 +29,14 @@ def actors(common: Common, prefix: str) -> None:
     A durable actor is a Ray actor that keeps its attributes in the store (`@kv.durable`). Each row shows an actor's
     key and class, whether the actor is running, how often Ray has restarted it, the size of its attributes, how much of
     the store's quota it uses, and its last commit. With PREFIX, only actors whose keys start with PREFIX are listed.
+
+    A collection of entities is one row, which also counts its live and sleeping entities, and its overdue and failing
+    messages. The PREFIX .entities/NAME/ lists its entities one by one.
     """
     with common.store() as store:
         states = kv.list_durable(store, prefix)
-    common.show([_row(state, common.format) for state in states], COLUMNS)
+    has_collections = any(state.live is not None for state in states)
+    common.show([_row(state, common.format) for state in states], COLUMNS + COLLECTION_COLUMNS * has_collections)
     for problem in other_release_problems([state.key for state in states if state.runs_other_release]):
         say(problem)
 
@@ -94,7 +99,7 @@ def _description(store: kv.Client, key: str, output: str) -> str:
     sizes = {name: sizes.get(name, 0) for name in sorted(values, key=lambda name: -sizes.get(name, 0))}
     types = {name: "<pickle>" if isinstance(x, kv.types.Encoded) else type(x).__name__ for name, x in values.items()}
     unsaved = {name: reason for name, reason in listed.notes.unsaved.items() if name not in values}
-    warnings = current_warnings(listed).values()
+    warnings = current_warnings(listed.notes).values()
     summary = _row(describe_actors(store, [listed])[0], output)
     if output != "table":
         details = {"attribute_bytes": sizes, "not_saved": unsaved, "warnings": [each.text for each in warnings]}

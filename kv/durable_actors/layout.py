@@ -100,7 +100,7 @@ class ActorKeys:
     def __init__(self, key: str) -> None:
         self.manifest: Final = MANIFESTS + key
         self.head: Final = f".durable/heads/{key}"
-        self.data: Final = f".durable/data/{_quoted(key)}/"
+        self.data: Final = data_prefix(key) + "/"
         """The prefix of all generations. The quoting keeps the keys of actor "a/b" out of the prefix of actor "a"."""
         self.notes: Final = self.data + "notes"
         self.guard: Final = self.data + "guard"
@@ -124,6 +124,11 @@ class ActorKeys:
 
 def _quoted(key: str) -> str:
     return quote(key, safe="", errors="surrogatepass")
+
+
+def data_prefix(key_prefix: str) -> str:
+    """Returns the prefix of the generations of all actors whose keys begin with `key_prefix`."""
+    return f".durable/data/{_quoted(key_prefix)}"
 
 
 def mail_prefix(key_prefix: str) -> str:

@@ -10,5 +10,5 @@
 - sending.py: builds a message of `kv.send`. delivery.py: applies one. own_mail.py: an actor's messages to itself.
 - progress.py: commits in the middle of a body, as in a resumable loop.
 - streams.py: the body of a generator's call. generators.py: hands its items to the consumer.
-- hints.py: the advice to let calls overlap. watchdog.py: the warnings about long calls and background work.
+- hints.py: advice on overlapping calls and on timers. watchdog.py: the warnings about long calls and background work.
 """

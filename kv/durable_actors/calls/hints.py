@@ -1,4 +1,4 @@
-"""Tells the author of a sync durable actor when `max_concurrency` would make the actor faster.
+"""Tells the author of a durable class when `max_concurrency` would make it faster, or `kv.send` safer.
 
 An actor that takes one call at a time is idle during each call's commit, whereas overlapping calls could share a
 commit. `ConcurrencyHint` adds up these waits, and logs a warning once if they fill more than half of 10 s.
@@ -6,12 +6,33 @@ commit. `ConcurrencyHint` adds up these waits, and logs a warning once if they f
 
 from __future__ import annotations
 
+import inspect
+import weakref
 from typing import Final
 
+from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.advice import warn_once
 
 WINDOW_S: Final = 10.0
 """Seconds over which the waits are added up. A short burst of calls is not worth a line in the log."""
+
+_CHECKED: Final = weakref.WeakSet[type]()
+"""The classes that `warn_of_loop_timers` has seen. An entity's class comes there at each waking."""
+
+
+def warn_of_loop_timers(cls: type) -> None:
+    """Warns of each method that sets a timer of the event loop. `__init__` and `__setstate__` run again after a crash,
+    so a class with `__setstate__` may well restore its timers."""
+    if cls in _CHECKED or hasattr(cls, "__setstate__"):
+        return
+    _CHECKED.add(cls)
+    for name, method in inspect.getmembers_static(cls, inspect.isfunction):
+        if name != "__init__" and any(cpython.uses_name(method, each) for each in ("call_later", "call_at")):
+            warn_once(
+                "%s uses loop.call_later or loop.call_at, and a crash loses such a timer: use "
+                "kv.send(self.method, delay_s=...), which is committed with the call",
+                f"{cls.__name__}.{name}",
+            )
 
 
 class ConcurrencyHint:

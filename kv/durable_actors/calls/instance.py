@@ -28,7 +28,7 @@ from typing import Any, Final
 from raft_actors.kv.calls import discard_coroutine
 from raft_actors.kv.durable_actors.calls.delivery import Delivery
 from raft_actors.kv.durable_actors.calls.generators import emit
-from raft_actors.kv.durable_actors.calls.hints import ConcurrencyHint
+from raft_actors.kv.durable_actors.calls.hints import ConcurrencyHint, warn_of_loop_timers
 from raft_actors.kv.durable_actors.calls.lifecycle import NO_STORE, ObjectLifecycle
 from raft_actors.kv.durable_actors.calls.own_mail import OwnMail
 from raft_actors.kv.durable_actors.calls.progress import ObjectDiscarded
@@ -66,6 +66,7 @@ class DurableInstance(ObjectLifecycle):
     ) -> None:
         super().__init__(construction, settings, host, on_built)
         self._concurrency_hint = ConcurrencyHint(self._class_name)
+        warn_of_loop_timers(construction.cls)
         self._sharing = SharingPolicy()
         self.has_own_process: Final = host.has_own_process
         self._own_mail = OwnMail(self.deliver, is_on_ray=host.has_own_process)

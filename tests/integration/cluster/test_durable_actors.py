@@ -458,3 +458,32 @@ def test_an_operator_sees_an_actor_that_is_busy_or_dead(
     kv.delete_durable(store, "watched")
     get(unfit.pid.remote())
     eventually(lambda: not own(start_findings(STORE, PATIENCE_S)[0]))
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_timer_survives_a_kill_and_keeps_no_actor_alive(store: kv.Client, tmp_path: Path, is_async: bool) -> None:
+    class Kettle:
+        def __init__(self) -> None:
+            self.threads: list[str] = []
+
+        def start(self) -> str:
+            kv.send(self.boil, delay_s=0.1)
+            kv.send(self.boil, delay_s=3600, timer="never")
+            return threading.current_thread().name
+
+        def boil(self) -> None:
+            self.threads.append(threading.current_thread().name)
+            if not (tmp_path / "died").exists():
+                (tmp_path / "died").touch()
+                os._exit(1)
+
+    class AsyncKettle(Kettle):
+        async def wait(self) -> None:
+            pass
+
+    kettle = ray.remote(**RESTARTING)(kv.durable(STORE, key="kettle")(AsyncKettle if is_async else Kettle)).remote()
+    thread = get(kettle.start.remote())
+    eventually(lambda: kv.read_durable(store, "kettle")["threads"] == [thread])
+    assert (tmp_path / "died").exists()
+    del kettle
+    eventually(lambda: kv.list_durable(store)[0].status == "dead")

@@ -9,6 +9,7 @@ import asyncio
 import gc
 import itertools
 import threading
+import uuid
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -33,6 +34,7 @@ from tests.support.kv.durable import (
     Exited,
     Gate,
     answer_lost,
+    call,
     die,
     full,
     live,
@@ -549,6 +551,16 @@ def test_a_copy_replaces_the_timers_in_their_order(rig: DurableRig, store: kv.Cl
     assert notes(store) == notes(store, "source") == ["1", "2"]
 
 
+def test_a_copy_undoes_no_delivered_message(store: kv.Client) -> None:
+    ann, bob = diary(key="ann"), diary(key="bob")
+    ann.note(100), bob.note(100)
+    kv.admin.copy_durable(store, "ann", "saved")
+    ann.do(lambda self: (self.note(-10), kv.send(Address("bob"), 10)))
+    deliver(bob, *waiting(store))
+    kv.admin.copy_durable(store, "saved", "ann")
+    assert (sum(notes(store, "ann")), sum(notes(store, "bob"))) == (100, 110)
+
+
 def test_a_timer_that_raises_on_the_outdated_object_runs_on_the_copy(rig: DurableRig, store: kv.Client) -> None:
     class Picky(Diary):
         def check(self, _: str) -> None:
@@ -614,3 +626,66 @@ def test_the_switch_of_a_copy_removes_a_timer_that_is_set_meanwhile(
     monkeypatch.setattr(copying, "_require_only_own", set_timer_after_scan)
     kv.admin.copy_durable(store, "source", "it")
     assert (next(scans), store.count(MAIL)) == (3, 0)
+
+
+# -- advice -----------------------------------------------------------------------------------------------------------
+
+
+def test_a_timer_of_the_event_loop_gets_a_warning(store: kv.Client, caplog: pytest.LogCaptureFixture) -> None:
+    class Kettle:
+        async def boil(self) -> None:
+            asyncio.get_running_loop().call_later(60, print)
+
+    class Restoring(Kettle):
+        def __setstate__(self, state: dict[str, Any]) -> None:
+            vars(self).update(state)
+
+    diary(Kettle), diary(Restoring, key="restoring"), diary(AsyncDiary, key="cured")
+    [warning] = caplog.messages
+    assert warning.startswith("Kettle.boil uses loop.call_later")
+    assert "kv.send" in warning
+
+
+@pytest.mark.parametrize(
+    ("payment_id", "paid"),
+    [
+        pytest.param(lambda task, number, count: uuid.uuid4(), "aaaabb", id="uuid4 doubles"),
+        pytest.param(lambda task, number, count: count, "aaaa", id="a counter doubles and drops"),
+        pytest.param(lambda task, number, count: task, "ab", id="the task id drops"),
+        pytest.param(lambda task, number, count: f"{task}/{number}", "aabb", id="the advice"),
+    ],
+)
+def test_only_the_task_id_with_a_number_makes_each_payment_once(
+    rig: DurableRig, payment_id: Callable[[str, int, int], Any], paid: str
+) -> None:
+    """The tasks "a" and "b" each pay twice. The payer dies before it commits "a", and Ray retries "b" first."""
+
+    @kv.durable(key="bank")
+    class Bank:
+        def __init__(self) -> None:
+            self.paid = ""
+
+        @kv.once(by="payment")
+        def pay(self, payment: Any) -> None:
+            self.paid += RUNS[-1]
+
+    @kv.durable
+    class Payer:
+        def __init__(self) -> None:
+            self.count = 0
+
+        def pay_twice(self, task: str) -> None:
+            RUNS.append(task)
+            for number in range(2):
+                self.count += 1
+                bank.pay(payment_id(task, number, self.count))
+            if len(RUNS) == 1:
+                rig.writes.append(die)
+
+    bank = Bank()
+    with pytest.raises(Exited):
+        call("a", Payer().pay_twice, "a")
+    payer = Payer()
+    for task in "ba":
+        call(task, payer.pay_twice, task)
+    assert "".join(sorted(bank.paid)) == paid

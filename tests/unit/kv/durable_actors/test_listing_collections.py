@@ -1,0 +1,85 @@
+"""`kv.list_durable` and the doctor show a collection of entities as one row, from its plan and its hosts' statuses."""
+
+from __future__ import annotations
+
+import time
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.kv.cli.actor_findings import stored_findings
+from raft_actors.kv.durable_actors import listing
+from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan, HostStatus, status_prefix
+from raft_actors.kv.durable_actors.layout import ActorKeys, ActorManifest, ActorNotes, LoggedWarning, Message
+from tests.support.kv.durable import DurableRig
+
+IDS = [f"user {number}" for number in range(9)]
+NOTES = ActorNotes({}, {"name": LoggedWarning(time.time(), "a warning", is_event=False)})
+
+
+def plan(hosts: int) -> CollectionPlan:
+    fixed: dict[str, Any] = {"code": "", "is_async": False, "methods": {}, "idle_s": 1, "live_max": 1}
+    return CollectionPlan(generation="new", hosts=hosts, class_name="Session", version=3, **fixed)
+
+
+@pytest.fixture(autouse=True)
+def ray_states(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+    """Stores the collection "chat" between two actors. Each entity has an overdue message and a later one."""
+    manifest = ActorManifest(class_name="Session", version=3, fields_generation="f", records_generation="r").encode()
+    store.put_many({ActorKeys(key).manifest: manifest for key in (".a", "z")})
+    for keys in (ActorKeys(f".entities/chat/{each}") for each in IDS):
+        timers = {keys.timer(str(due_ms)): Message(due_ms, "remind", b"", None).encode() for due_ms in (1, 2**50)}
+        store.put_many({keys.manifest: manifest, keys.prefix("f") + "a/name": b"12345", **timers})
+    store.put(PLANS + "chat", plan(2).encode())
+    for index, actor in enumerate("ab"):
+        store.put(f"{status_prefix('chat')}{index}", HostStatus("new", actor, 2, 0, 1, NOTES).encode())
+    states = {"a": "ALIVE", "b": "ALIVE"}
+    monkeypatch.setattr(
+        listing, "_ask_ray", lambda _, ids: {each: SimpleNamespace(state=states[each], restarts=1) for each in ids}
+    )
+    return states
+
+
+def summary(store: kv.Client) -> tuple[Any, ...]:
+    [row] = kv.list_durable(store, ".entities/ch")
+    return row.status, row.live, row.sleeping, row.overdue, row.failing
+
+
+def test_a_collection_is_one_row_unless_the_prefix_names_it(store: kv.Client) -> None:
+    before, row, after = kv.list_durable(store)
+    assert (before.key, before.live, after.key) == (".a", None, "z")
+    assert (row, row.restarts, row.size_bytes) == (kv.types.DurableState(".entities/chat", "Session", 3, ()), 2, 45)
+    assert summary(store) == ("running", 4, 5, 0, 2)
+    entities = kv.list_durable(store, ".entities/chat/")
+    assert (len(entities), sum(each.quota_bytes for each in entities)) == (9, row.quota_bytes)
+    assert [each.key for each in kv.list_durable(store, "z")] == ["z"]
+
+
+def test_a_listing_jumps_over_the_entities(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(listing, "ACTORS_AT_ONCE", 2)
+    with kv.connect(allow_pickle=False) as store:
+        assert [each.key for each in listing.listed_actors(store)] == [".a", "z"]
+    assert sum(request.op == "scan" for request in rig.sent) == 3
+
+
+def test_the_doctor_names_failing_messages_and_each_warning_once() -> None:
+    problems, [failing, warning] = stored_findings("default", 30)
+    assert not problems
+    assert failing.startswith("collection 'chat' (Session) has messages that have failed and will run again, 2 in all")
+    assert warning.startswith("durable actor '.entities/chat' logged")
+
+
+def test_the_messages_of_a_dead_host_are_counted_in_the_store(store: kv.Client, ray_states: dict[str, str]) -> None:
+    ray_states["b"] = "DEAD"
+    overdue = sum(map(plan(2).host_of, IDS))
+    assert summary(store) == ("dead", 2, 7, overdue, 1)
+    lost, late = stored_findings("default", 30)[0]
+    assert lost == "collection 'chat' (Session) has lost 1 of its 2 hosts: call kv.entities to start its hosts"
+    assert f"due for over a minute, {overdue} in all" in late
+
+
+def test_a_stopped_collection_has_only_sleeping_entities(store: kv.Client) -> None:
+    store.put(PLANS + "chat", plan(0).encode())
+    assert summary(store) == ("dead", 0, 9, 9, 0)
