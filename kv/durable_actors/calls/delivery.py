@@ -52,7 +52,7 @@ class Delivery:
 
     def raise_if_at_fault(self) -> None:
         """After a failed call: raises `MessageFailed` if the method's own changes were unsaveable or rejected."""
-        rejection = self._call and self._call.failure
+        rejection = None if self._call is None else self._call.failure
         if rejection is not None and not isinstance(rejection, (*NO_STORE, StoreFull)):
             raise self._failed(rejection) from rejection
 

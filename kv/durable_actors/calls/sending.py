@@ -59,7 +59,7 @@ def cancellation(live: LiveObject, timer: str) -> MailChange:
     return MailChange(_timer_key(live, timer), MISSING, 0)
 
 
-def _timer_key(live: LiveObject, name: str) -> str:
+def _timer_key(live: LiveObject, name: object) -> str:
     if not isinstance(name, str) or not 0 < len(name.encode(errors="replace")) <= TIMER_BYTES_MAX:
         raise InvalidArgument(f"the name of a timer must be a str of 1 to {TIMER_BYTES_MAX} bytes, not {name!r:.80}")
     return live.current.store._requests.key(live.current.keys.timer(plain(name)))

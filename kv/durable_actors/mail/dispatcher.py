@@ -26,6 +26,7 @@ from raft_actors.kv.durable_actors.mail.schedule import DueMessage, Schedule
 from raft_actors.kv.durable_actors.scheduling.waiting import submit_once
 from raft_actors.kv.protocol.conditions import MISSING, version_of
 from raft_actors.kv.recipes.watch import Change, Watch
+from raft_actors.kv.stand_ins import StandIn
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
@@ -38,8 +39,11 @@ SETTLE_POLL_S: Final = 0.01
 
 def time_of_day_ms(store: Client) -> int:
     """Returns the milliseconds since 1970, by the test's clock if the store is in memory."""
-    stand_in = store._scope and store._scope.stand_in
-    return time.time_ns() // 1_000_000 if stand_in is None else stand_in.time_of_day_ms()
+    return time.time_ns() // 1_000_000 if (stand_in := _stand_in(store)) is None else stand_in.time_of_day_ms()
+
+
+def _stand_in(store: Client) -> StandIn | None:
+    return None if store._scope is None else store._scope.stand_in
 
 
 def is_waiting(store: Client, message: DueMessage) -> bool:
@@ -84,7 +88,8 @@ class Dispatcher:
         self._is_closed = False
         self._ended_count = 0
         """How many deliveries have ended."""
-        self._alarms = store._scope.stand_in.alarms if store._scope and store._scope.stand_in else set()
+        self._alarms = set() if (stand_in := _stand_in(store)) is None else stand_in.alarms
+        """The alarms of a test's clock, among which this dispatcher is."""
         if store._scope is not None:
             store._scope.at_end(self, Dispatcher.close)
         self._alarms.add(self)

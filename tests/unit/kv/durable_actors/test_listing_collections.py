@@ -1,4 +1,4 @@
-"""`kv.list_durable` and the doctor show a collection of entities as one row, from its plan and its hosts' statuses."""
+"""`kv.list_durable`, the doctor and the report show a collection of entities as one row."""
 
 from __future__ import annotations
 
@@ -6,13 +6,15 @@ import time
 from types import SimpleNamespace
 from typing import Any
 
+import pandas as pd
 import pytest
 
-from raft_actors import kv
+from raft_actors import analysis, kv
 from raft_actors.kv.cli.actor_findings import stored_findings
 from raft_actors.kv.durable_actors import listing
 from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan, HostStatus, status_prefix
 from raft_actors.kv.durable_actors.layout import ActorKeys, ActorManifest, ActorNotes, LoggedWarning, Message
+from raft_actors.recording.schema import CALL_PHASES
 from tests.support.kv.durable import DurableRig
 
 IDS = [f"user {number}" for number in range(9)]
@@ -83,3 +85,12 @@ def test_the_messages_of_a_dead_host_are_counted_in_the_store(store: kv.Client, 
 def test_a_stopped_collection_has_only_sleeping_entities(store: kv.Client) -> None:
     store.put(PLANS + "chat", plan(0).encode())
     assert summary(store) == ("dead", 0, 9, 9, 0)
+
+
+def test_the_tables_of_a_report_have_one_actor_for_a_collection() -> None:
+    keys = [".entities/chat/ann", ".entities/chat/a/b", "app/chat/ann"]
+    columns = {"class_name": "Session", "method": "say", "error": None, "bytes": 5, "attributes": '{"name": 5}'}
+    rows = pd.DataFrame({"key": keys, **columns, "result_bytes": 0, **dict.fromkeys(["total_ms", *CALL_PHASES], 1.0)})
+    times, writes = analysis.call_times(rows), analysis.attribute_writes(rows)
+    expected = [[".entities/chat", 2], ["app/chat/ann", 1]]
+    assert times[["key", "count"]].to_numpy().tolist() == writes[["key", "commits"]].to_numpy().tolist() == expected
