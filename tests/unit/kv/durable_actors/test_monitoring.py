@@ -106,7 +106,8 @@ class TestTheListing:
         rig.sent.clear()
         with mock.patch.object(listing, "ACTORS_AT_ONCE", 4):
             states = kv.list_durable(kv.connect(allow_pickle=False))
-        assert Counter(each.op for each in rig.sent) == {"scan": 2 + 1, "get_many": 2 * 2, "measure": 2}
+        # Of the further scans, one finds the end of the actors, and one the collections.
+        assert Counter(each.op for each in rig.sent) == {"scan": 2 + 2, "get_many": 2 * 2, "measure": 2}
         assert [(each.fields, each.size_bytes // 1000) for each in states] == [(("text",), n) for n in range(7)]
 
     @pytest.mark.parametrize("keys_at_once", [1, 2, 3, 10_000])

@@ -410,7 +410,7 @@ def test_a_deletion_spares_the_state_of_an_instance_that_starts_meanwhile(
 ) -> None:
     monkeypatch.setattr(inspection, "KEYS_AT_ONCE", 1)
     call("a", First().add, "x", "y")
-    rig.reads.append(after(lambda: call("a", First().add, "z")))  # before the deletion's first page
+    rig.reads += [passes, after(lambda: call("a", First().add, "z"))]  # after the deletion's first commit
     kv.delete_durable(store, "it")
     assert (kv.read_durable(store, "it"), store.count(".durable/data/")) == ({"names": ["z"]}, 3)
 
