@@ -17,7 +17,7 @@ from raft_actors.errors import NotFound
 from raft_actors.kv import discovery
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, apply_changes, in_steps
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorHead, ActorKeys, ActorManifest, Message
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorHead, ActorKeys, ActorManifest, StoredMessage
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
 from raft_actors.kv.durable_actors.state.unpickling import readable_attributes
@@ -130,7 +130,9 @@ def delete_state(store: Client, key: str, *, unchanged_s: float = 0) -> bool:
         is_unchanged = [version_of(keys.head) == (0 if head is None else head.version)]
     with discovery.connect_again(store, allow_pickle=False) as reader:  # the values' classes need not be here
         # A message that another sender commits after this scan is for the next state, and stays.
-        received = {name: Message.summary_of(x) for name, x in reader.scan_iter(keys.others_mail, limit=KEYS_AT_ONCE)}
+        received = {
+            name: StoredMessage.summary_of(x) for name, x in reader.scan_iter(keys.others_mail, limit=KEYS_AT_ONCE)
+        }
         names = iter(received)
         first = dict.fromkeys([keys.manifest, keys.head, *islice(names, KEYS_AT_ONCE)], MISSING)
         if not (deletion := store.commit(compare=is_unchanged, then=first)).held:
@@ -145,7 +147,7 @@ def delete_state(store: Client, key: str, *, unchanged_s: float = 0) -> bool:
     return bool(deletion.versions[keys.manifest])
 
 
-def _log_lost(key: str, received: dict[str, Message], removed: dict[str, int]) -> None:
+def _log_lost(key: str, received: dict[str, StoredMessage], removed: dict[str, int]) -> None:
     """Logs the messages of other senders that a commit has removed. Their arguments may be secret, and are left out."""
     for message in (received[name] for name, number in removed.items() if number and name in received):
         LOG.warning("the deletion of %r has removed a message from %r to %s", key, message.sender, message.method)

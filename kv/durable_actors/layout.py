@@ -340,7 +340,7 @@ class CallsRecord(NamedTuple):
         raise damaged("records")
 
 
-class Message(NamedTuple):
+class StoredMessage(NamedTuple):
     """The value of a key under `MAIL`: a request for one call of the actor that the key names."""
 
     due_ms: int
@@ -355,21 +355,21 @@ class Message(NamedTuple):
         return list(self)
 
     @staticmethod
-    def decode(value: Any) -> Message:
+    def decode(value: Any) -> StoredMessage:
         """Raises `ValueUnreadable`."""
         match value:
             case [int(due_ms), str(method), bytes(data), str() | None as sender, *_]:
-                return Message(due_ms, method, data, sender)
+                return StoredMessage(due_ms, method, data, sender)
             case _:
                 raise damaged("messages")
 
     @staticmethod
-    def summary_of(value: Any) -> Message:
+    def summary_of(value: Any) -> StoredMessage:
         """Returns the message without its arguments. A damaged one is due at once, and has the method "?"."""
         try:
-            return Message.decode(value)._replace(data=b"")
+            return StoredMessage.decode(value)._replace(data=b"")
         except ValueUnreadable:
-            return Message(0, "?", b"", None)
+            return StoredMessage(0, "?", b"", None)
 
 
 class LoggedWarning(NamedTuple):

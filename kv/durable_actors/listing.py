@@ -34,7 +34,7 @@ from raft_actors.kv.durable_actors.layout import (
     ActorKeys,
     ActorManifest,
     ActorNotes,
-    Message,
+    StoredMessage,
     data_prefix,
     mail_prefix,
     target_of_message,
@@ -282,7 +282,7 @@ def _overdue_targets(store: Client, name: str, until_s: float | None) -> Iterato
     prefix, overdue_ms = state_prefix(name), time_of_day_ms(store) - OVERDUE_MS
     messages = store.scan_iter(mail_prefix(prefix), limit=KEYS_AT_ONCE, timeout_s=_left_s(until_s))
     for key, value in islice(messages, KEYS_AT_ONCE):
-        if Message.summary_of(value).due_ms < overdue_ms:
+        if StoredMessage.summary_of(value).due_ms < overdue_ms:
             yield target_of_message(key).removeprefix(prefix)
 
 

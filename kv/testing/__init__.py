@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from raft_actors.errors import ClientClosed as ClientClosed
     from raft_actors.errors import ConfigError as ConfigError
     from raft_actors.errors import StartTimeout as StartTimeout
+    from raft_actors.errors import Timeout as Timeout
     from raft_actors.kv.durable_actors.errors import Interrupted as Interrupted
     from raft_actors.kv.errors import InvalidArgument as InvalidArgument
     from raft_actors.kv.testing.clock import ManualClock as ManualClock

@@ -22,7 +22,7 @@ from raft_actors.kv.durable_actors.calls.lifecycle import NO_STORE
 from raft_actors.kv.durable_actors.commit.live import LiveObject, live_object_of
 from raft_actors.kv.durable_actors.commit.owner import MailChange
 from raft_actors.kv.durable_actors.errors import MessageFailed
-from raft_actors.kv.durable_actors.layout import Message, target_of_message
+from raft_actors.kv.durable_actors.layout import StoredMessage, target_of_message
 from raft_actors.kv.durable_actors.mail.schedule import DueMessage
 from raft_actors.kv.durable_actors.scheduling.actor_call import ENDINGS, ActorCall
 from raft_actors.kv.durable_actors.settings import Method
@@ -31,7 +31,7 @@ from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Versioned
 
 
-class Delivery:
+class MessageDelivery:
     """One delivery. `DurableInstance.deliver` calls its `method`."""
 
     def __init__(self, due: DueMessage, *, is_async: bool) -> None:
@@ -85,7 +85,7 @@ class Delivery:
         # Even a method that raises checks the head. It may have raised only because the object is out of date.
         live.require_commit()
         try:
-            await self._invoke(live, Message.decode(found.value))
+            await self._invoke(live, StoredMessage.decode(found.value))
         except ENDINGS as failure:
             if not (nested.has_changed(live) or live.scheduler.call.has_changed):
                 if isinstance(failure, Exception):
@@ -98,7 +98,7 @@ class Delivery:
         else:
             self._delete_key(live, found)
 
-    async def _invoke(self, live: LiveObject, message: Message) -> None:
+    async def _invoke(self, live: LiveObject, message: StoredMessage) -> None:
         """Raises what the method does. A new version of the class may also lack the method."""
         args, kwargs = live.codec.decode(message.data)
         result = getattr(live.actor, message.method)(*args, **kwargs)

@@ -26,7 +26,7 @@ from types import AsyncGeneratorType, GeneratorType
 from typing import Any, Final
 
 from raft_actors.kv.calls import discard_coroutine
-from raft_actors.kv.durable_actors.calls.delivery import Delivery
+from raft_actors.kv.durable_actors.calls.delivery import MessageDelivery
 from raft_actors.kv.durable_actors.calls.generators import emit
 from raft_actors.kv.durable_actors.calls.hints import ConcurrencyHint, warn_of_loop_timers
 from raft_actors.kv.durable_actors.calls.lifecycle import NO_STORE, ObjectLifecycle
@@ -147,7 +147,7 @@ class DurableInstance(ObjectLifecycle):
     async def deliver(self, waiter: CallWaiter, message: DueMessage) -> None:
         """Applies a message, unless it is no longer waiting (delivery.py). Raises `MessageFailed` if the message is at
         fault, and otherwise what any call can raise."""
-        delivery = Delivery(message, is_async=self._is_async)
+        delivery = MessageDelivery(message, is_async=self._is_async)
         try:
             ending = await self.call(waiter, delivery.method, (), {})
         except Exception:

@@ -14,7 +14,7 @@ from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors.calls.methods import WRAPPED
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import MailChange
-from raft_actors.kv.durable_actors.layout import ActorKeys, Message
+from raft_actors.kv.durable_actors.layout import ActorKeys, StoredMessage
 from raft_actors.kv.durable_actors.mail.addresses import Addressed
 from raft_actors.kv.durable_actors.mail.dispatcher import time_of_day_ms
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
@@ -49,7 +49,7 @@ def new_message(
             f"the arguments of the message to {name} cannot be saved ({failure.reason}): pass plain data"
         ) from failure.__cause__
     due_ms = time_of_day_ms(store) + math.ceil(delay_s * 1000) if delay_s else 0
-    value = store.encode(Message(due_ms, name, data, None if is_own else current.key).encode())
+    value = store.encode(StoredMessage(due_ms, name, data, None if is_own else current.key).encode())
     key = ActorKeys(target).new_message(is_own=is_own) if timer is None else _timer_key(live, timer)
     return MailChange(store._requests.key(key), value, len(value.data))
 

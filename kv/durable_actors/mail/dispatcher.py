@@ -21,7 +21,7 @@ from typing import Final
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.advice import log_error
 from raft_actors.kv.durable_actors.errors import MessageFailed
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, Message, target_of_message
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, StoredMessage, target_of_message
 from raft_actors.kv.durable_actors.mail.schedule import DueMessage, Schedule
 from raft_actors.kv.durable_actors.scheduling.waiting import submit_once
 from raft_actors.kv.protocol.conditions import MISSING, version_of
@@ -144,7 +144,7 @@ class Dispatcher:
             return
         with self._changed:
             if change.kind == "put":
-                message = Message.summary_of(change.value)
+                message = StoredMessage.summary_of(change.value)
                 due_ms = message.due_ms or time_of_day_ms(self._store)
                 self._schedule.put(change.key, change.version, message.method, due_ms)
             else:

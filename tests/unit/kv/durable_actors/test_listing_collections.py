@@ -13,7 +13,7 @@ from raft_actors import analysis, kv
 from raft_actors.kv.cli.actor_findings import stored_findings
 from raft_actors.kv.durable_actors import listing
 from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan, HostStatus, status_prefix
-from raft_actors.kv.durable_actors.layout import ActorKeys, ActorManifest, ActorNotes, LoggedWarning, Message
+from raft_actors.kv.durable_actors.layout import ActorKeys, ActorManifest, ActorNotes, LoggedWarning, StoredMessage
 from raft_actors.recording.schema import CALL_PHASES
 from tests.support.kv.durable import DurableRig
 
@@ -32,7 +32,7 @@ def ray_states(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> dict[str, s
     manifest = ActorManifest(class_name="Session", version=3, fields_generation="f", records_generation="r").encode()
     store.put_many({ActorKeys(key).manifest: manifest for key in (".a", "z")})
     for keys in (ActorKeys(f".entities/chat/{each}") for each in IDS):
-        timers = {keys.timer(str(due_ms)): Message(due_ms, "remind", b"", None).encode() for due_ms in (1, 2**50)}
+        timers = {keys.timer(str(due_ms)): StoredMessage(due_ms, "remind", b"", None).encode() for due_ms in (1, 2**50)}
         store.put_many({keys.manifest: manifest, keys.prefix("f") + "a/name": b"12345", **timers})
     store.put(PLANS + "chat", plan(2).encode())
     for index, actor in enumerate("ab"):
