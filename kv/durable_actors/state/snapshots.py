@@ -35,7 +35,7 @@ from raft_actors.kv.durable_actors.state.aliases import find_aliases, repeated_p
 from raft_actors.kv.durable_actors.state.attributes import WHOLE
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues, sizes_by_path
 from raft_actors.kv.durable_actors.state.diffs.numbers import NUMBERS
-from raft_actors.kv.durable_actors.state.diffs.tracking import TrackedContainers
+from raft_actors.kv.durable_actors.state.diffs.tracking import TrackedContainers, paths_in
 from raft_actors.kv.durable_actors.state.entries import Comparison, TableEntries
 from raft_actors.kv.durable_actors.state.in_place import InPlaceLoad
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
@@ -276,7 +276,7 @@ class ObjectSnapshots:
                 may_sort = True
         self._warn_if_slow(clock() - began_s)
         self.pickled_bytes = size_bytes + containers.size_bytes()
-        if has_changed:
+        if has_changed or containers.changed_paths():
             self._require_loadable(pickled, attributes, order)
         return pickled, pickles, tables
 
@@ -340,7 +340,7 @@ class ObjectSnapshots:
         hashes = {name: each for name, each in self._tried_hashes.items() if name in attributes}
 
         def changed() -> Iterator[int]:
-            is_after_change = False
+            is_after_change = bool(self._containers.changed_paths())  # a load builds those first
             for position, name in enumerate(order):
                 if pickled.values[position] != self._pickles.get(name):
                     is_after_change = True
@@ -358,12 +358,14 @@ class ObjectSnapshots:
         self._tried_hashes = hashes
 
     def _hash_alone(self, value: Any, pickled: Pickled) -> object:
-        """Returns a hash of an attribute, including what it shares with other attributes."""
+        """Returns a hash of an attribute, including what it shares with other attributes. The result is a new object
+        if the attribute holds a container with a new diff, whose items are not in the pickle."""
         try:
             alone = self._codec.dump([value], lambda _: 0, earlier=pickled.values, initial_memo=pickled.initial_memo)
         except Unsaveable:  # on its own, a chain of objects can be too deep
             return object()
-        return hash(tuple(alone.values[0]))
+        pieces, changed = tuple(alone.values[0]), self._containers.changed_paths()
+        return object() if changed and any(changed & paths_in(piece) for piece in pieces) else hash(pieces)
 
     def _error(self, attributes: Mapping[str, Any], failed: str, failure: Unsaveable) -> Exception:
         """Returns the error for the attribute that has failed, and for every other one that would."""

@@ -45,7 +45,7 @@ WORTHWHILE_SNAPSHOTS: Final = 256
 container. The pause between searches then becomes longer."""
 CONTAINERS_MAX: Final = 256
 _FIRST_PLACE: Final = 256
-"""The place of container 0 in the memo. `_find_holders` searches pickles for references, and a reference to an earlier
+"""The place of container 0 in the memo. `paths_in` searches pickles for references, and a reference to an earlier
 place has only two bytes, which would often occur in other data."""
 _REFERENCE: Final = re.compile(rb"j(.)\x01\x00\x00", re.DOTALL)
 """The opcode LONG_BINGET with a place from 256 to 511."""
@@ -178,6 +178,10 @@ class TrackedContainers:
             self._next_holders, self._updates = holders, updates
         return not unfit
 
+    def changed_paths(self) -> set[str]:
+        """Returns the containers in which `compare` has found something to write."""
+        return {path for path, update in self._updates.items() if update.base or update.diff}
+
     def save(self, changes: Changes) -> int:
         """Completes the snapshot, and adds what has to be written. Returns by how many bytes the containers have
         grown."""
@@ -209,11 +213,16 @@ class TrackedContainers:
         for name in reversed([*pickles]):  # the smallest first
             for piece in pickles[name] if len(holders) < len(self._tracked) else ():
                 if (paths := earlier.get(piece)) is None:
-                    paths = {f"{CONTAINERS}{ord(number):x}" for number in set(_REFERENCE.findall(piece))}
+                    paths = paths_in(piece)
                 self._references[piece] = paths
                 for path in paths.intersection(self._tracked):
                     holders.setdefault(path, name)
         return holders
+
+
+def paths_in(piece: bytes) -> set[str]:
+    """Returns the containers to which a piece of a pickle may refer."""
+    return {f"{CONTAINERS}{ord(number):x}" for number in set(_REFERENCE.findall(piece))}
 
 
 def _sharing_items(updates: dict[str, ContainerUpdate], pickled: Pickled, tables: Iterable[TableEntries]) -> set[str]:

@@ -20,6 +20,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
+from tests.support.kv import diffs
 from tests.support.kv.durable import DurableRig
 
 pytestmark = pytest.mark.usefixtures("rig")
@@ -131,6 +132,24 @@ class TestATrialIsRepeated:
         with pytest.raises(kv.errors.TypeMismatch, match=r"Graph\.log cannot be saved.*AssertionError"):
             graph.run(lambda places: places["words"].append(None))
         assert Graph().run(lambda log: log[0].words, "log") == ["a", "b"]
+
+    @pytest.mark.parametrize("holder", ["log", "places"], ids=["alone", "shared with another attribute"])
+    def test_a_hook_that_reads_a_container_with_diffs(self, holder: str, monkeypatch: pytest.MonkeyPatch) -> None:
+        saved, graph = diffs.lower_limits(monkeypatch, items_min=20), Graph()
+
+        def fill(log: list[Any]) -> None:
+            log.append(Index(list(range(1, 500))))
+            graph.places.update(other=list(range(500)), words=log[0].words if holder == "places" else None)
+
+        graph.run(fill, "log")
+        graph.run(lambda log: log[0].words.append(1), "log")
+        graph.run(lambda places: places["other"].append(1))
+        with mock.patch.object(StateCodec, "_try_load") as trial:
+            graph.run(lambda places: places["other"].append(2))
+        assert (saved["diff"], trial.called) == (3, False)
+        with pytest.raises(kv.errors.TypeMismatch, match=r"Graph\.log cannot be saved.*AssertionError"):
+            graph.run(lambda log: log[0].words.append(None), "log")
+        assert Graph().run(lambda log: log[0].words[-2:], "log") == [499, 1]
 
     def test_not_for_an_unchanged_attribute_or_an_exempt_class(self) -> None:
         exempt = [{Colour.RED, Path("a"), UUID(int=1), Pair()}, Counter("a"), deque(), np.zeros(1), Point()]
