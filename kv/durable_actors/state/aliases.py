@@ -8,7 +8,8 @@ Each entry is pickled alone, so a restart would turn a shared object into two. T
     self.jobs["b"].tags = self.jobs["a"].tags  # a part of two entries: a warning, because shared options are common
 
 A restart must not fail on a state that was committed. So where `__setstate__` or a migration would cause the error, the
-entries are treated as aliases, which is correct but costs time at every snapshot.
+entries are treated as aliases, which is correct but costs time at every snapshot. So are entries that share an object
+which may well be immutable, such as a `functools.partial`: no list of such classes would be complete.
 
 Code has to use an entry in order to share anything with that entry. So only the entries that the snapshot compares
 anyway are examined, and no table is scanned.
@@ -19,7 +20,7 @@ A *snapshot* pickles the actor's state to find what has changed; it is unrelated
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, MutableMapping, MutableSequence, MutableSet
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -100,7 +101,7 @@ def find_aliases(
     among = partial(saved_among, skipped=[codec.actor, *whole_entries.values()], separate_tables=tables)
     held_directly = suspects and among(suspects, list(attributes.values()))  # no search without a suspect
     shared = {key for key in held_directly if not codec.is_saved_by_name(parts[key])}
-    overlaps = partial(overlapping_between, pickled.pickler, pickled.loose)  # such as a `memoryview` of an entry
+    overlaps = partial(overlapping_between, pickled.pickler, pickled.views.loose)  # such as a `memoryview` of an entry
     may_overlap = overlaps(list(parts.values()))
     for entry in used if shared or may_overlap else ():
         shared_here = [part for key, part in parts_of([entry.value]).items() if key in shared]
@@ -129,8 +130,8 @@ def _check_among_entries(
     *,
     is_restart: bool,
 ) -> None:
-    """Raises `TypeMismatch` if entries share a whole entry, and warns if they share a part. Aliases are pickled
-    together, so they may share anything."""
+    """Raises `TypeMismatch` if entries share a whole entry that is evidently mutable, and warns if they share a
+    part. Aliases are pickled together, so they may share anything."""
     whole = {id(entry.value): entry for entry in used}
     holders, objects = defaultdict[int, list[UsedEntry]](list), dict[int, Any]()
     for entry in used:
@@ -147,7 +148,7 @@ def _check_among_entries(
             names = type(codec.actor).__name__, *map(str, holders[key][:2]), type(objects[key]).__name__
             warn_once(_SHARED_PART, *names)
             return
-        if not (is_restart or all(x.entries.aliased.get(x.key) for x in apart)):
+        if _is_evidently_mutable(objects[key]) and not (is_restart or all(x.entries.aliased.get(x.key) for x in apart)):
             raise TypeMismatch(
                 f"{next(x for x in holders[key] if x is not whole[key])} holds the same object as {whole[key]}, and a "
                 "restart would make two objects of it: store that entry's key instead, or a copy.deepcopy"
@@ -178,6 +179,19 @@ def _shared_part_error(attribute: str, part: object, entry: UsedEntry) -> TypeMi
         f"the attribute {attribute} shares a {type(part).__name__} with {entry}, and a restart would make two objects "
         "of it: let the attribute hold the whole entry or its key, or give one side a copy.deepcopy"
     )
+
+
+def _is_evidently_mutable(value: Any) -> bool:
+    """Whether the value has items or a public attribute that code can assign, or is a tuple with such a value."""
+    if isinstance(value, tuple | frozenset):
+        return any(map(_is_evidently_mutable, value))
+    if isinstance(value, MutableSequence | MutableMapping | MutableSet):
+        return True
+    if kind_of(value) in (TypeKind.ARRAY, TypeKind.DATA_FRAME):
+        return not is_read_only(value)
+    names = (*getattr(value, "__dict__", ()), *getattr(type(value), "__slots__", ()))
+    is_assignable = _can_change(value) and type(value).__setattr__ is object.__setattr__
+    return is_assignable and any(not str(name).startswith("_") for name in names)
 
 
 def _can_change(part: Any) -> bool:

@@ -73,6 +73,7 @@ class Pickled:
 
     pickler: pickle.Pickler
     file: PieceFile
+    views: ViewReducer
     values: list[Pieces] = field(default_factory=list)
     """The pieces of each value's pickle."""
     classes: set[type] = field(default_factory=set)
@@ -81,8 +82,6 @@ class Pickled:
     """The classes in each value. An object that two values share counts for the first."""
     initial_memo: Sequence[Any] = ()
     """The objects that the pickler has treated as already written (diffs/tracking.py)."""
-    loose: list[Any] = field(default_factory=list)
-    """The objects that may show the memory of another object (views.py)."""
 
 
 @dataclass(slots=True)
@@ -91,14 +90,13 @@ class _Writing:
 
     codec: StateCodec
     pickled: Pickled
-    number_of: Callable[[Table[Any, Any]], int] | None
-    """Returns the number by which a table is saved. Only a dump of the attributes has this function. None: a table is
-    pickled with its entries."""
+    number_of: Callable[[Table[Any, Any]], int | None] | None
+    """Returns the number by which a table is saved. Only a dump of the attributes has this function. A table without a
+    number is pickled with its entries."""
     is_state: bool
     """False for a result, which is stored without references, threads and tasks."""
     has_placeholders: bool
     """Whether a placeholder takes the place of each object with a `__del__` (finalizers.py)."""
-    views: ViewReducer
     classes: set[type] = field(default_factory=set)
     """The ordinary classes in the value that is being pickled."""
     in_place: InPlaceReducer | None = None
@@ -146,7 +144,7 @@ class StateCodec:
     def dump(
         self,
         objects: Iterable[Any],
-        number_of: Callable[[Table[Any, Any]], int] | None = None,
+        number_of: Callable[[Table[Any, Any]], int | None] | None = None,
         *,
         is_state: bool = True,
         has_placeholders: bool = False,
@@ -164,12 +162,14 @@ class StateCodec:
         `roots`: a first dump has found objects that share memory, and this is the second (views.py)."""
         file = PieceFile()
         file.earlier = earlier
-        pickled = after or Pickled(pickles.pickler(file, _reduce, is_state=is_state), file)  # type: ignore[arg-type]
+        views = after.views if after else ViewReducer(saves_bases=number_of is not None)
+        views.roots |= roots or {}
+        pickled = after or Pickled(pickles.pickler(file, _reduce, is_state=is_state), file, views)  # type: ignore[arg-type]
         if initial_memo:
             cpython.skip_objects(pickled.pickler, initial_memo)
             pickled.initial_memo = initial_memo
-        views, dumped = ViewReducer(number_of is not None, roots or {}, pickled.loose), []
-        token = _WRITING.set(writing := _Writing(self, pickled, number_of, is_state, has_placeholders, views))
+        dumped = []
+        token = _WRITING.set(writing := _Writing(self, pickled, number_of, is_state, has_placeholders))
         try:
             for each in objects:
                 pickled.pickler.dump(each)
@@ -194,8 +194,8 @@ class StateCodec:
         cls: Any = type(obj)
         kind = kind_of(obj)
         if kind is TypeKind.TABLE:
-            if writing.number_of is not None:
-                return load_table, (writing.number_of(obj),)
+            if writing.number_of is not None and (number := writing.number_of(obj)) is not None:
+                return load_table, (number,)
             self.has_nested_tables |= writing.is_state
         if not self.allow_pickle:
             if obj is load_table:
@@ -205,7 +205,7 @@ class StateCodec:
             kind = TypeKind.MUTABLE  # a `kv.TypeRule` also decides for a file or a thread
         match kind:
             case TypeKind.ARRAY if cls not in writing.pickled.pickler.dispatch_table:
-                reduce: Any = writing.views.reduce_array if writing.is_state else _OWN_REDUCTION
+                reduce: Any = writing.pickled.views.reduce_array if writing.is_state else _OWN_REDUCTION
                 return writing.reducers.setdefault(cls, reduce)(obj)
             case TypeKind.ARRAY | TypeKind.DICT_VIEW:
                 return reduce_dict_view(obj) if kind is TypeKind.DICT_VIEW and writing.number_of else NotImplemented
@@ -221,10 +221,9 @@ class StateCodec:
                 return reduce_to_placeholder(obj, is_state=writing.is_state)
             case _:
                 writing.classes.add(cls)
-                reduce = _sharing_reducer(cls) if writing.is_state and not (reducers and reducers.is_users) else None
-                return (
-                    writing.reducers.setdefault(cls, partial(reduce, writing.views))(obj) if reduce else NotImplemented
-                )
+                if not writing.is_state or (reducers and reducers.is_users) or not (reduce := _sharing_reducer(cls)):
+                    return NotImplemented
+                return writing.reducers.setdefault(cls, partial(reduce, writing.pickled.views))(obj)
 
     def _reduce_primitive(self, obj: Any, writing: _Writing) -> Any:
         if writing.number_of is not None:  # only the attributes are loaded during a start

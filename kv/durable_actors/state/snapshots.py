@@ -27,6 +27,7 @@ import pickle
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 from raft_actors.kv.durable_actors.advice import warn_once
@@ -208,9 +209,12 @@ class ObjectSnapshots:
         repeated = repeated_parts(compared)
         if aliases := find_aliases(attributes, pickled, tables, repeated, self._codec, is_restart=self._is_restart):
             rows = [(each.entries.number, each.entries.key_text(each.key), each.value) for each in aliases]
-            # The same pickler continues, so the rows refer to the very objects in the attributes' pickles.
-            with_aliases = self._codec.dump([rows], lambda table: tables[id(table)].number, after=pickled)
-            pickles[ALIASES] = with_aliases.values[-1]
+            dump = partial(self._codec.dump, number_of=lambda table: getattr(tables.get(id(table)), "number", None))
+            # The same pickler continues, so the rows refer to the very objects in the attributes' pickles. It cannot
+            # start again, so it needs the roots of overlapping views beforehand (views.py).
+            unwritten = [each.value for each in aliases if each.shares_a_part]
+            roots = dump([unwritten]).views.roots if unwritten else None
+            pickles[ALIASES] = dump([rows], after=pickled, roots=roots).values[-1]
 
         # From here on, this snapshot replaces the last one.
         changes: Changes = {}

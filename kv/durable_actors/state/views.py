@@ -63,9 +63,9 @@ class ViewReducer:
 
     saves_bases: bool
     """Whether a writable view is saved with its base."""
-    roots: Roots
+    roots: Roots = field(default_factory=dict)
     """The result of an earlier pickler's `find_roots`, or empty."""
-    loose: list[Any]
+    loose: list[Any] = field(default_factory=list)
     """Grows by each loose object."""
     groups: dict[int, list[Any]] = field(default_factory=dict)
     """Which blocks and indexes of pandas share their arrays (frames.py)."""

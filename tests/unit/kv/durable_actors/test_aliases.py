@@ -8,15 +8,17 @@ from __future__ import annotations
 import asyncio
 import copy
 import logging
+import operator
 import threading
 import weakref
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -192,7 +194,7 @@ SHARINGS = [
 
 class TestEntriesShare:
     @pytest.mark.parametrize("share", SHARINGS)
-    @pytest.mark.parametrize("make", [Job, dict, lambda: ([],), lambda: np.zeros(1)])
+    @pytest.mark.parametrize("make", [Job, dict, deque, pd.DataFrame, lambda: ([],), lambda: np.zeros(1)])
     def test_a_whole_entry_is_rejected_and_each_cure_works(self, share: Any, make: Any) -> None:
         (bank := Bank()).run(lambda self: self.accounts.update(a=make()))
         with pytest.raises(kv.errors.TypeMismatch, match=r"entry '.' of .* holds the same object as the entry '.' of"):
@@ -200,6 +202,35 @@ class TestEntriesShare:
         assert bank.run(lambda self: (len(self.accounts), len(self.index), self.accounts["b"].part)) == (2, 0, None)
         bank.run(lambda self: share(self, "a"))
         bank.run(lambda self: share(self, copy.deepcopy(self.accounts["a"])))
+
+    @pytest.mark.parametrize(
+        "value",
+        [
+            *(partial(max, 1), slice(2), operator.itemgetter(0), pd.Index([1, 2]), MappingProxyType({"a": 1})),
+            *((slice(1), Job), Frozen([]), np.random.default_rng(0)),
+        ],
+    )
+    def test_what_may_be_immutable_stays_one_object(self, value: Any, rig: DurableRig) -> None:
+        Bank().run(lambda self: self.index.update(a=value, b=value, c=[value, kv.Table({1: 2})]))
+        Bank().run(lambda self: self.accounts.update(a=self.index["a"]))
+        bank, writes_before = Bank(), rig.write_count
+        assert bank.run(lambda self: self.accounts["a"] is self.index["a"] is self.index["b"] is self.index["c"][0])
+        assert (bank.run(lambda self: self.index["c"][1][1]), rig.write_count) == (2, writes_before)
+        bank.run(lambda self: self.index.clear())
+        assert Bank().run(lambda self: type(self.accounts["a"])) is type(value)
+
+    def test_such_entries_keep_what_their_memory_shares(self) -> None:
+        def share(self: Any) -> None:
+            self.frame, raw = pd.DataFrame({"price": [1.0, 2.0]}), bytearray(1)
+            self.index["a"] = prices = pd.Index(self.frame["price"])
+            self.index["b"] = [prices, raw, memoryview(raw)]
+
+        def write(self: Any) -> None:
+            self.frame.iloc[0, 0] = self.index["b"][1][0] = 9
+
+        for call in (share, write):
+            Bank().run(call)
+        assert Bank().run(lambda self: (self.index["a"][0], self.index["b"][2][0])) == (1, 9)
 
     def test_the_two_may_be_touched_by_different_calls(self) -> None:
         bank, job = Bank(), Job()
