@@ -31,7 +31,13 @@ from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.state.entries import Comparison, TableEntries
 from raft_actors.kv.durable_actors.state.kinds import FROZEN, TypeKind, is_constant, is_read_only, kind_of
-from raft_actors.kv.durable_actors.state.overlaps import overlapping_between
+from raft_actors.kv.durable_actors.state.overlaps import (
+    buffers_among,
+    changing_together,
+    is_loose,
+    overlapping_between,
+    owner_of,
+)
 from raft_actors.kv.durable_actors.state.parts import NO_STATE, saved_among, saved_parts
 from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec
 from raft_actors.kv.durable_actors.state.views import same_memory
@@ -58,12 +64,15 @@ class UsedEntry:
 
 
 def repeated_parts(compared: Iterable[tuple[TableEntries, Comparison]]) -> set[int]:
-    """Returns the ids of the mutable objects that are in the pickles of several compared entries."""
+    """Returns the ids of the mutable objects that are in the pickles of several compared entries, and of the owners
+    of memory in which the entries' views overlap."""
     parts = list(chain.from_iterable(comparison.parts for _, comparison in compared))
+    groups = changing_together(list(filter(is_loose, buffers_among(parts))), parts)
+    owners = {id(owner_of(each)) for group in groups for each in group}
     if len(set(map(id, parts))) == len(parts):
-        return set()
+        return owners
     counts = Counter(map(id, parts))
-    return {id(part) for part in parts if counts[id(part)] > 1 and _can_change(part)}
+    return owners | {id(part) for part in parts if counts[id(part)] > 1 and _can_change(part)}
 
 
 def find_aliases(
@@ -112,7 +121,10 @@ def find_aliases(
             if not (is_restart or entry.entries.aliased.get(entry.key)):
                 # Name a part that is no dict, if there is one: a dict may be merely an object's `__dict__`.
                 part = min(shared_here, key=lambda each: type(each) is dict)
-                name = next((name for name, value in attributes.items() if among({id(part)}, [value])), "")
+                holders = [name for name, value in attributes.items() if among({id(part)}, [value])]
+                dumps = ((name, codec.dump([value], lambda _: 0).pickler) for name, value in attributes.items())
+                in_frames = (name for name, pickler in dumps if cpython.written_among(pickler, {id(part)}))
+                name = next(chain(holders, in_frames), "")  # `among` does not enter frames
                 raise _shared_part_error(f"{type(codec.actor).__name__}.{name}", part, entry)
             entry.shares_a_part = True
     if repeated and not all(id(entry.value) in whole_entries for entry in used):
@@ -135,7 +147,9 @@ def _check_among_entries(
     whole = {id(entry.value): entry for entry in used}
     holders, objects = defaultdict[int, list[UsedEntry]](list), dict[int, Any]()
     for entry in used:
-        objects |= (parts := parts_of([entry.value]))
+        parts = parts_of([entry.value])
+        parts |= {id(x): x for x in map(owner_of, buffers_among(parts.values())) if id(x) in repeated}
+        objects |= parts
         for key in (key for key in parts if key in whole or key in repeated):
             holders[key].append(entry)
     for key in sorted((key for key in holders if len(holders[key]) > 1), key=lambda key: key not in whole):
@@ -189,8 +203,9 @@ def _is_evidently_mutable(value: Any) -> bool:
         return True
     if kind_of(value) in (TypeKind.ARRAY, TypeKind.DATA_FRAME):
         return not is_read_only(value)
-    names = (*getattr(value, "__dict__", ()), *getattr(type(value), "__slots__", ()))
-    is_assignable = _can_change(value) and type(value).__setattr__ is object.__setattr__
+    cls: Any = type(value)
+    names = (*getattr(value, "__dict__", ()), *getattr(cls, "__slots__", ()))
+    is_assignable = _can_change(value) and cls.__setattr__ is object.__setattr__
     return is_assignable and any(not str(name).startswith("_") for name in names)
 
 

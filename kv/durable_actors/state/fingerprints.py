@@ -39,7 +39,7 @@ def fingerprint(value: Any) -> str:
     try:
         digest = _digest(value, walk := _Walk(), ())
         return digest.hex() + ("+" if walk.has_normal_form else "=")
-    except (_TooLarge, RuntimeError, ArithmeticError, TypeError, ValueError):  # as from a tensor without data
+    except Exception:  # `_TooLarge`, or whatever a library raises, as for a tensor without data
         return ""
 
 

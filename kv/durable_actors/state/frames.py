@@ -76,6 +76,11 @@ def groups_by_array(saved: list[Any]) -> dict[int, int]:
     return {id(array): id(group) for holder, group in holders if group is not None for array in _arrays(holder)}
 
 
+def arrays_of_indexes(saved: list[Any]) -> list[Any]:
+    classes = imported("pandas.Index")
+    return [array for each in saved if issubclass(type(each), classes) for array in _arrays(each)]
+
+
 def _arrays(obj: Any) -> list[Any]:
     """Returns the arrays in a holder. An extension type, such as `Int64`, may have two. Arrow's count as they are."""
     names = ("values",) if hasattr(obj, "refs") else ("_ndarray", "_data", "_mask", "_left", "_right")

@@ -12,13 +12,14 @@ from __future__ import annotations
 import pickle
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from functools import lru_cache
 from itertools import combinations
 from typing import Any, Final, NamedTuple
 
 from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.state import frames
-from raft_actors.kv.durable_actors.state.kinds import imported
+from raft_actors.kv.durable_actors.state.kinds import CLASSES_MAX, imported
 
 COMPARED_MAX: Final = 32
 """Up to this many arrays with interleaved addresses are compared item by item. More count as overlapping."""
@@ -40,12 +41,19 @@ def is_array(obj: Any) -> bool:
     return isinstance(obj, getattr(sys.modules.get("numpy"), "ndarray", ()))
 
 
-def buffer_classes() -> tuple[type, ...]:
-    return memoryview, bytearray, *imported("numpy.ndarray", "torch.UntypedStorage", "array.array", "ctypes.Array")
+@lru_cache(CLASSES_MAX)
+def is_buffer(cls: Any) -> bool:
+    others = imported("numpy.ndarray", "torch.UntypedStorage", "array.array", "ctypes.Array")
+    return issubclass(cls, (memoryview, bytearray, *others))
+
+
+def buffers_among(objects: Collection[Any]) -> list[Any]:
+    classes = set(filter(is_buffer, set(map(type, objects))))
+    return [each for each in objects if type(each) in classes] if classes else []
 
 
 def is_loose(buffer: Any) -> bool:
-    """Whether an object of `buffer_classes` may show memory that it does not own."""
+    """Whether a buffer may show memory that it does not own."""
     if hasattr(buffer, "data_ptr"):  # PyTorch forbids resizing a storage that it shares with NumPy
         return bool(buffer.device.type == "cpu" and not buffer.resizable())
     if not is_array(buffer) or buffer.base is None:
@@ -76,15 +84,13 @@ def overlapping(loose: list[Any], saved: list[Any]) -> Iterator[list[Extent]]:
     """Yields the groups of objects in which a write to one object reaches another, each sorted by address.
 
     `saved`: all objects of the pickle."""
-    owners, classes = list(map(owner_of, loose)), buffer_classes()
+    owners = list(map(owner_of, loose))
     counts, compares_all = Counter(map(id, owners)), any(hasattr(cls, "data_ptr") for cls in set(map(type, loose)))
-    members = [each for each in saved if (compares_all or id(each) in counts) and issubclass(type(each), classes)]
+    members = buffers_among(saved if compares_all else [each for each in saved if id(each) in counts])
     counts.update(map(id, members))
     members += [each for each, owner in zip(loose, owners, strict=True) if counts[id(owner)] > 1]
     groups, end = list[list[Extent]](), 0
-    for extent in sorted(
-        map(extent_of, {id(each): each for each in members}.values()), key=lambda extent: extent.start
-    ):
+    for extent in sorted(map(extent_of, {id(each): each for each in members}.values()), key=lambda x: x.start):
         if extent.start < extent.end:
             groups += [[]] if extent.start >= end else []
             groups[-1].append(extent)
@@ -97,21 +103,31 @@ def overlapping(loose: list[Any], saved: list[Any]) -> Iterator[list[Extent]]:
 def _can_write_to_another(objects: list[Any]) -> bool:
     """`a[::2]` and `a[1::2]` overlap by their addresses, and have no item in common."""
     # The owner of an array's memory can be made writable again.
-    if not any(x.flags.writeable or x.base is None if is_array(x) else not getattr(x, "readonly", 0) for x in objects):
+    if not any(_is_writable(each) or (is_array(each) and each.base is None) for each in objects):
         return False
     if len(objects) > COMPARED_MAX or not all(map(is_array, objects)):
         return True
     return any(sys.modules["numpy"].shares_memory(*pair) for pair in combinations(objects, 2))
 
 
+def _is_writable(buffer: Any) -> Any:
+    return buffer.flags.writeable if is_array(buffer) else not getattr(buffer, "readonly", False)
+
+
+def changing_together(loose: list[Any], saved: list[Any]) -> list[list[Any]]:
+    """Like `overlapping`, for objects that cannot be kept together. An error needs an object that code writes to, so
+    neither a read-only array counts nor the array of a pandas index."""
+    groups = [[each.shown for each in group] for group in overlapping(loose, saved)] if loose else []
+    fixed = {id(x) for array in frames.arrays_of_indexes(saved) for x in (array, owner_of(array))} if groups else ()
+    return [group for group in groups if any(_is_writable(each) and id(each) not in fixed for each in group)]
+
+
 def overlapping_between(pickler: pickle.Pickler, loose: list[Any], others: list[Any]) -> list[Any]:
     """Returns the pickler's objects that overlap with one of `others` which the pickler has not written.
 
     `loose`: the pickler's loose objects."""
-    classes = buffer_classes()
-    buffers = [each for each in others if issubclass(type(each), classes)]
-    if not buffers or not (loose := [*loose, *filter(is_loose, buffers)]):
+    if not (buffers := buffers_among(others)) or not (loose := [*loose, *filter(is_loose, buffers)]):
         return []
     foreign = set(map(id, buffers)).difference(map(id, written := cpython.written_by(pickler)))
-    mixed = [group for group in overlapping(loose, written + others) if any(id(x.shown) in foreign for x in group)]
-    return [each.shown for group in mixed for each in group if id(each.shown) not in foreign]
+    mixed = [group for group in changing_together(loose, written + others) if not foreign.isdisjoint(map(id, group))]
+    return [each for group in mixed for each in group if id(each) not in foreign]

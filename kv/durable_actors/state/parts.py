@@ -106,7 +106,7 @@ def _reduce_to_parts(value: Any) -> Any:
         return object, ()
     if kind is TypeKind.THREAD:
         return object, (), cpython.added_attributes(value)
-    if kind in RESOURCES or (kind is TypeKind.FUTURE and not value.done()):
+    if kind in RESOURCES or kind is TypeKind.GENERATOR or (kind is TypeKind.FUTURE and not value.done()):
         return object, ()
     if kind is TypeKind.THREAD_SIGNAL and type(items := vars(value).get("queue")) is deque:
         return object, (), vars(value) | {"queue": items.copy()}  # a thread may take an item during the search

@@ -22,7 +22,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from operator import methodcaller
-from types import MethodType
+from types import MappingProxyType, MethodType
 from typing import Any, Final
 
 from raft_actors.kv import cpython
@@ -30,15 +30,15 @@ from raft_actors.kv.durable_actors.state import ended, frames, resources
 from raft_actors.kv.durable_actors.state.attributes import all_attributes
 from raft_actors.kv.durable_actors.state.finalizers import has_finalizer, is_due_to_placeholder, reduce_to_placeholder
 from raft_actors.kv.durable_actors.state.in_place import InPlaceLoad, InPlaceReducer
-from raft_actors.kv.durable_actors.state.kinds import RESOURCES, SCALARS, TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.kinds import RESOURCES, SCALARS, TypeKind, imported, kind_of
 from raft_actors.kv.durable_actors.state.load_hooks import has_hooks, is_always_tried, runs_hooks
 from raft_actors.kv.durable_actors.state.losses import CLASSES_MAX
-from raft_actors.kv.durable_actors.state.overlaps import buffer_classes, owner_of
+from raft_actors.kv.durable_actors.state.overlaps import is_buffer, owner_of
 from raft_actors.kv.durable_actors.state.pieces import PieceFile, Pieces, same_bytes
 from raft_actors.kv.durable_actors.state.primitives import PrimitiveReducer
 from raft_actors.kv.durable_actors.state.references import SavedReferences
 from raft_actors.kv.durable_actors.state.unsaveable import Unsaveable
-from raft_actors.kv.durable_actors.state.views import Roots, ViewReducer, owning, reduce_dict_view
+from raft_actors.kv.durable_actors.state.views import Roots, ViewReducer, owning, reduce_dict_view, reduce_wrapper
 from raft_actors.kv.durable_actors.stored_names import (
     LOAD_CONTEXT,
     LoadContext,
@@ -402,11 +402,13 @@ def _reduce(obj: Any) -> Any:
 
 
 @lru_cache(CLASSES_MAX)
-def _sharing_reducer(cls: type) -> Callable[[ViewReducer, Any], Any] | None:
+def _sharing_reducer(cls: Any) -> Callable[[ViewReducer, Any], Any] | None:
     """Returns the reducer for a class whose objects may share memory, other than `numpy.ndarray` itself."""
     if issubclass(cls, frames.holder_classes()):
         return lambda views, holder: frames.reduce_holder(views.groups, views.copies, holder)
-    return ViewReducer.reduce_buffer if issubclass(cls, buffer_classes()) else None
+    if cls is MappingProxyType or issubclass(cls, imported("numpy.void")):
+        return lambda _, view: reduce_wrapper(view)
+    return ViewReducer.reduce_buffer if is_buffer(cls) else None
 
 
 def _find_adapted(find: pickles.Finder | None, groups: frames.Groups, module: str, name: str, import_: Any) -> Any:

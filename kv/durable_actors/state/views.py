@@ -17,7 +17,10 @@ from __future__ import annotations
 
 import ctypes
 import pickle
+import sys
 from dataclasses import dataclass, field
+from operator import getitem
+from types import MappingProxyType
 from typing import Any, Final, TypeAlias
 
 from raft_actors.kv import cpython
@@ -55,6 +58,14 @@ def _stays_a_view(array: Any) -> bool:
 
 def reduce_dict_view(view: Any) -> Any:
     return _DICT_VIEWS[type(view)], tuple(cpython.referents(view))
+
+
+def reduce_wrapper(view: Any) -> Any:
+    """Reduces a `MappingProxyType`, or one record of an array. Their own pickles hold a copy of what they show."""
+    if type(view) is not MappingProxyType:
+        return getitem, (sys.modules["numpy"].asarray(view), ())
+    [mapping] = cpython.referents(view)
+    return (MappingProxyType, (mapping,)) if isinstance(mapping, dict) else NotImplemented
 
 
 @dataclass(slots=True)

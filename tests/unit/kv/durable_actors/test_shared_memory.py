@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import array
+import contextlib
 import ctypes
 import json
 import mmap
 import pickle
+import types
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +25,7 @@ from tests.support.kv.shared_memory import assert_writes_reach_the_same, execute
 
 pytestmark = pytest.mark.usefixtures("rig")
 
-MODULES = {"np": np, "pd": pd, "array": array, "ctypes": ctypes, "pickle": pickle}
+MODULES = {"np": np, "pd": pd, "array": array, "ctypes": ctypes, "pickle": pickle, "types": types}
 PLACES = ["attribute", "reversed", "entry"]
 FRAME = "df = pd.DataFrame({'price': [1.0, 2.0, 3.0], 'size': [4.0, 5.0, 6.0]})"
 WRITE = "df.loc[0, 'price'] = 9"
@@ -63,6 +65,9 @@ CASES = [
     "a = np.zeros(3); masked = np.ma.array(a, mask=[0, 1, 0]) => a += 1 => masked[2] = 5",
     "m = np.ma.array([1, 2, 3], mask=[0, 1, 0]); tail = m[1:] => m[1] = 4 => m[2] = np.ma.masked",
     "a = np.zeros(2, 'i4,i4'); records = a.view(np.recarray) => records.f0[0] = 1",
+    "a = np.zeros(2, 'i4,i4'); record, alone = a[1], a.copy()[0] => a['f0'] += 1 => record['f1'] = alone['f1'] = 2",
+    "a = np.zeros(2, 'i4,O').view(np.recarray); record = a[1] => a.f0 += 1 => record.f1 = 'a'",
+    "prices = {}; proxy = types.MappingProxyType(prices) => prices['tea'] = 1",
     "raw = bytearray(8); a = np.frombuffer(raw, 'i2', offset=2) => raw[2] = 1 => a[1] = 2",
     "raw = array.array('i', [1, 2]); a = np.frombuffer(raw, 'i4').reshape(2, 1) => raw[0] = 3 => a[1] = 4",
     "raw = (ctypes.c_int * 2)(); a = np.ctypeslib.as_array(raw); raw = memoryview(raw).cast('B') => a += 1",
@@ -166,9 +171,43 @@ def test_sharing_between_an_entry_and_an_attribute_is_rejected(make: Any, view: 
     box().run(lambda self: self.keep(view(pickle.loads(pickle.dumps(self.kept(places[0])))), places[1]))
 
 
+@pytest.mark.parametrize(
+    ("make", "outcome"),
+    [
+        ("a = np.eye(2); b = a[0]", "error"),
+        ("a = np.eye(2); b = [a.diagonal()]", "error"),
+        ("a = bytearray(2); b = memoryview(a)", "error"),
+        ("a = [np.eye(2)]; b = a[0][1]", "warning"),
+        ("_ = np.zeros(4); a, b = _[:3], _[1:]", "warning"),
+        ("_ = np.zeros(4); a, b = _[:2], _[2:]", "nothing"),
+        ("a = np.zeros(4); a.flags.writeable = False; b = a[1:]", "nothing"),
+        (f"{FRAME}; head, prices = df[:2], df['price']", "nothing"),
+    ],
+)
+def test_entries_that_overlap_share_an_object(make: str, outcome: str, caplog: pytest.LogCaptureFixture) -> None:
+    executed(make, MODULES, names := {})
+    error = pytest.raises(kv.errors.TypeMismatch, match="holds the same object")
+    with error if outcome == "error" else contextlib.nullcontext():
+        box().run(lambda self: self.table.update(names))
+    assert ("separate copies" in caplog.text) == (outcome == "warning")
+    box().run(lambda self: self.table.update({name: np.array(value) for name, value in names.items()}))
+
+
+def test_an_entry_may_show_the_index_of_a_frame_but_not_a_column() -> None:
+    frame = pd.DataFrame({"price": [1.0, 2.0]}, index=[5, 9])
+    (started := box()).run(lambda self: (self.keep(frame), self.keep(frame.index.to_numpy(), "entry")))
+    with pytest.raises(kv.errors.TypeMismatch, match=r"Box\.attribute shares a"):
+        started.run(lambda self: self.keep(self.kept()["price"].to_numpy(), "entry"))
+
+
 def test_an_entry_and_an_attribute_may_show_one_array_if_no_write_connects_them() -> None:
-    square = np.eye(3)
-    for entry, attribute in [(square[1:, 0], square.diagonal()), ([hits := square.diagonal()], hits)]:
+    square, fixed = np.eye(3), np.eye(3)
+    fixed.flags.writeable = False
+    for entry, attribute in [
+        (square[1:, 0], square.diagonal()),
+        ([hits := square.diagonal()], hits),
+        (fixed[1], fixed),
+    ]:
         box().run(lambda self, values=(entry, attribute): (self.keep(values[0], "entry"), self.keep(values[1])))
 
 
