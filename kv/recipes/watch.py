@@ -33,7 +33,7 @@ from raft_actors.kv.protocol.commands import SCAN_LIMIT_DEFAULT
 from raft_actors.kv.protocol.encoded import Encoded, Versioned
 from raft_actors.kv.protocol.requests import Requests
 from raft_actors.kv.protocol.values import opened, plain
-from raft_actors.kv.protocol.watch import Kind, News
+from raft_actors.kv.protocol.watch import Kind
 from raft_actors.kv.recipes.subscription import Subscription
 
 PAUSE_S: Final = 0.05
@@ -361,13 +361,15 @@ class _ChangeTracker:
         The pages are read at different times. The first `until_fresh` makes sure that the subscription delivers every
         change from before the first page on. The second collects the changes up to a write after the last page.
         Applying those changes to the pages gives the state at that one write. A full inbox is emptied between the pages
-        too: otherwise many writes during a long scan would cause a gap in every attempt.
+        too: otherwise many writes during a long scan would cause a gap in every attempt. Only the last change of each
+        key is kept, so a key that is rewritten all the time takes no more memory than any other.
         """
         if await self._subscription.until_fresh() is None:
             return None
         prefix = self._inbox.prefix.decode()
         state: dict[str, Versioned[Encoded]] = {}
-        start_after, more, news = None, True, list[News]()
+        last_changes: dict[str, tuple[int, bytes | None]] = {}
+        start_after, more, until = None, True, 0
         while more:
             try:
                 page = await self._subscription.call(self._requests.page(prefix, start_after, SCAN_LIMIT_DEFAULT))
@@ -376,19 +378,17 @@ class _ChangeTracker:
             state.update(page.items)
             start_after, more = next(reversed(state), None), page.more
             if not more or self._inbox.is_full:
-                if (fresh := await self._subscription.until_fresh()) is None:
+                if (news := await self._subscription.until_fresh()) is None:
                     return None
-                news += fresh
-        until = 0
-        for each in news:
-            until = each.until
-            for number, name, _, _, value in each.changes:
-                key = name.decode()
-                if key in state and state[key].version >= number:
-                    continue  # the scan already saw this change, or a later one
-                state.pop(key, None)
-                if value is not None:
-                    state[key] = Versioned(Encoded(value), number)
+                until = news[-1].until
+                rows = (row for each in news for row in each.changes)
+                last_changes |= {name.decode(): (number, value) for number, name, _, _, value in rows}
+        for key, (number, value) in last_changes.items():
+            if key in state and state[key].version >= number:
+                continue  # the scan already saw this change, or a later one
+            state.pop(key, None)
+            if value is not None:
+                state[key] = Versioned(Encoded(value), number)
         return until, state
 
     def _differences(self, until: int, state: dict[str, Versioned[Encoded]]) -> list[Change]:

@@ -12,6 +12,7 @@ import pickle
 import random
 import threading
 import time
+import weakref
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from itertools import islice
@@ -630,7 +631,16 @@ class TestManyWatchers:
     def test_more_writes_during_the_first_scan_than_the_history_holds_are_no_gap(
         self, store: kv.Client, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Each attempt would meet such a gap, and the watch would never begin."""
+        """Each attempt would meet such a gap, and the watch would never begin. Nor may the watch keep all writes."""
+
+        class Rows(list[Any]):
+            """A plain list has no weak references."""
+
+        async def traced_news(self: subscription.Subscription) -> Any:
+            news = [each._replace(changes=Rows(each.changes)) for each in await until_fresh(self) or ()]
+            assert not any(rows() for rows in earlier[:-1])
+            earlier.extend(weakref.ref(each.changes) for each in news if each.changes)
+            return news
 
         async def page_after_a_write(self: subscription.Subscription, request: Any) -> Any:
             store.put("a", bytes([next(pages)]) * 100)
@@ -638,6 +648,8 @@ class TestManyWatchers:
             return await call(self, request)
 
         call, pages = subscription.Subscription.call, itertools.count()
+        until_fresh, earlier = subscription.Subscription.until_fresh, list[Any]()
+        monkeypatch.setattr(subscription.Subscription, "until_fresh", traced_news)
         store.put_many(dict.fromkeys("abcdefghijkl"))
         monkeypatch.setattr(change_log, "BYTES_MAX", 2_000)
         monkeypatch.setattr(watch_hub, "UNREAD_BYTES_MAX", 5)
