@@ -27,7 +27,7 @@ from raft_actors.kv.durable_actors.commit.owner import Expiring, add_changes
 from raft_actors.kv.durable_actors.commit.staging import in_steps
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.hosts import ray_host
-from raft_actors.kv.durable_actors.inspection import checked_key, read_state
+from raft_actors.kv.durable_actors.inspection import checked_key, read_manifest, read_state
 from raft_actors.kv.durable_actors.layout import (
     FROM_OUTSIDE,
     KEYS_AT_ONCE,
@@ -52,7 +52,7 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
     The source's actor may be running: the copy is its state at one commit. The copy replaces the target's state, all or
     nothing, and an actor that is running there loads the copy at its next call. No pickle is opened, so the actor's
     classes need not be importable. This process holds the whole state in memory, and the clients' timeouts apply to
-    each request.
+    each request. An interrupted copy takes up space until the target's next start, copy or deletion.
 
     Args:
         store: A client of the store that gets the copy.
@@ -61,7 +61,7 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
         from_store: A client of the store that has the source. The default is `store`.
 
     Raises:
-        NotFound: There is no state with the key `source`.
+        NotFound: There is no state with the key `source`, or that state was deleted or replaced during the copy.
         InvalidArgument: The source is the target.
         DurableActorError: The source has a lower version than the target, and the target's actor is running.
         StoreFull: The store has no space for the copy beside the target's present state.
@@ -71,14 +71,16 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
     if (origin.group, checked_key(source)) == (store.group, checked_key(target)):
         raise InvalidArgument(f"the state {source!r:.80} cannot replace itself: give another target, or another store")
     manifest, stored = read_state(origin, source, with_records=True)
-    source_keys = ActorKeys(source)
-    if source.startswith(UNNAMED) and origin.get(source_keys.head, None, consistency="linearizable") is None:
-        raise NotFound(f"the state {source!r:.80} is being deleted, as its unnamed actor is dead: copy from a backup")
     for _ in range(ATTEMPTS):
         with contextlib.suppress(Conflict, VersionMismatch):
             copy = _Copy(store, target, manifest)
-            copy.begin()  # a store's clock advances only with its writes, so this write precedes the next line
-            return copy.complete(_with_expiries(origin, source_keys, manifest, stored))
+            copy.begin()  # a store's clock advances only with its writes, so this write precedes the expiries
+            try:
+                copy.complete(_with_expiries(origin, source, manifest, stored))
+            except (StoreFull, NotFound):
+                copy.clean_up()
+                raise
+            return copy.clean_up()
     raise Conflict(
         f"a start, a deletion or another copy has interrupted the copy to {target!r:.80} {ATTEMPTS} times, so nothing "
         "was replaced: ray.kill the target's actor if it keeps restarting, and copy again",
@@ -86,12 +88,21 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
     )
 
 
-def _with_expiries(store: Client, keys: ActorKeys, manifest: ActorManifest, stored: Changes) -> Changes:
-    """Gives the results in `stored` their remaining time, and leaves out those that the source has dropped since."""
-    results = f"{manifest.records_generation}/{RESULTS}"
+def _with_expiries(store: Client, source: str, manifest: ActorManifest, stored: Changes) -> Changes:
+    """Gives the results in `stored` their remaining time, and leaves out those that the source has dropped since.
+
+    Raises `NotFound` if the whole source has gone meanwhile, because the copy would lack the removed keys."""
+    keys, results = ActorKeys(source), f"{manifest.records_generation}/{RESULTS}"
     left_ms: dict[str, int] = {}
     while page := store._calls.wait(store._requests.expiries_page(keys.data + results, next(reversed(left_ms), None))):
         left_ms |= page
+    # The deletion of an unnamed actor's state begins with the head, and any other deletion with the manifest.
+    has_lost_head = source.startswith(UNNAMED) and store.get(keys.head, None, consistency="linearizable") is None
+    present = None if has_lost_head else read_manifest(store, keys)
+    if present is None or present.records_generation != manifest.records_generation:
+        raise NotFound(
+            f"the state {source!r:.80} is being deleted or replaced, so nothing was copied: copy from a backup"
+        )
     kept: Changes = {}
     for path, value in stored.items():
         is_result = path.startswith(results) and not path.startswith(f"{manifest.records_generation}/{LARGE_CALLS}")
@@ -130,7 +141,7 @@ class _Copy:
         self._remove_unused()
 
     def complete(self, stored: Changes) -> None:
-        """Steps 2 to 4. `stored`: the source's keys, each as "generation/path"."""
+        """Steps 2 and 3. `stored`: the source's keys, each as "generation/path"."""
         source, fields, records = self._source, new_generation(), new_generation()
         prefixes = {source.fields_generation: fields, source.records_generation: records}
         parts = ((*name.partition("/"), value) for name, value in stored.items())
@@ -138,15 +149,16 @@ class _Copy:
         new = replace(source, fields_generation=fields, records_generation=records, replaced=())
         if (old := self._stored) is not None:
             new = replace(new, replaced=old.replaced, cluster=old.cluster, job=old.job)
-        try:
-            for step in in_steps(values):
-                self._add(step)
-            self._commit({self._keys.manifest: new.encode(), **self._marked_head()})
-        except StoreFull:
-            self._clean_up()
-            raise
+        for step in in_steps(values):
+            self._add(step)
+        self._commit({self._keys.manifest: new.encode(), **self._marked_head()})
         self._stored = new
-        self._clean_up()
+
+    def clean_up(self) -> None:
+        """Step 4. After a failure of step 2 or 3, it removes the unfinished copy instead."""
+        with contextlib.suppress(OperationError):  # the target's next start, copy or deletion removes the rest
+            self._remove_unused()
+            self._commit({self._keys.guard: MISSING})
 
     def _marked_head(self) -> Changes:
         """The head still names the actor's instance, which has not lost. But the value is one that no instance writes,
@@ -154,11 +166,6 @@ class _Copy:
         if self._head is None:
             return {}
         return {self._keys.head: f"{self._head._replace(committed_s=int(time.time())).encode()} {FROM_OUTSIDE}"}
-
-    def _clean_up(self) -> None:
-        with contextlib.suppress(OperationError):  # the target's next start, copy or deletion removes the rest
-            self._remove_unused()
-            self._commit({self._keys.guard: MISSING})
 
     def _remove_unused(self) -> None:
         """Removes the generations that the manifest does not name."""

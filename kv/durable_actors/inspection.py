@@ -58,7 +58,7 @@ def _read(store: Client, key: str) -> tuple[dict[str, Any], ObjectSnapshots, dic
 def read_state(store: Client, key: str, *, with_records: bool = False) -> tuple[ActorManifest, dict[str, Any]]:
     """Returns the manifest, and the result of `read_generation` that belongs to it. Raises `NotFound`."""
     keys = ActorKeys(checked_key(key))
-    while (manifest := _read_manifest(store, keys)) is not None:
+    while (manifest := read_manifest(store, keys)) is not None:
         if (stored := read_generation(store, keys, manifest, with_records=with_records)) is not None:
             return manifest, stored
     raise NotFound(f"the store has no durable actor {key!r:.80}: `raft-kv actors` and kv.list_durable show the keys")
@@ -74,14 +74,14 @@ def read_generation(
         while not watch.synced:
             change = next(watch)
             stored[change.key] = change.value
-    if _read_manifest(store, keys) != manifest:
+    if read_manifest(store, keys) != manifest:
         return None
     for step in StagingArea(keys, manifest.fields_generation).remaining_steps(stored):
         apply_changes(stored, step)
     return {key.removeprefix(prefix): value for key, value in stored.items() if key.startswith(prefix)}
 
 
-def _read_manifest(store: Client, keys: ActorKeys) -> ActorManifest | None:
+def read_manifest(store: Client, keys: ActorKeys) -> ActorManifest | None:
     found = store.get_versioned(keys.manifest, consistency="linearizable")
     return None if found is None else ActorManifest.decode(found.value)
 

@@ -53,9 +53,8 @@ def shop(key: str | None = None, **settings: Any) -> Any:
 
 @pytest.fixture
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A state of a few keys is larger than one commit, and than one page."""
+    """A state of a few keys is larger than one commit."""
     monkeypatch.setattr(staging, "KEYS_AT_ONCE", 3)
-    monkeypatch.setattr(copying, "KEYS_AT_ONCE", 3)
     monkeypatch.setattr(inspection, "KEYS_AT_ONCE", 3)
 
 
@@ -142,18 +141,16 @@ def test_a_crash_before_any_request_leaves_all_or_nothing(old: Any, store: kv.Cl
             copy(before=before)
         outcomes.append(found := orders(store))
         if old:
-            assert (call("a", running.add, "twice"), call("b", running.add, "b"), orders(store)) == (
-                1,
-                2,
-                [*found, "b"],
-            )
+            assert (call("a", running.add, "twice"), call("b", running.add, "b")) == (1, 2)
+            assert orders(store) == [*(found or ()), "b"]
         copy()
         assert (orders(store), generations(store)) == (["new"], 2)
     assert [each for each, _ in itertools.groupby(outcomes)] == [old, ["new"]]
 
 
 @pytest.mark.usefixtures("small_steps")
-def test_busy_actors_neither_delay_nor_tear_a_copy(store: kv.Client) -> None:
+def test_busy_actors_neither_delay_nor_tear_a_copy(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(copying, "KEYS_AT_ONCE", 3)  # the scans have several pages
     source, target, numbers = shop("source"), shop(), itertools.count()
     copy(before=lambda: (call(str(number := next(numbers)), source.add, number), target.add("target")))
     copied = [each for each in orders(store) or () if each != "target"]
@@ -329,6 +326,26 @@ def test_a_target_that_keeps_restarting_fails_the_copy(store: kv.Client) -> None
     assert orders(store) == ["new"]
 
 
+@pytest.mark.parametrize("rival", ["deletion", "copy"])
+def test_a_source_that_goes_away_takes_no_result_out_of_the_copy(
+    rival: str, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The copier asks for the results' expiries after it has read the state, and would take them all for expired."""
+
+    def begin_after_the_rival(self: copying._Copy) -> None:
+        monkeypatch.setattr(copying._Copy, "begin", begin)
+        kv.delete_durable(store, "source") if rival == "deletion" else copy("it", "source")
+        self.begin()
+
+    shop("source").order("new")
+    shop().add("old")
+    keys, begin = list(store.scan(TARGET.data)), copying._Copy.begin
+    monkeypatch.setattr(copying._Copy, "begin", begin_after_the_rival)
+    with pytest.raises(kv.errors.NotFound, match="deleted or replaced"):
+        copy()
+    assert (list(store.scan(TARGET.data)), orders(store)) == (keys, ["old"])
+
+
 def test_a_source_must_be_another_whole_state(store: kv.Client) -> None:
     shop()
     with error_cases.UNKNOWN_ACTOR.raises():
@@ -336,5 +353,5 @@ def test_a_source_must_be_another_whole_state(store: kv.Client) -> None:
     with pytest.raises(kv.InvalidArgument, match="cannot replace itself"):
         copy("it")
     copy("it", UNNAMED + "dead")  # like a state whose clean-up has begun, it has no head
-    with pytest.raises(kv.errors.NotFound, match="is being deleted"):
+    with pytest.raises(kv.errors.NotFound, match="deleted or replaced"):
         copy(UNNAMED + "dead")
