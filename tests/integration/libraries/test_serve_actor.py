@@ -1,8 +1,10 @@
-"""Tests that a durable class is rejected inside Ray Serve and Ray Data, and that the guide's recipes work."""
+"""Durable classes inside Ray Serve and Ray Data: what is rejected, whose job it is, and the guide's recipes."""
 
 from __future__ import annotations
 
 import runpy
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -71,6 +73,46 @@ def test_a_durable_deployment_actor_is_rejected() -> None:
         pass
 
     assert "class Counter cannot run in a deployment actor of Ray Serve" in failure_of(Door)
+
+
+OTHER_JOB = """
+import sys, ray
+from ray import serve
+from raft_actors import kv
+
+@kv.durable("running")
+class Progress:
+    def __init__(self):
+        self.starts = 0
+
+    def start(self):
+        self.starts += 1
+        return self.starts
+
+@serve.deployment(ray_actor_options={"num_cpus": 0})
+class Door:
+    async def __call__(self):
+        return await ray.remote(num_cpus=0)(Progress).options(name="progress", namespace="app").remote().start.remote()
+
+ray.init(sys.argv[1], log_to_driver=False)
+assert serve.run(Door.bind(), name="door", route_prefix=None).remote().result() == 11
+serve.delete("door")
+"""
+
+
+@pytest.mark.usefixtures("serving")
+def test_a_replica_counts_as_the_job_that_started_serve() -> None:
+    """This job has started Serve and left a state. Another job deploys the replica, whose actor continues unasked."""
+
+    @ray.remote(**NO_CPU)
+    @kv.durable("running", key="app/progress")
+    class Progress:
+        def __init__(self) -> None:
+            self.starts = 10
+
+    ray.get(Progress.remote().__ray_ready__.remote())  # type: ignore[attr-defined]
+    address = ray.get_runtime_context().gcs_address
+    subprocess.run([sys.executable, "-c", OTHER_JOB, address], check=True, timeout=PROGRAM_S)
 
 
 @pytest.mark.usefixtures("serving")
