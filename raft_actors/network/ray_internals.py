@@ -332,24 +332,32 @@ def find_actor_row(handle: Any) -> ActorTableRow | None:
 
 PLACEMENT_GROUPS: Final = Ability(
     "ray.util.placement_group:PlacementGroup",
-    "ray._private.state:state._connect_and_get_accessor",
-    "ray.core.generated.gcs_pb2:PlacementGroupTableData",
-    "ray._raylet:GlobalStateAccessor.get_placement_group_table",
-    *_fields("PlacementGroupTableData", "placement_group_id", "creator_actor_id", "is_detached", "state", "stats"),
-    *_fields("PlacementGroupStats", "creation_request_received_ns"),
+    "ray/util/placement_group.py:detached",
     loss="each restart of a durable actor leaves the placement groups of its __init__ over",
 )
 
 
-def placement_groups_of(actor_id: str) -> list[str]:
-    """Returns the ids of the placement groups that this actor has made, oldest first, without those that are detached
-    or removed."""
+@contextmanager
+def watching_placement_groups(on_made: Callable[[str], None]) -> Iterator[None]:
+    """Calls `on_made` with the id of each placement group that this process makes meanwhile, unless it is detached.
+
+    Ray's head could list an actor's groups only by sending all groups that the cluster has ever had."""
     if (found := PLACEMENT_GROUPS.find()) is None:
-        return []
-    _, tables, message, *_ = found
-    rows = map(message.FromString, ask_head(lambda: tables().get_placement_group_table()))
-    own = [x for x in rows if x.creator_actor_id.hex() == actor_id and not x.is_detached and x.state != message.REMOVED]
-    return [row.placement_group_id.hex() for row in sorted(own, key=lambda row: row.stats.creation_request_received_ns)]
+        yield
+        return
+    init = found[0].__init__
+
+    def watched_init(group: Any, *args: Any, **kwargs: Any) -> None:
+        init(group, *args, **kwargs)
+        caller = inspect.stack(0)[1]  # `get_placement_group` creates such an object too, for a group that exists
+        if caller.function == "placement_group" and caller.frame.f_locals.get("detached") is False:
+            on_made(group.id.hex())
+
+    found[0].__init__ = watched_init
+    try:
+        yield
+    finally:
+        found[0].__init__ = init
 
 
 def placement_group_with(group_id: str) -> Any:

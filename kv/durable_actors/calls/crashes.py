@@ -73,8 +73,8 @@ class CrashHistory:
         """Whether `note_load` was called in any process of the actor."""
         self.loss: str | None = found.get("loss")
         """Why answered calls could not be committed. None: there were none, or a caller has been told."""
-        self.groups: dict[str, list[str]] | None = found.get("groups", {}) if self.is_restarted else None
-        """The record of hosts/placement_groups.py. None: this is the actor's first process, and it has no record."""
+        self.groups: list[str] = found.get("groups", [])
+        """The ids of the placement groups that the latest `__init__` has made."""
         self._restarts_in_series: int = found.get("restarts", 0) + self.is_restarted
         """The number of restarts in the present series, this one included."""
         self.restarts_s: Final = (
@@ -131,9 +131,9 @@ class CrashHistory:
             self._clear_ended_suspects()
             self._save()
 
-    def note_groups(self, record: dict[str, list[str]]) -> None:
+    def note_groups(self, ids: list[str]) -> None:
         with self._lock:
-            self.groups = record
+            self.groups = ids.copy()
             self._save()
 
     def exit_as_planned(self) -> None:
@@ -221,7 +221,7 @@ class CrashHistory:
             "deaths": self._deaths,
             "loss": self.loss,
             "has_loaded": self.has_loaded,
-            "groups": self.groups or {},
+            "groups": self.groups,
         }
         self._host.write_history(json.dumps(history))
 

@@ -142,9 +142,8 @@ class ObjectBuilder:
         of `__init__`. `waits`: whether to wait through any outage. Raises `ClassFailed`, `DurableActorError`, and the
         store's errors."""
         while True:
-            admission = await self._in_store(waiter, lambda: self._loader().admit(), waits=waits)
+            await self._in_store(waiter, lambda: self._loader().admit(), waits=waits)
             await before_init(waiter)
-            self._groups.before_init(has_had_state=admission.manifest is not None and admission.predecessor is None)
             assert self.current is not None
             live = self._object_class(
                 self._construction.cls, self._settings, self.current, self.timers, is_async=self._construction.is_async
@@ -171,12 +170,11 @@ class ObjectBuilder:
         started does not run during the later steps."""
         began_s, is_first = time.monotonic(), not self._has_reported
         threads = set(threading.enumerate())
-        with live.scheduler.hold(), _blaming_the_class():  # step 1
+        with self._groups.replacing(), live.scheduler.hold(), _blaming_the_class():  # step 1
             await self._construct(live)
             new_threads = [thread for thread in threading.enumerate() if thread not in threads]
             arguments = (*self._construction.args, *self._construction.kwargs.values())
             installer = StateInstaller(live, self._settings.transient, new_threads, arguments)
-        self._groups.after_init()
         created = installer.created
         with live.scheduler.hold():  # steps 2 to 4
             trial = partial(self._try_state, live, installer)

@@ -6,6 +6,7 @@ The cases that need no Ray are in tests/unit/kv/durable_actors/test_process_obje
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import os
 import queue
@@ -317,6 +318,8 @@ def test_a_dead_handle_raises_rays_error_and_only_a_new_actor_replaces_it(store:
     ray.kill(proxy)
     proxy = Proxy.remote(first)
     assert get(proxy.health.remote()) == [True] * 4
+    crash(proxy)
+    assert get(proxy.health.remote()) == [True] * 4  # the replacement was committed
     ray.kill(proxy)
 
 
@@ -329,6 +332,10 @@ def test_a_restart_replaces_the_placement_groups_of_init_and_keeps_a_methods(sto
             self.group, unsaved, inner = (placement_group([{"memory": 1000 + n}]) for n in range(3))
             self.strategy = PlacementGroupSchedulingStrategy(inner)
             ray.get(unsaved.ready())
+            with contextlib.suppress(ValueError):  # a group that is only looked up is not one of `__init__`
+                self.found = ray.util.get_placement_group("later")
+            with contextlib.suppress(ray.exceptions.RaySystemError):  # the name is taken
+                placement_group([{"memory": 1004}], name="detached", lifetime="detached")
             if (tmp_path / "deadly").exists():
                 (tmp_path / "deadly").unlink()
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -341,15 +348,18 @@ def test_a_restart_replaces_the_placement_groups_of_init_and_keeps_a_methods(sto
         groups = do(actor, lambda self: [self.group, self.strategy.placement_group, self.later])
         return [alive()[each.id.hex()] for each in groups]
 
-    earlier = alive().keys()
+    earlier, detached = alive().keys(), set()
     (tmp_path / "deadly").touch()
     actor = Reserving.remote()
-    do(actor, lambda self: setattr(self, "later", placement_group([{"memory": 1003}])))
+    do(actor, lambda self: setattr(self, "later", placement_group([{"memory": 1003}], name="later")))
     for _ in range(2):
         crash(actor)
-        assert (held(actor), sorted(n for key, n in alive().items() if key not in earlier)) == ([0, 2, 3], [0, 1, 2, 3])
+        assert held(actor) == [0, 2, 3]
+        assert sorted(n for key, n in alive().items() if key not in earlier) == [0, 1, 2, 3, 4]
+        detached.add(ray.util.get_placement_group("detached").id)
         (tmp_path / "deadly").touch()
     (tmp_path / "deadly").unlink()
+    assert len(detached) == 1
 
     def remove_all() -> None:
         for key in alive().keys() - earlier:

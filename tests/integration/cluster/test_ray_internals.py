@@ -96,7 +96,7 @@ USES: dict[internals.Ability, Callable[[], object]] = {
     internals.HEAD_DELETION: lambda: internals.delete_from_head("no such key"),
     internals.ACTOR_TABLE: lambda: nodes.state_of(find_actor(keeper_name(STORE))),
     internals.EARLIER_PROCESSES: lambda: memory.memory_kill(keeper_name(STORE)),
-    internals.PLACEMENT_GROUPS: lambda: internals.placement_groups_of(""),
+    internals.PLACEMENT_GROUPS: lambda: enter(internals.watching_placement_groups(print)),
     internals.HANDLES: lambda: internals.handle_from_bytes(b""),
     internals.WORKER_TABLE: lambda: internals.out_of_memory_kill(ray.WorkerID.from_random().binary()),
     internals.PROCESS_MODE: connection,
