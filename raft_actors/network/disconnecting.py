@@ -16,10 +16,13 @@ handler may call the store.
 from __future__ import annotations
 
 import contextlib
+import logging
 import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import Final
+
+LOG: Final = logging.getLogger(__name__)
 
 WAIT_S: Final = 5.0
 """The most seconds that a shutdown waits for other threads. A request to a lost head may never return."""
@@ -49,7 +52,10 @@ def before_disconnect(hook: Callable[[], None]) -> None:
 
 def run_hooks() -> None:
     for hook in _HOOKS:
-        hook()
+        try:
+            hook()
+        except Exception:  # Ray must shut down all the same, or its processes would stay
+            LOG.exception("raft-actors could not finish its work before ray.shutdown(): fix the error below")
 
 
 @contextlib.contextmanager

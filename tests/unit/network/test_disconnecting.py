@@ -32,3 +32,13 @@ def test_a_thread_that_hangs_in_ray_does_not_hold_the_shutdown_up(monkeypatch: p
     monkeypatch.setattr(disconnecting, "WAIT_S", 0.01)
     with disconnecting.IN_USE, disconnecting.around_disconnect():
         assert disconnecting.IS_DISCONNECTING.is_set()
+
+
+def test_a_hook_that_fails_stops_neither_the_others_nor_the_shutdown(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    hooks = [mock.Mock(side_effect=TypeError("a recorded row cannot be pickled")), mock.Mock()]
+    monkeypatch.setattr(disconnecting, "_HOOKS", hooks)
+    with disconnecting.around_disconnect():
+        assert hooks[1].called
+    assert "cannot be pickled" in caplog.text
