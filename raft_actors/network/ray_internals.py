@@ -520,6 +520,11 @@ def wrap_function_calls(cls: Any, wrap: Callable[[Any], Any]) -> None:
         cls.__ray_call__ = wrap(cls.__ray_call__)
 
 
+def is_rays_function(function: object) -> bool:
+    """Whether Ray itself has sent this function to an actor, as it does for a compiled graph."""
+    return str(getattr(function, "__module__", "")).startswith("ray.")
+
+
 # -- creating and calling a durable actor ------------------------------------------------------------------------------
 
 ACTOR_CREATION: Final = Ability(

@@ -9,9 +9,9 @@ against each suspect. A first attempt is not noted, so its death has to be assum
     process 3    finds the suspect: 2 deaths             notes the suspect, runs, and dies
     process 4    finds the suspect: 3 deaths             the call raises instead of running
 
-An async actor differs in two ways. Ray does not say which of its calls are retries, so a restarted process notes its
-first calls, among which the retries are. And its calls overlap, so a death counts against every open call, and the
-limit is ten instead of three. Running each suspect alone would deadlock calls that wait for each other.
+An async actor differs in two ways. Ray does not say which of its calls are retries, so a restarted process notes the
+calls of its first minute, among which the retries are. And its calls overlap, so a death counts against every open
+call, and the limit is ten instead of three. Running each suspect alone would deadlock calls that wait for each other.
 
 Any other crash loop is only slowed down, because no call can be blamed for it. A *series* is a run of restarts in which
 no process has lived for a minute. From the fifth restart of a series on, each start pauses, for up to 30 s.
@@ -60,8 +60,8 @@ class CrashHistory:
         self._host = host
         self._class_name = class_name
         self._is_async = is_async
-        self._begun = 0
-        """How many bodies have begun in this process."""
+        self._calls_to_note = COUNTED_CALLS_MAX
+        """How many more bodies of an async actor may be retries. Each note is a write to Ray's head."""
         self._lock = threading.Lock()
         self.is_restarted: Final = host.has_own_process and host.is_restarted()
         found = json.loads((self.is_restarted and host.read_history()) or "{}")
@@ -127,7 +127,7 @@ class CrashHistory:
 
     def _end_series(self) -> None:
         with self._lock:
-            self._restarts_in_series, self._unexplained_deaths = 0, 0
+            self._restarts_in_series, self._unexplained_deaths, self._calls_to_note = 0, 0, 0
             self._clear_ended_suspects()
             self._save()
 
@@ -148,8 +148,8 @@ class CrashHistory:
     def before_body(self, call: ActorCall, method: str, *, has_progress: bool) -> DurableActorError | None:
         """Notes that a body begins in a restarted process, or returns the error of a call that must not run again.
         `has_progress`: whether a part of the call is committed."""
-        self._begun += 1
-        may_be_retry = self._begun <= COUNTED_CALLS_MAX if self._is_async else self._host.is_retry()
+        self._calls_to_note -= 1
+        may_be_retry = self._calls_to_note >= 0 if self._is_async else self._host.is_retry()
         task_id = self._host.call_id(method) if may_be_retry else None  # None: the call is no suspect
         if task_id is None and not self._suspects:
             return None

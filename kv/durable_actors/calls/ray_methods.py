@@ -140,8 +140,11 @@ def before_exit(facade: object) -> None:
 def _committing(ray_call: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:
     """Wraps `__ray_call__`, whose function may change attributes directly, so that those changes are committed.
 
-    The function does not run as one call, because a compiled graph sends a function that loops over calls for ever. In
-    an async actor it runs beside the event loop, as in the plain class, so that its sync methods can block."""
+    In general the function is no call, because a compiled graph sends a function that loops over calls for ever. In an
+    async actor it runs beside the event loop, as in the plain class. There the user's function is one call, or another
+    call's snapshot could hold half of its changes."""
+    method = Method(name=ray_call.__name__, function=ray_call, is_async=False, is_stale=True)
+    as_one_call = wrap(method, is_async=False)
 
     @functools.wraps(ray_call)
     def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -153,6 +156,8 @@ def _committing(ray_call: Callable[..., Any], *, is_async: bool) -> Callable[...
 
     @functools.wraps(ray_call)
     async def call_async(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if has_state(self) and not ray_internals.is_rays_function(args[0] if args else None):
+            return await in_own_thread(functools.partial(as_one_call, self, *args, **kwargs))
         await before_direct_changes(self, Suspending())
         try:
             return await in_own_thread(functools.partial(ray_call, self, *args, **kwargs))
@@ -160,6 +165,10 @@ def _committing(ray_call: Callable[..., Any], *, is_async: bool) -> Callable[...
             await commit_direct_changes(self, Suspending())
 
     return call_async if is_async else call
+
+
+def has_state(facade: object) -> bool:
+    return (instance := INSTANCES.get(id(facade))) is not None and instance.live is not None
 
 
 async def in_own_thread(job: Callable[[], Any]) -> Any:

@@ -270,18 +270,20 @@ class Driver:
         self._seen[f"calls as a {way}"] += 1
 
         def look_up_and_call(actor: object) -> Any:
-            with mock.patch.object(self, "_is_blocked", True):
-                result = getattr(actor, call.method)(*arguments)
+            result = getattr(actor, call.method)(*arguments)
             return "a coroutine, which has not run" if discard_coroutine(result) else result
+
+        async def run_blocking() -> Any:
+            start = self._class.__ray_call__ if way == "function" else lambda actor, job: _beside_the_loop(job, actor)
+            with mock.patch.object(self, "_is_blocked", True):
+                result = start(process.actor, look_up_and_call)
+                return await result if inspect.isawaitable(result) else result
 
         async def run() -> None:
             try:
-                if way == "task":
-                    result = getattr(self._class, call.method)(process.actor, *arguments)
-                elif way == "function":
-                    result = self._class.__ray_call__(process.actor, look_up_and_call)
-                else:
-                    result = _beside_the_loop(look_up_and_call, process.actor)
+                result = (
+                    getattr(self._class, call.method)(process.actor, *arguments) if way == "task" else run_blocking()
+                )
                 answer = oracle.returned(await result if inspect.isawaitable(result) else result)
             except Exception as error:
                 answer = self._answer_of(error)

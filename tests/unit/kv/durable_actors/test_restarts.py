@@ -173,6 +173,16 @@ class TestCrashes:
             asyncio.run(run("deadly", steps))
         assert asyncio.run(run("new", None)) == steps
 
+    def test_an_async_actor_stops_noting_its_calls_once_it_is_stable(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        host = PlayedHost(1, is_restarted=True)
+        host.has_own_process = True
+        history, timers = crashes.CrashHistory(host, "Async", is_async=True), mock.Mock()
+        history.after_start(timers)
+        asyncio.run(timers.run_later.call_args.args[2](None))
+        monkeypatch.setattr(host, "write_history", write := mock.Mock())
+        assert call("new", lambda: history.before_body(mock.Mock(), "add", has_progress=False)) is None
+        assert not write.called
+
     def test_pauses_grow_until_the_actor_answers(self, caplog: pytest.LogCaptureFixture) -> None:
         for _ in range(8):
             with pytest.raises(Exited):
@@ -354,3 +364,31 @@ def test_rays_own_repr_and_truth_test_make_no_call_and_never_raise(rig: DurableR
     assert (actor.add(), actor.add()) == (1, 2)
     rig.sent.clear()
     assert (repr(actor), bool(actor), rig.sent) == ("2 jobs", False, [])
+
+
+@pytest.mark.usefixtures("rig")
+def test_no_commit_of_an_async_actor_holds_half_of_a_function() -> None:
+    class Waiting(Worker):
+        async def idle(self) -> None:
+            """Makes the class async."""
+
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    def function(actor: Worker) -> int:
+        actor.jobs.append("first half")
+        has_begun.set()
+        may_end.wait()
+        return actor.add("second half")
+
+    async def run() -> None:
+        actor = cls()
+        sent = asyncio.create_task(cls.__ray_call__(actor, function))
+        await asyncio.to_thread(has_begun.wait)
+        other = asyncio.create_task(cls.add(actor))
+        await asyncio.sleep(0)  # without the mutex, the other call's body would run now
+        may_end.set()
+        assert await asyncio.gather(sent, other) == [2, 3]
+        assert cls().jobs == ["first half", "second half", "job"]
+
+    cls = rays_subclass(Waiting)
+    asyncio.run(run())
