@@ -23,7 +23,7 @@ from raft_actors.kv.cli.options import Common, command_options
 from tests.support.repository.sources import ROOT
 
 COMMANDS = {
-    *("count", "delete-prefix", "names", "quota", "flush", "actors", "actor"),
+    *("count", "delete-prefix", "names", "quota", "flush", "actors", "actor", "copy-actor"),
     "append",
     "bench",
     "archive",
@@ -133,7 +133,7 @@ def commands_of(group: click.Group, *words: str) -> Iterator[tuple[tuple[str, ..
 
 
 VERBS = {
-    *("Add", "Analyze", "Append", "Check", "Compare", "Count", "Delete", "Export", "Import", "Inspect", "List"),
+    *("Add", "Analyze", "Append", "Check", "Compare", "Copy", "Count", "Delete", "Export", "Import", "Inspect", "List"),
     *("Measure", "Print", "Promote", "Rebuild", "Release", "Remove", "Replace", "Restart", "Run", "Save", "Set"),
     *("Show", "Spread", "Start", "Stop", "Transfer", "Upload", "Write"),
 }

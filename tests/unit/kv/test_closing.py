@@ -180,9 +180,9 @@ def test_a_cancelled_get_puts_its_item_back_first(
     """The store has removed the item, and the answer to the acknowledgement is on its way."""
     acknowledge = store._requests.acknowledge
 
-    def slow_down(_: object, lease_id: int, count: int) -> Any:
+    def slow_down(_: object, *arguments: Any) -> Any:
         servers.is_slow = True
-        return acknowledge(lease_id, count)
+        return acknowledge(*arguments)
 
     async def main() -> None:
         getting = asyncio.create_task(store.aio.queue("jobs").get())

@@ -440,10 +440,10 @@ class TestMethodsOfRaysQueue:
         def ring(*_: object) -> None:
             raise TooLate
 
-        def hold(_: object, lease_id: int, count: int) -> Any:
+        def hold(_: object, *arguments: Any) -> Any:
             servers.holding = True
             signal.setitimer(signal.ITIMER_REAL, 0.05)
-            return acknowledge(lease_id, count)
+            return acknowledge(*arguments)
 
         items, acknowledge = store.queue("x"), store._requests.acknowledge
         items.put("a")
@@ -469,9 +469,9 @@ class TestMethodsOfRaysQueue:
             items = store.aio.queue("x")
             acknowledge = store._requests.acknowledge
 
-            def hold(_: object, lease_id: int, count: int) -> Any:
+            def hold(_: object, *arguments: Any) -> Any:
                 servers.holding = True
-                return acknowledge(lease_id, count)
+                return acknowledge(*arguments)
 
             with monkeypatch.context() as patch:
                 patch.setattr(type(store._requests), "acknowledge", hold)
