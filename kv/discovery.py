@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from raft_actors.client.discovery import group_options, may_have_faults, recorder_of
-from raft_actors.client.timeouts import limit_s
+from raft_actors.client.discovery import CONNECT_TIMEOUT_S, group_options, may_have_faults, recorder_of
+from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_or_default_s
 from raft_actors.kv import stand_ins
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import decode_genesis_settings
@@ -20,7 +20,7 @@ TIMEOUT_S: Final = 5.0
 def connect(
     name: str = "default",
     *,
-    connect_timeout_s: float | None = 5.0,
+    connect_timeout_s: float | UseDefault | None = USE_DEFAULT,
     timeout_s: float | None = TIMEOUT_S,
     allow_pickle: bool = True,
     consistency: Consistency = "linearizable",
@@ -34,7 +34,7 @@ def connect(
 
     Args:
         name: The store's name.
-        connect_timeout_s: Seconds to search for the servers. None: no limit.
+        connect_timeout_s: Seconds to search for the servers, 5 by default. None: no limit.
         timeout_s: Default timeout of the client's calls, in seconds. None: no limit.
         allow_pickle: Whether the client may pickle and unpickle values.
         consistency: Default consistency of reads. "linearizable": a read sees every write that completed before the
@@ -61,16 +61,17 @@ def connect(
         from raft_actors.cluster.caller.ray_client import run_as_task  # noqa: PLC0415 - no other client needs it
 
         return run_as_task(
-            lambda _: connect(
+            lambda *_: connect(
                 name,
                 connect_timeout_s=connect_timeout_s,
                 timeout_s=timeout_s,
                 allow_pickle=allow_pickle,
                 consistency=consistency,
                 label=label,
-            )
+            ),
+            connect_timeout_s,
         )
-    connect_timeout_s = limit_s(connect_timeout_s)
+    connect_timeout_s = limit_or_default_s(connect_timeout_s, CONNECT_TIMEOUT_S)
     with stand_ins.connecting_in(scope), head_timeout(connect_timeout_s):
         running = group_options(name, connect_timeout_s, may_be_old=True)
         settings = bytes.fromhex(running.get("settings") or "")

@@ -13,8 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raft_actors.archive.location import is_uri
-from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, finite_s, limit_s
+from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, finite_s, limit_or_default_s, limit_s
 from raft_actors.cluster.caller.arguments import (
     binding_arguments,
     build_options,
@@ -25,13 +24,12 @@ from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
 from raft_actors.cluster.caller.lifecycle import ASK_TIMEOUT_S, Progress
 from raft_actors.cluster.caller.membership import Members
 from raft_actors.cluster.caller.old_arguments import accepts_old_arguments
-from raft_actors.cluster.caller.progress import progress_of_start
-from raft_actors.cluster.caller.ray_client import run_as_task
+from raft_actors.cluster.caller.ray_client import run_as_task, shut_down_as_task, start_as_task
 from raft_actors.cluster.caller.shutdown import stop_group
-from raft_actors.cluster.caller.start_configs import ArchiveConfig, RestoreConfig, to_options
+from raft_actors.cluster.caller.start_configs import ArchiveConfig, RestoreConfig
 from raft_actors.cluster.caller.status import MemberStatus, archive_problem, group_report
 from raft_actors.cluster.deadline import start_limit_s
-from raft_actors.cluster.options import DYNAMIC_SETTINGS, Began, GroupOptions
+from raft_actors.cluster.options import DYNAMIC_SETTINGS, GroupOptions
 from raft_actors.config import ARCHIVE_SETTINGS
 from raft_actors.errors import OperationError
 from raft_actors.kv import stand_ins
@@ -166,7 +164,7 @@ def start(
         client.began = "running"
         return client
     if is_ray_client():
-        return _start_as_task(**locals())
+        return start_as_task(start, **locals())
     arguments = shared_arguments(locals())
     options = store_options(name, config or Config(), **arguments)
     # A store that already exists must match the options that the caller has passed. None means not passed.
@@ -183,22 +181,6 @@ def start(
     client.began = began
     if config is not None and began != "created":
         warn_of_other_quota(client, config.limits)
-    return client
-
-
-def _start_as_task(name: str, on_progress: Progress | None, **arguments: Any) -> Client:
-    """`start` for a driver on Ray Client."""
-
-    def call(report: Progress) -> tuple[Client, Began | None]:
-        client = start(name, **arguments, on_progress=report)
-        return client, client.began  # a client's pickle lacks `began`
-
-    paths = arguments["storage_path"], to_options(restore=arguments["restore"])["restore_from"]
-    with progress_of_start(name, on_progress) as report:
-        client, began = run_as_task(
-            call, report, timeout_s=arguments["start_timeout_s"], for_buckets=any(is_uri(str(each)) for each in paths)
-        )
-    client.began = began
     return client
 
 
@@ -301,13 +283,13 @@ class Status:
         return StatusTable(headline, self.members, notes)
 
 
-def status(name: str = "default", *, timeout_s: float | None = ASK_TIMEOUT_S) -> Status:
+def status(name: str = "default", *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> Status:
     """Asks every member for its status.
 
     Args:
         name: The store's name.
-        timeout_s: Seconds to wait for the members. One that has not answered by then is reported as unreachable. None:
-            no limit.
+        timeout_s: Seconds to wait for the members, 5 by default. One that has not answered by then is reported as
+            unreachable. None: no limit.
 
     Returns:
         The members' reports, from which `leader` and `has_quorum` are derived.
@@ -318,8 +300,9 @@ def status(name: str = "default", *, timeout_s: float | None = ASK_TIMEOUT_S) ->
         HeadUnreachable: Ray's head does not answer in time.
     """
     if is_ray_client():
-        return run_as_task(lambda _: status(name, timeout_s=timeout_s))
-    members, keeper_phase, recording = group_report(stand_ins.resolve(name), finite_s(limit_s(timeout_s)))
+        return run_as_task(lambda left_s, _: status(name, timeout_s=left_s), timeout_s)
+    timeout_s = finite_s(limit_or_default_s(timeout_s, ASK_TIMEOUT_S))
+    members, keeper_phase, recording = group_report(stand_ins.resolve(name), timeout_s)
     return Status(name=name, members=members, keeper_phase=keeper_phase, recording=recording)
 
 
@@ -367,6 +350,6 @@ def shutdown(
     if stand_ins.is_replaced(name):  # a test's store keeps running, so that the test can inspect it
         return
     if is_ray_client():
-        run_as_task(lambda _: shutdown(name, delete_data=delete_data, flush=flush, flush_timeout_s=flush_timeout_s))
+        shut_down_as_task(lambda: shutdown(name, delete_data=delete_data, flush=flush, flush_timeout_s=flush_timeout_s))
     else:
         stop_group(name, delete_data=delete_data, flush=flush, flush_timeout_s=limit_s(flush_timeout_s))

@@ -18,6 +18,7 @@ from raft_actors.errors import IncompatibleVersion, RecorderUnreachable
 from raft_actors.network.actors import connection, find_actor, members_with, require_ray, result_of, unknown_store
 from raft_actors.network.names import faults_name, keeper_name, shell_command
 
+CONNECT_TIMEOUT_S: Final = 5.0
 KEEPERS_MAX: Final = 64
 POLL_S: Final = 0.05
 RECORDER_WAIT_S: Final = 10.0

@@ -32,6 +32,11 @@ def limit_s(timeout_s: float | None) -> float:
     return math.inf if timeout_s is None else timeout_s
 
 
+def limit_or_default_s(timeout_s: float | UseDefault | None, default_s: float) -> float:
+    """Like `limit_s`, for a parameter that may be `USE_DEFAULT`."""
+    return default_s if isinstance(timeout_s, UseDefault) else limit_s(timeout_s)
+
+
 def finite_s(seconds: float) -> float:
     """Returns a century instead of `math.inf`, which neither `int` nor the waits in `threading` accept."""
     return min(seconds, CENTURY_S)

@@ -12,14 +12,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from raft_actors.client.timeouts import UseDefault, finite_s, limit_s
+from raft_actors.client.timeouts import UseDefault, finite_s, limit_or_default_s
 
 START_TIMEOUT_S: Final = 60.0
 
 
 def start_limit_s(timeout_s: float | UseDefault | None) -> float:
     """Returns the argument `start_timeout_s` as a number of seconds."""
-    return START_TIMEOUT_S if isinstance(timeout_s, UseDefault) else limit_s(timeout_s)
+    return limit_or_default_s(timeout_s, START_TIMEOUT_S)
 
 
 class Deadline:

@@ -126,13 +126,13 @@ def this_node_id() -> str:
 
 
 def require_ray() -> None:
-    """Raises `UnsupportedEnvironment` unless this process is itself a connected driver or worker on Linux."""
+    """Raises `UnsupportedEnvironment` unless this process is itself a connected driver or worker."""
     require_supported_system()
     reject_in_a_fork()
     if ray_internals.is_ray_client():
         raise UnsupportedEnvironment(
-            "this process is connected through Ray Client (ray://), where only kv.start, kv.connect, kv.status and "
-            "kv.shutdown work: make this call in a task or an actor, to which you can pass the store's client"
+            "this process is connected through Ray Client (ray://), where only start, connect, status and "
+            "shutdown work: make this call in a task or an actor, to which you can pass the store's client"
         )
     if not ray.is_initialized():
         raise UnsupportedEnvironment("no Ray in this process: call ray.init() or ray.init(address='auto') first")

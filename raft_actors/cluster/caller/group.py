@@ -10,17 +10,18 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 from raft_actors.application.actor import ApplicationActor
 from raft_actors.application.machine import StateMachine
 from raft_actors.application.settings import ApplicationSettings, SessionLimits, encode_settings
-from raft_actors.client.discovery import group_options, may_have_faults, recorder_of
+from raft_actors.client.discovery import CONNECT_TIMEOUT_S, group_options, may_have_faults, recorder_of
 from raft_actors.client.operation import FlushRequest, Request
 from raft_actors.client.operation_rows import Records
 from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.client.shared_client import Requester, shared_caller
-from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_s
+from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_or_default_s, limit_s
 from raft_actors.cluster.caller.arguments import (
     binding_arguments,
     build_options,
@@ -34,6 +35,7 @@ from raft_actors.cluster.caller.lifecycle import (
 )
 from raft_actors.cluster.caller.membership import Members
 from raft_actors.cluster.caller.old_arguments import accepts_old_arguments
+from raft_actors.cluster.caller.ray_client import run_as_task, shut_down_as_task, start_as_task
 from raft_actors.cluster.caller.shutdown import stop_group
 from raft_actors.cluster.caller.start_configs import ArchiveConfig, RestoreConfig
 from raft_actors.cluster.caller.status import (
@@ -45,11 +47,13 @@ from raft_actors.cluster.options import Began
 from raft_actors.config import RaftConfig
 from raft_actors.errors import ConfigError
 from raft_actors.network.actors import (
+    connection,
     find_actor,
     head_timeout,
     unknown_store,
 )
 from raft_actors.network.names import check_group, peer_name, server_name
+from raft_actors.network.ray_internals import is_ray_client
 from raft_actors.protocol.client_messages import CONSISTENCIES, Consistency
 from raft_actors.recording.recorder import Recorder
 from raft_actors.recording.schema import Row
@@ -154,6 +158,8 @@ def start(
         group.submit(b"5")
     """
     check_group(name)
+    if is_ray_client():
+        return start_as_task(start, state_machine, storage, **locals())
     arguments = shared_arguments(locals())
     options = build_options(
         **arguments,
@@ -183,7 +189,7 @@ def start(
 def connect(
     name: str,
     *,
-    connect_timeout_s: float | None = 5.0,
+    connect_timeout_s: float | UseDefault | None = USE_DEFAULT,
     timeout_s: float | None = TIMEOUT_S,
     consistency: Consistency = "linearizable",
     label: str | None = None,
@@ -192,7 +198,7 @@ def connect(
 
     Args:
         name: The group's name.
-        connect_timeout_s: Seconds to search for the servers. None: no limit.
+        connect_timeout_s: Seconds to search for the servers, 5 by default. None: no limit.
         timeout_s: Default timeout of the handle's calls, in seconds. None: no limit.
         consistency: Default consistency of queries. "linearizable": a query sees every command that completed before
             the query began. "lease": the same guarantee with lower latency, provided that the rates of the members'
@@ -207,7 +213,14 @@ def connect(
         HeadUnreachable: Ray's head does not answer in time.
     """
     check_group(name)
-    connect_timeout_s = limit_s(connect_timeout_s)
+    if is_ray_client():
+        return run_as_task(
+            lambda *_: connect(
+                name, connect_timeout_s=connect_timeout_s, timeout_s=timeout_s, consistency=consistency, label=label
+            ),
+            connect_timeout_s,
+        )
+    connect_timeout_s = limit_or_default_s(connect_timeout_s, CONNECT_TIMEOUT_S)
     with head_timeout(connect_timeout_s):
         running = group_options(name, connect_timeout_s, may_be_old=True)
         return Group(
@@ -249,6 +262,8 @@ class Group:
         self._label = label
         self._faults = faults
         self._likely_leader = likely_leader
+        self._passes_on_recording = False
+        """Whether this handle's copies record although it cannot, because its process is outside the Ray cluster."""
         records = Records(record, label)
         self._requester = Requester(
             shared_caller(name, faults=faults, records=records, likely_leader=likely_leader), records, timeout_s
@@ -268,7 +283,7 @@ class Group:
             "faults": self._faults,
             "likely_leader": self._likely_leader,
         }
-        return _connected, (self.name, options, sends.records.recorder.enabled)
+        return _connected, (self.name, options, sends.records.recorder.enabled or self._passes_on_recording)
 
     def __enter__(self) -> Group:
         return self
@@ -342,7 +357,8 @@ class Group:
 
     def status(self) -> tuple[MemberStatus, ...]:
         """Asks every member for its status, and returns one row per member."""
-        return group_status(self.name)
+        name = self.name  # the task needs no copy of this handle
+        return run_as_task(lambda *_: group_status(name)) if is_ray_client() else group_status(name)
 
     @property
     def membership(self) -> Members:
@@ -367,7 +383,13 @@ class Group:
             ConfigError: `flush_timeout_s` is invalid. Nothing was stopped.
         """
         self.close()
-        stop_group(self.name, delete_data=delete_data, flush=flush, flush_timeout_s=limit_s(flush_timeout_s))
+        stop = partial(
+            stop_group, self.name, delete_data=delete_data, flush=flush, flush_timeout_s=limit_s(flush_timeout_s)
+        )
+        if is_ray_client():
+            shut_down_as_task(stop)
+        else:
+            stop()
 
     def close(self) -> None:
         """Closes this handle's connection. The group keeps running."""
@@ -475,7 +497,9 @@ def _chosen(consistency: Consistency | None, default: Consistency) -> Consistenc
 @head_timeout()
 def _connected(name: str, options: dict[str, Any], records: bool) -> Group:
     """Unpickles a `Group`. The new handle records its operations if the original did."""
-    return Group(name, **options, record=find_recorder(name) if records else None)
+    group = Group(name, **options, record=find_recorder(name) if records else None)
+    group._passes_on_recording = records and connection() is None
+    return group
 
 
 @head_timeout()

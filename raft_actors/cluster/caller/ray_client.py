@@ -1,11 +1,16 @@
-"""Runs `kv.start`, `connect`, `status` and `shutdown` as a task, for a driver on Ray Client (`ray://`).
+"""Runs `start`, `connect`, `status` and `shutdown` as a task, for a driver on Ray Client (`ray://`).
 
 Such a driver is outside the cluster, and cannot reach a member. So the call runs on the node of Ray Client's server,
 with the packages that the node lacks (packages.py). The call and its result travel as bytes, because that server
 unpickles every argument and result, and may lack raft-actors.
 
-Ray Client has no streaming generators. So the task writes its latest progress report to a key on Ray's head, which the
-driver polls. The key also shows that the task has begun. From then on, the call's own timeouts bound the wait.
+The driver and the task also talk through two keys on Ray's head, because Ray Client has no streaming generators, and
+because their clocks may differ:
+
+- The driver keeps the seconds that are left in one key. The task reads it when it begins, so the time that Ray needs to
+  start the task counts towards the caller's timeout. A task that begins after the driver has given up does nothing.
+- A start or a shutdown writes its latest progress report to the other key. Once that key exists, the call's own
+  timeouts bound the wait, because only the call knows which of its waits do not count (deadline.py).
 """
 
 from __future__ import annotations
@@ -14,61 +19,101 @@ import logging
 import pickle
 import secrets
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from logging.handlers import BufferingHandler
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 import cloudpickle
 import ray
-from ray.exceptions import GetTimeoutError, RayError
+from ray.exceptions import RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from raft_actors.archive.location import is_uri
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
+from raft_actors.cluster.caller.lifecycle import Progress
+from raft_actors.cluster.caller.progress import progress_of_start
+from raft_actors.cluster.caller.start_configs import to_options
 from raft_actors.cluster.deadline import Deadline
-from raft_actors.cluster.packages import environment_for_keeper, packages_of
+from raft_actors.cluster.packages import Package, environment_for_keeper, packages_of
 from raft_actors.cluster.phases import STARTING_KEEPER, PhaseReporter
-from raft_actors.errors import OperationError
+from raft_actors.errors import OperationError, Outcome, RaftActorsError, StartTimeout, Timeout
 from raft_actors.failures import last_line
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import inherited_environment, wait_for_all
 from raft_actors.network.head import ask_head
 
 T = TypeVar("T")
+TimeoutArgument: TypeAlias = float | UseDefault | None
 
 POLL_S: Final = 0.2
+RETURN_S: Final = 1.0
+"""Seconds of the caller's timeout that are kept for the result's way back to the driver."""
+
+
+def start_as_task(start: Callable[..., T], *code: object, name: str, on_progress: Progress | None, **given: Any) -> T:
+    """Calls either public `start` function. `code` are the user's classes and functions among the arguments."""
+    timeout_s = given.pop("start_timeout_s")
+
+    def call(left_s: TimeoutArgument, report: Progress) -> tuple[Any, str]:
+        handle: Any = start(name, **given, start_timeout_s=left_s, on_progress=report)
+        return handle, handle.began  # the handle's pickle lacks `began`
+
+    paths = given["storage_path"], to_options(restore=given["restore"])["restore_from"]
+    packages = packages_of(*code, for_buckets=any(is_uri(str(each)) for each in paths))
+    with progress_of_start(name, on_progress) as report:
+        handle, began = run_as_task(call, timeout_s, on_progress=report, packages=packages, timed_out=StartTimeout)
+    handle.began = began
+    return handle  # type: ignore[no-any-return]
+
+
+def shut_down_as_task(shutdown: Callable[[], None]) -> None:
+    """Calls `shutdown`, which has timeouts only for its steps."""
+    run_as_task(lambda *_: shutdown(), on_progress=_ignore)
 
 
 def run_as_task(
-    call: Callable[[Callable[[str], None]], T],
-    on_progress: Callable[[str], None] = lambda _: None,
+    call: Callable[[TimeoutArgument, Progress], T],
+    timeout_s: TimeoutArgument = USE_DEFAULT,
     *,
-    timeout_s: float | UseDefault | None = USE_DEFAULT,
-    for_buckets: bool = False,
+    on_progress: Progress | None = None,
+    packages: Sequence[Package] = (),
+    timed_out: type[RaftActorsError] = Timeout,
 ) -> T:
-    """Returns the result of `call(on_progress)` in a task, or raises its exception. Logs its warnings here.
+    """Returns the result of `call(left_s, report)` in a task, or raises its exception. Logs its warnings here.
 
-    `timeout_s` limits the time until the task begins, like a `start_timeout_s`. Raises `OperationError` if the task
-    does not begin in time, or dies.
+    `left_s` is the rest of `timeout_s`, if that is a number. `USE_DEFAULT` is passed on, and gives the task as long as
+    a start's default timeout. Only a call that changes something has an `on_progress`. Raises `timed_out`, and
+    `OperationError` if the task dies.
     """
     deadline, key = Deadline(timeout_s), f"ray-client-call-{secrets.token_hex(8)}"
     node_id = ray.get_runtime_context().get_node_id()
-    installing = partial(PhaseReporter(on_progress).report, STARTING_KEEPER)
-    packages = packages_of(for_buckets=for_buckets)
+    installing = partial(PhaseReporter(on_progress or _ignore).report, STARTING_KEEPER)
+    packages = packages or packages_of(for_buckets=False)
+    outcome: Outcome = "not_done" if on_progress is None else "unknown"
     runtime_env, _ = environment_for_keeper(packages, [node_id], inherited_environment(), deadline, installing)
     there = NodeAffinitySchedulingStrategy(node_id=node_id, soft=False)
     task = _call_pickled.options(scheduling_strategy=there, runtime_env=runtime_env)
-    ref = ask_head(lambda: task.remote(cloudpickle.dumps(partial(_run_here, call, key))))
+    pickled = cloudpickle.dumps(partial(_run_here, call, key, timeout_s, has_reports=on_progress is not None))
+    ray_internals.write_to_head(f"{key}-left", str(deadline.left_s))
+    ref = ask_head(lambda: task.remote(pickled))
     try:
-        _follow(ref, key, deadline, on_progress)
+        if not _follow(ref, key, deadline, on_progress or _ignore):
+            raise timed_out(
+                f"the task that makes this call for Ray Client has no result after {deadline.timeout_s:.0f} s: call "
+                "again, with a longer timeout if the head is busy or lacks raft-actors",
+                outcome=outcome,
+                retryable=True,
+            )
         result, error, warnings = pickle.loads(ray.get(ref))
     except RayError as failure:
         raise OperationError(
             f"the task that makes this call for Ray Client failed ({last_line(failure)}): call again",
-            outcome="unknown",
+            outcome=outcome,
             retryable=True,
         ) from failure
     finally:
+        ray_internals.delete_from_head(f"{key}-left")
         ray.cancel(ref)  # after a timeout or Ctrl-C
         ray_internals.delete_from_head(key)
     for logger, level, message in warnings:
@@ -78,15 +123,21 @@ def run_as_task(
     return result  # type: ignore[no-any-return]
 
 
-def _follow(ref: Any, key: str, deadline: Deadline, on_progress: Callable[[str], None]) -> None:
-    """Passes the task's reports on until the task has ended. Raises `GetTimeoutError` if it does not begin in time."""
+def _ignore(report: str) -> None:
+    """An `on_progress` that shows nothing."""
+
+
+def _follow(ref: Any, key: str, deadline: Deadline, on_progress: Progress) -> bool:
+    """Passes the task's reports on until the task has ended. Returns False if the deadline passes before a report."""
     reported = b""
     while not wait_for_all([ref], POLL_S):
-        report = ray_internals.read_from_head(key)
-        if report is None and deadline.has_passed:
-            raise GetTimeoutError(f"Ray has not started the task within {deadline.timeout_s:.0f} s")
-        if report and report != reported:
+        if (report := ray_internals.read_from_head(key)) is None:
+            if deadline.has_passed:
+                return False
+            ray_internals.write_to_head(f"{key}-left", str(deadline.left_s))
+        elif report and report != reported:
             on_progress((reported := report).decode())
+    return True
 
 
 @ray.remote(num_cpus=0, max_retries=0)
@@ -95,15 +146,20 @@ def _call_pickled(call: bytes) -> Any:
     return pickle.loads(call)()
 
 
-def _run_here(call: Callable[[Callable[[str], None]], object], key: str) -> bytes:
-    """Runs in the task. Returns the pickled result, exception and warnings of the call."""
+def _run_here(call: Callable[..., object], key: str, timeout_s: TimeoutArgument, *, has_reports: bool) -> bytes | None:
+    """Runs in the task. Returns the pickled result, exception and warnings of the call; None if nobody waits."""
+    if (left := ray_internals.read_from_head(f"{key}-left")) is None:
+        return None
+    if timeout_s not in (None, USE_DEFAULT):
+        timeout_s = max(float(left) - RETURN_S, float(left) / 2)
     report = partial(ray_internals.write_to_head, key)
-    report("")
+    if has_reports:
+        report("")
     result = error = None
     logger, handler = logging.getLogger("raft_actors"), BufferingHandler(sys.maxsize)
     logger.addHandler(handler)
     try:
-        result = call(report)
+        result = call(timeout_s, report)
     except Exception as failure:  # returned, because Ray would raise a subclass whose message is a traceback
         error = failure
     finally:

@@ -28,6 +28,10 @@ try:
 except kv.errors.UnknownStore as error:
     report(unknown=str(error).partition(":")[0])
 report(began=store.began, quorum=kv.status("x", timeout_s=60).has_quorum)
+try:
+    kv.status("x", timeout_s=0)
+except kv.errors.Timeout as error:
+    assert error.outcome == "not_done"
 report(keys=len(_internal_kv_list("ray-client", namespace="raft_actors")))
 ray.shutdown()
 """
@@ -77,6 +81,17 @@ ray.shutdown()
 STOP = """
 ray.init(ADDRESS)
 kv.shutdown("x", delete_data=True)
+
+class Empty:
+    def apply(self, *_): return b""
+    def query(self, *_): return b""
+    def snapshot(self, *_): return iter(())
+    def restore(self, *_): pass
+
+assert raft_actors.start("y", Empty, members=1, start_timeout_s=400).began == "created"
+group = raft_actors.connect("y")
+assert [member.id for member in group.status()] == [0]
+group.shutdown(delete_data=True)
 report(actors=ray.util.list_named_actors(all_namespaces=True))
 """
 

@@ -98,7 +98,7 @@ class BareCluster:
             *([f"--address={self.address}"] if self._nodes else as_head),
         ]
         own = {"RAFT_ACTORS_HOME": str(self.root / rack), "PATH": f"{Path(python).parent}:{os.environ['PATH']}"}
-        if ray_client:  # Ray forks a server for each client, which can die at once in the fork handlers of gRPC
+        if ray_client:  # or a client's server may die in gRPC's fork handlers (ray-project/ray#63202)
             own["GRPC_ENABLE_FORK_SUPPORT"] = "0"
         log = self.root / f"{rack}.log"
         for _ in range(START_ATTEMPTS):

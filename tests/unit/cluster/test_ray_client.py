@@ -1,37 +1,94 @@
-"""How a call through Ray Client ends if its task does not. tests/integration/libraries has the tests on real Ray."""
+"""The timeouts of a call through Ray Client, on a fake Ray. tests/integration/libraries has the tests on real Ray."""
 
 from __future__ import annotations
 
+import pickle
+from collections.abc import Callable
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
 from ray.exceptions import WorkerCrashedError
 
-from raft_actors.cluster.caller import ray_client
-from raft_actors.errors import OperationError
+from raft_actors import kv
+from raft_actors.cluster import deadline
+from raft_actors.cluster.caller import group, ray_client
+from raft_actors.errors import OperationError, StartTimeout, Timeout
+from raft_actors.kv import discovery, lifecycle
+
+
+class FakeCluster:
+    """Runs the driver's task `begins_s` after its submission, on a clock that only the driver's waits advance."""
+
+    def __init__(self) -> None:
+        self.now_s, self.begins_s = 0.0, 3.0
+        self.keys: dict[str, bytes] = {}
+        self.task: Callable[[], Any] = Mock()
+        self.ray = Mock(get=lambda _: self.task())
+
+    def submit(self, pickled: bytes) -> None:
+        self.task = pickle.loads(pickled)
+
+    def wait(self, _: object, timeout_s: float) -> bool:
+        self.now_s += timeout_s
+        return self.now_s >= self.begins_s
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
+    cluster = FakeCluster()
+    for name, fake in {
+        "ray": cluster.ray,
+        "ray_internals": Mock(
+            read_from_head=cluster.keys.get,
+            write_to_head=lambda key, text: cluster.keys.update({key: text.encode()}),
+            delete_from_head=lambda key: cluster.keys.pop(key, None),
+        ),
+        "_call_pickled": Mock(options=lambda **_: Mock(remote=cluster.submit)),
+        "NodeAffinitySchedulingStrategy": Mock(),
+        "environment_for_keeper": Mock(return_value=({}, [])),
+        "wait_for_all": cluster.wait,
+    }.items():
+        monkeypatch.setattr(ray_client, name, fake)
+    monkeypatch.setattr(deadline, "time", Mock(monotonic=lambda: cluster.now_s))
+    for module in (group, discovery, lifecycle):
+        monkeypatch.setattr(module, "is_ray_client", lambda: True)
+    return cluster
 
 
 @pytest.mark.parametrize(
-    ("reports", "cause"),
-    [([None], "has not started the task within 0 s"), ([b"", b"a", b"a", b"b"], "WorkerCrashed|worker died")],
-    ids=["never begins", "dies after the deadline"],
+    ("given", "left"), [(10, pytest.approx(6, abs=0.3)), (None, None), (kv.USE_DEFAULT, kv.USE_DEFAULT)], ids=repr
 )
-def test_a_task_without_a_result_raises_and_leaves_nothing(
-    reports: list[bytes | None], cause: str, monkeypatch: pytest.MonkeyPatch
+def test_the_task_gets_the_rest_of_a_given_timeout(cluster: FakeCluster, given: Any, left: object) -> None:
+    assert ray_client.run_as_task(lambda left_s, _: left_s, given) == left
+    assert not cluster.keys
+
+
+@pytest.mark.parametrize(
+    ("call", "error", "outcome"),
+    [
+        (lambda: kv.status(timeout_s=2), Timeout, "not_done"),
+        (lambda: kv.connect(connect_timeout_s=2), Timeout, "not_done"),
+        (lambda: group.connect("x", connect_timeout_s=2), Timeout, "not_done"),
+        (lambda: kv.start(start_timeout_s=2, on_progress=print), StartTimeout, "unknown"),
+        (lambda: group.start("x", Mock, start_timeout_s=2, on_progress=print), StartTimeout, "unknown"),
+    ],
+)
+def test_a_late_task_does_not_delay_the_caller_and_does_nothing(
+    cluster: FakeCluster, call: Callable[[], object], error: Any, outcome: str
 ) -> None:
-    ray, head = Mock(get=Mock(side_effect=WorkerCrashedError)), Mock(read_from_head=Mock(side_effect=reports))
-    for name, fake in {
-        "ray": ray,
-        "ray_internals": head,
-        "_call_pickled": Mock(),
-        "NodeAffinitySchedulingStrategy": Mock(),
-        "environment_for_keeper": Mock(return_value=({}, [])),
-        "wait_for_all": lambda *_: head.read_from_head.call_count == len(reports),
-    }.items():
-        monkeypatch.setattr(ray_client, name, fake)
-    shown: list[str] = []
-    with pytest.raises(OperationError, match=cause) as failure:
-        ray_client.run_as_task(print, shown.append, timeout_s=0)
-    assert (failure.value.outcome, failure.value.retryable) == ("unknown", True)
-    assert shown == (["a", "b"] if reports[1:] else [])
-    assert (ray.cancel.call_count, head.delete_from_head.call_count) == (1, 1)
+    with pytest.raises(error, match="no result after 2 s") as failure:
+        call()
+    assert (failure.value.outcome, cluster.now_s) == (outcome, pytest.approx(2, abs=0.3))
+    assert (cluster.task(), cluster.keys, cluster.ray.cancel.call_count) == (None, {}, 1)
+
+
+def test_a_task_that_reports_may_outlast_the_deadline_and_its_death_raises(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reports, shown = [b"", b"a", b"a", b"b"], list[str]()
+    monkeypatch.setattr(ray_client.ray_internals, "read_from_head", lambda _: reports.pop(0))  # type: ignore[attr-defined]
+    cluster.begins_s, cluster.ray.get = 0.9, Mock(side_effect=WorkerCrashedError)
+    with pytest.raises(OperationError, match=r"WorkerCrashed|worker died") as failure:
+        ray_client.run_as_task(print, 0, on_progress=shown.append)
+    assert (failure.value.outcome, failure.value.retryable, shown, cluster.keys) == ("unknown", True, ["a", "b"], {})
