@@ -281,11 +281,14 @@ def _locked_socket_folder() -> Iterator[str]:
     folder = _socket_folder()
     with suppress(FileExistsError):
         os.mkdir(folder, stat.S_IRWXU)
+    found = os.lstat(folder)  # the sticky bit of `SOCKET_FOLDERS` keeps other users from replacing a folder of ours
+    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
+        raise PermissionError(
+            errno.EACCES,
+            f"other users may use the socket folder {folder}: delete it, as root if it is not yours",
+        )
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
-        found = os.fstat(descriptor)
-        if found.st_uid != os.geteuid() or found.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
-            raise PermissionError(errno.EACCES, f"other users have access to the socket folder {folder}: delete it")
         deadline_s = time.monotonic() + FOLDER_LOCK_WAIT_S
         while True:
             try:

@@ -102,7 +102,7 @@ class TestSockets:
             else:
                 folder.mkdir()
                 folder.chmod(0o770 if fault == "open to others" else 0o700)
-            with pytest.raises(OSError, match=folder.name):
+            with pytest.raises(OSError, match=f"{folder.name}: delete it, as root"):
                 bind_and_close(macos)
         (folder.unlink if fault == "a link" else folder.rmdir)()
         bind_and_close(macos)
