@@ -25,11 +25,11 @@ from typing import Final
 
 from raft_actors.errors import NotFound, OperationError
 from raft_actors.kv.client import Client
-from raft_actors.kv.durable_actors.commit.owner import OUTAGES, Expiring, add_changes
+from raft_actors.kv.durable_actors.commit.owner import Expiring, add_changes
 from raft_actors.kv.durable_actors.commit.staging import in_steps
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.hosts import ray_host
-from raft_actors.kv.durable_actors.inspection import checked_key, read_state
+from raft_actors.kv.durable_actors.inspection import checked_key, read_manifest, read_state
 from raft_actors.kv.durable_actors.layout import (
     FROM_OUTSIDE,
     KEYS_AT_ONCE,
@@ -42,12 +42,15 @@ from raft_actors.kv.durable_actors.layout import (
     Changes,
     new_generation,
 )
-from raft_actors.kv.errors import Conflict, HistoryGone, InvalidArgument, VersionMismatch
+from raft_actors.kv.errors import Conflict, HistoryGone, InvalidArgument, SizeLimitExceeded, StoreFull, VersionMismatch
 from raft_actors.kv.protocol.conditions import MISSING, version_of
 
 ATTEMPTS: Final = 3
 SWITCH_ATTEMPTS: Final = 10
 """How often the switch is tried while the target's messages keep changing."""
+_FINAL_REJECTIONS: Final = (StoreFull, NotFound, DurableActorError, SizeLimitExceeded, InvalidArgument)
+"""The errors after which the switch has not happened, and no attempt follows. The last two mean that the messages do
+not fit into one commit."""
 
 
 def copy_durable(store: Client, source: str, target: str, *, from_store: Client | None = None) -> None:
@@ -56,7 +59,7 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
     The source's actor may be running: the copy is its state at one commit. The copy replaces the target's state, all or
     nothing, and an actor that is running there loads the copy at its next call. No pickle is opened, so the actor's
     classes need not be importable. This process holds the whole state in memory, and the clients' timeouts apply to
-    each request.
+    each request. An interrupted copy takes up space until the target's next start, copy or deletion.
 
     The messages that the source has sent to itself, such as its timers, replace those of the target. A running actor
     that has never had such a message finds them at its next call. A copy undoes no message that was already delivered.
@@ -68,7 +71,7 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
         from_store: A client of the store that has the source. The default is `store`.
 
     Raises:
-        NotFound: There is no state with the key `source`.
+        NotFound: There is no state with the key `source`, or that state was deleted or replaced during the copy.
         InvalidArgument: The source is the target.
         DurableActorError: The source has a lower version than the target, and the target's actor is running. Or a
             message of another sender waits for the source or the target.
@@ -79,14 +82,16 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
     if (origin.group, checked_key(source)) == (store.group, checked_key(target)):
         raise InvalidArgument(f"the state {source!r:.80} cannot replace itself: give another target, or another store")
     manifest, stored, messages = _read_source(origin, source)
-    source_keys = ActorKeys(source)
-    if source.startswith(UNNAMED) and origin.get(source_keys.head, None, consistency="linearizable") is None:
-        raise NotFound(f"the state {source!r:.80} is being deleted, as its unnamed actor is dead: copy from a backup")
     for _ in range(ATTEMPTS):
         with contextlib.suppress(Conflict, VersionMismatch):
             copy = _Copy(store, target, manifest)
-            copy.begin()  # a store's clock advances only with its writes, so this write precedes the next line
-            return copy.complete(_with_expiries(origin, source_keys, manifest, stored), messages)
+            copy.begin()  # a store's clock advances only with its writes, so this write precedes the expiries
+            try:
+                copy.complete(_with_expiries(origin, source, manifest, stored), messages)
+            except _FINAL_REJECTIONS:
+                copy.clean_up()
+                raise
+            return copy.clean_up()
     raise Conflict(
         f"a start, a deletion, a timer or another copy has interrupted the copy to {target!r:.80} {ATTEMPTS} times, so "
         "nothing was replaced: ray.kill the target's actor if it keeps restarting or setting timers, and copy again",
@@ -123,11 +128,20 @@ def _require_only_own(key: str, mail: Iterable[str]) -> None:
         )
 
 
-def _with_expiries(store: Client, keys: ActorKeys, manifest: ActorManifest, stored: Changes) -> Changes:
+def _with_expiries(store: Client, source: str, manifest: ActorManifest, stored: Changes) -> Changes:
     """Gives the records and results in `stored` their remaining time, and leaves out the results that the source has
-    dropped since. A record that has gone since is kept, because the copy's attributes hold the effect of its calls."""
-    records = f"{manifest.records_generation}/"
+    dropped since. A record that has gone since is kept, because the copy's attributes hold the effect of its calls.
+
+    Raises `NotFound` if the whole source has gone meanwhile, because the copy would lack the removed keys."""
+    keys, records = ActorKeys(source), f"{manifest.records_generation}/"
     left_ms = _expiries_ms(store, keys.data + records, [keys.data + x for x in stored if x.startswith(records)])
+    # The deletion of an unnamed actor's state begins with the head, and any other deletion with the manifest.
+    has_lost_head = source.startswith(UNNAMED) and store.get(keys.head, None, consistency="linearizable") is None
+    present = None if has_lost_head else read_manifest(store, keys)
+    if present is None or present.records_generation != manifest.records_generation:
+        raise NotFound(
+            f"the state {source!r:.80} is being deleted or replaced, so nothing was copied: copy from a backup"
+        )
     kept: Changes = {}
     for path, value in stored.items():
         is_result = path.startswith(records + RESULTS) and not path.startswith(records + LARGE_CALLS)
@@ -181,7 +195,7 @@ class _Copy:
         self._remove_unused()
 
     def complete(self, stored: Changes, messages: Changes) -> None:
-        """Steps 2 to 4, with the results of `_read_source`."""
+        """Steps 2 and 3, with the results of `_read_source`."""
         source, fields, records = self._source, new_generation(), new_generation()
         prefixes = {source.fields_generation: fields, source.records_generation: records}
         parts = ((*name.partition("/"), value) for name, value in stored.items())
@@ -189,16 +203,16 @@ class _Copy:
         new = replace(source, fields_generation=fields, records_generation=records, replaced=())
         if (old := self._stored) is not None:
             new = replace(new, replaced=old.replaced, cluster=old.cluster, job=old.job)
-        try:
-            for step in in_steps(values):
-                self._add(step)
-            self._switch(new, messages)
-        except OperationError as failure:
-            if failure.outcome != "unknown" and not isinstance(failure, OUTAGES):
-                self._clean_up()
-            raise
+        for step in in_steps(values):
+            self._add(step)
+        self._switch(new, messages)
         self._stored = new
-        self._clean_up()
+
+    def clean_up(self) -> None:
+        """Step 4. After a failure of step 2 or 3, it removes the unfinished copy instead."""
+        with contextlib.suppress(OperationError):  # the target's next start, copy or deletion removes the rest
+            self._remove_unused()
+            self._commit({self._keys.guard: MISSING})
 
     def _switch(self, manifest: ActorManifest, messages: Changes) -> None:
         """Step 3. The target's actor may be setting timers, so the commit requires that its messages are unchanged."""
@@ -223,11 +237,6 @@ class _Copy:
         if self._head is None:
             return {}
         return {self._keys.head: f"{self._head._replace(committed_s=int(time.time())).encode()} {FROM_OUTSIDE}"}
-
-    def _clean_up(self) -> None:
-        with contextlib.suppress(OperationError):  # the target's next start, copy or deletion removes the rest
-            self._remove_unused()
-            self._commit({self._keys.guard: MISSING})
 
     def _remove_unused(self) -> None:
         """Removes the generations that the manifest does not name."""

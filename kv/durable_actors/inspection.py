@@ -71,7 +71,7 @@ class StateAtWrite(NamedTuple):
 def read_state(store: Client, key: str, *, with_records: bool = False) -> StateAtWrite:
     """Repeats `read_generation` until its result belongs to the manifest. Raises `NotFound`."""
     keys = ActorKeys(checked_key(key))
-    while (manifest := _read_manifest(store, keys)) is not None:
+    while (manifest := read_manifest(store, keys)) is not None:
         if (state := read_generation(store, keys, manifest, with_records=with_records)) is not None:
             return state
     raise NotFound(f"the store has no durable actor {key!r:.80}: `raft-kv actors` and kv.list_durable show the keys")
@@ -88,7 +88,7 @@ def read_generation(
             change = next(watch)
             stored[change.key] = change.value
         write_number = watch._tracker.until
-    if _read_manifest(store, keys) != manifest:
+    if read_manifest(store, keys) != manifest:
         return None
     for step in StagingArea(keys, manifest.fields_generation).remaining_steps(stored):
         apply_changes(stored, step)
@@ -96,7 +96,7 @@ def read_generation(
     return StateAtWrite(manifest, by_path, write_number)
 
 
-def _read_manifest(store: Client, keys: ActorKeys) -> ActorManifest | None:
+def read_manifest(store: Client, keys: ActorKeys) -> ActorManifest | None:
     found = store.get_versioned(keys.manifest, consistency="linearizable")
     return None if found is None else ActorManifest.decode(found.value)
 

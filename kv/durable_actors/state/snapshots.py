@@ -27,6 +27,7 @@ import pickle
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 from raft_actors.kv.durable_actors.advice import warn_once
@@ -35,7 +36,7 @@ from raft_actors.kv.durable_actors.state.aliases import find_aliases, repeated_p
 from raft_actors.kv.durable_actors.state.attributes import WHOLE
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues, sizes_by_path
 from raft_actors.kv.durable_actors.state.diffs.numbers import NUMBERS
-from raft_actors.kv.durable_actors.state.diffs.tracking import TrackedContainers
+from raft_actors.kv.durable_actors.state.diffs.tracking import TrackedContainers, paths_in
 from raft_actors.kv.durable_actors.state.entries import Comparison, TableEntries
 from raft_actors.kv.durable_actors.state.in_place import InPlaceLoad
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
@@ -208,9 +209,12 @@ class ObjectSnapshots:
         repeated = repeated_parts(compared)
         if aliases := find_aliases(attributes, pickled, tables, repeated, self._codec, is_restart=self._is_restart):
             rows = [(each.entries.number, each.entries.key_text(each.key), each.value) for each in aliases]
-            # The same pickler continues, so the rows refer to the very objects in the attributes' pickles.
-            with_aliases = self._codec.dump([rows], lambda table: tables[id(table)].number, after=pickled)
-            pickles[ALIASES] = with_aliases.values[-1]
+            dump = partial(self._codec.dump, number_of=lambda table: getattr(tables.get(id(table)), "number", None))
+            # The same pickler continues, so the rows refer to the very objects in the attributes' pickles. It cannot
+            # start again, so it needs the roots of overlapping views beforehand (views.py).
+            unwritten = [each.value for each in aliases if each.shares_a_part]
+            roots = dump([unwritten]).views.roots if unwritten else None
+            pickles[ALIASES] = dump([rows], after=pickled, roots=roots).values[-1]
 
         # From here on, this snapshot replaces the last one.
         changes: Changes = {}
@@ -276,7 +280,7 @@ class ObjectSnapshots:
                 may_sort = True
         self._warn_if_slow(clock() - began_s)
         self.pickled_bytes = size_bytes + containers.size_bytes()
-        if has_changed:
+        if has_changed or containers.changed_paths():
             self._require_loadable(pickled, attributes, order)
         return pickled, pickles, tables
 
@@ -340,7 +344,7 @@ class ObjectSnapshots:
         hashes = {name: each for name, each in self._tried_hashes.items() if name in attributes}
 
         def changed() -> Iterator[int]:
-            is_after_change = False
+            is_after_change = bool(self._containers.changed_paths())  # a load builds those first
             for position, name in enumerate(order):
                 if pickled.values[position] != self._pickles.get(name):
                     is_after_change = True
@@ -358,12 +362,14 @@ class ObjectSnapshots:
         self._tried_hashes = hashes
 
     def _hash_alone(self, value: Any, pickled: Pickled) -> object:
-        """Returns a hash of an attribute, including what it shares with other attributes."""
+        """Returns a hash of an attribute, including what it shares with other attributes. The result is a new object
+        if the attribute holds a container with a new diff, whose items are not in the pickle."""
         try:
             alone = self._codec.dump([value], lambda _: 0, earlier=pickled.values, initial_memo=pickled.initial_memo)
         except Unsaveable:  # on its own, a chain of objects can be too deep
             return object()
-        return hash(tuple(alone.values[0]))
+        pieces, changed = tuple(alone.values[0]), self._containers.changed_paths()
+        return object() if changed and any(changed & paths_in(piece) for piece in pieces) else hash(pieces)
 
     def _error(self, attributes: Mapping[str, Any], failed: str, failure: Unsaveable) -> Exception:
         """Returns the error for the attribute that has failed, and for every other one that would."""
