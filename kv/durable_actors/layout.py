@@ -100,7 +100,7 @@ class ActorKeys:
     def __init__(self, key: str) -> None:
         self.manifest: Final = MANIFESTS + key
         self.head: Final = f".durable/heads/{key}"
-        self.data: Final = f".durable/data/{_quoted(key)}/"
+        self.data: Final = data_prefix(key) + "/"
         """The prefix of all generations. The quoting keeps the keys of actor "a/b" out of the prefix of actor "a"."""
         self.notes: Final = self.data + "notes"
         self.guard: Final = self.data + "guard"
@@ -124,6 +124,11 @@ class ActorKeys:
 
 def _quoted(key: str) -> str:
     return quote(key, safe="", errors="surrogatepass")
+
+
+def data_prefix(key_prefix: str) -> str:
+    """Returns the prefix of the generations of all actors whose keys begin with `key_prefix`."""
+    return f".durable/data/{_quoted(key_prefix)}"
 
 
 def mail_prefix(key_prefix: str) -> str:
@@ -336,7 +341,7 @@ class CallsRecord(NamedTuple):
         raise damaged("records")
 
 
-class Message(NamedTuple):
+class StoredMessage(NamedTuple):
     """The value of a key under `MAIL`: a request for one call of the actor that the key names."""
 
     due_ms: int
@@ -351,21 +356,21 @@ class Message(NamedTuple):
         return list(self)
 
     @staticmethod
-    def decode(value: Any) -> Message:
+    def decode(value: Any) -> StoredMessage:
         """Raises `ValueUnreadable`."""
         match value:
             case [int(due_ms), str(method), bytes(data), str() | None as sender, *_]:
-                return Message(due_ms, method, data, sender)
+                return StoredMessage(due_ms, method, data, sender)
             case _:
                 raise damaged("messages")
 
     @staticmethod
-    def summary_of(value: Any) -> Message:
+    def summary_of(value: Any) -> StoredMessage:
         """Returns the message without its arguments. A damaged one is due at once, and has the method "?"."""
         try:
-            return Message.decode(value)._replace(data=b"")
+            return StoredMessage.decode(value)._replace(data=b"")
         except ValueUnreadable:
-            return Message(0, "?", b"", None)
+            return StoredMessage(0, "?", b"", None)
 
 
 class LoggedWarning(NamedTuple):

@@ -8,7 +8,8 @@ Each entry is pickled alone, so a restart would turn a shared object into two. T
     self.jobs["b"].tags = self.jobs["a"].tags  # a part of two entries: a warning, because shared options are common
 
 A restart must not fail on a state that was committed. So where `__setstate__` or a migration would cause the error, the
-entries are treated as aliases, which is correct but costs time at every snapshot.
+entries are treated as aliases, which is correct but costs time at every snapshot. So are entries that share an object
+which may well be immutable, such as a `functools.partial`: no list of such classes would be complete.
 
 Code has to use an entry in order to share anything with that entry. So only the entries that the snapshot compares
 anyway are examined, and no table is scanned.
@@ -19,7 +20,7 @@ A *snapshot* pickles the actor's state to find what has changed; it is unrelated
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, MutableMapping, MutableSequence, MutableSet
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -30,7 +31,13 @@ from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.state.entries import Comparison, TableEntries
 from raft_actors.kv.durable_actors.state.kinds import FROZEN, TypeKind, is_constant, is_read_only, kind_of
-from raft_actors.kv.durable_actors.state.overlaps import overlapping_between
+from raft_actors.kv.durable_actors.state.overlaps import (
+    buffers_among,
+    changing_together,
+    is_loose,
+    overlapping_between,
+    owner_of,
+)
 from raft_actors.kv.durable_actors.state.parts import NO_STATE, saved_among, saved_parts
 from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec
 from raft_actors.kv.durable_actors.state.views import same_memory
@@ -57,12 +64,15 @@ class UsedEntry:
 
 
 def repeated_parts(compared: Iterable[tuple[TableEntries, Comparison]]) -> set[int]:
-    """Returns the ids of the mutable objects that are in the pickles of several compared entries."""
+    """Returns the ids of the mutable objects that are in the pickles of several compared entries, and of the owners
+    of memory in which the entries' views overlap."""
     parts = list(chain.from_iterable(comparison.parts for _, comparison in compared))
+    groups = changing_together(list(filter(is_loose, buffers_among(parts))), parts)
+    owners = {id(owner_of(each)) for group in groups for each in group}
     if len(set(map(id, parts))) == len(parts):
-        return set()
+        return owners
     counts = Counter(map(id, parts))
-    return {id(part) for part in parts if counts[id(part)] > 1 and _can_change(part)}
+    return owners | {id(part) for part in parts if counts[id(part)] > 1 and _can_change(part)}
 
 
 def find_aliases(
@@ -100,7 +110,7 @@ def find_aliases(
     among = partial(saved_among, skipped=[codec.actor, *whole_entries.values()], separate_tables=tables)
     held_directly = suspects and among(suspects, list(attributes.values()))  # no search without a suspect
     shared = {key for key in held_directly if not codec.is_saved_by_name(parts[key])}
-    overlaps = partial(overlapping_between, pickled.pickler, pickled.loose)  # such as a `memoryview` of an entry
+    overlaps = partial(overlapping_between, pickled.pickler, pickled.views.loose)  # such as a `memoryview` of an entry
     may_overlap = overlaps(list(parts.values()))
     for entry in used if shared or may_overlap else ():
         shared_here = [part for key, part in parts_of([entry.value]).items() if key in shared]
@@ -111,7 +121,10 @@ def find_aliases(
             if not (is_restart or entry.entries.aliased.get(entry.key)):
                 # Name a part that is no dict, if there is one: a dict may be merely an object's `__dict__`.
                 part = min(shared_here, key=lambda each: type(each) is dict)
-                name = next((name for name, value in attributes.items() if among({id(part)}, [value])), "")
+                holders = [name for name, value in attributes.items() if among({id(part)}, [value])]
+                dumps = ((name, codec.dump([value], lambda _: 0).pickler) for name, value in attributes.items())
+                in_frames = (name for name, pickler in dumps if cpython.written_among(pickler, {id(part)}))
+                name = next(chain(holders, in_frames), "")  # `among` does not enter frames
                 raise _shared_part_error(f"{type(codec.actor).__name__}.{name}", part, entry)
             entry.shares_a_part = True
     if repeated and not all(id(entry.value) in whole_entries for entry in used):
@@ -129,12 +142,14 @@ def _check_among_entries(
     *,
     is_restart: bool,
 ) -> None:
-    """Raises `TypeMismatch` if entries share a whole entry, and warns if they share a part. Aliases are pickled
-    together, so they may share anything."""
+    """Raises `TypeMismatch` if entries share a whole entry that is evidently mutable, and warns if they share a
+    part. Aliases are pickled together, so they may share anything."""
     whole = {id(entry.value): entry for entry in used}
     holders, objects = defaultdict[int, list[UsedEntry]](list), dict[int, Any]()
     for entry in used:
-        objects |= (parts := parts_of([entry.value]))
+        parts = parts_of([entry.value])
+        parts |= {id(x): x for x in map(owner_of, buffers_among(parts.values())) if id(x) in repeated}
+        objects |= parts
         for key in (key for key in parts if key in whole or key in repeated):
             holders[key].append(entry)
     for key in sorted((key for key in holders if len(holders[key]) > 1), key=lambda key: key not in whole):
@@ -147,7 +162,7 @@ def _check_among_entries(
             names = type(codec.actor).__name__, *map(str, holders[key][:2]), type(objects[key]).__name__
             warn_once(_SHARED_PART, *names)
             return
-        if not (is_restart or all(x.entries.aliased.get(x.key) for x in apart)):
+        if _is_evidently_mutable(objects[key]) and not (is_restart or all(x.entries.aliased.get(x.key) for x in apart)):
             raise TypeMismatch(
                 f"{next(x for x in holders[key] if x is not whole[key])} holds the same object as {whole[key]}, and a "
                 "restart would make two objects of it: store that entry's key instead, or a copy.deepcopy"
@@ -178,6 +193,20 @@ def _shared_part_error(attribute: str, part: object, entry: UsedEntry) -> TypeMi
         f"the attribute {attribute} shares a {type(part).__name__} with {entry}, and a restart would make two objects "
         "of it: let the attribute hold the whole entry or its key, or give one side a copy.deepcopy"
     )
+
+
+def _is_evidently_mutable(value: Any) -> bool:
+    """Whether the value has items or a public attribute that code can assign, or is a tuple with such a value."""
+    if isinstance(value, tuple | frozenset):
+        return any(map(_is_evidently_mutable, value))
+    if isinstance(value, MutableSequence | MutableMapping | MutableSet):
+        return True
+    if kind_of(value) in (TypeKind.ARRAY, TypeKind.DATA_FRAME):
+        return not is_read_only(value)
+    cls: Any = type(value)
+    names = (*getattr(value, "__dict__", ()), *getattr(cls, "__slots__", ()))
+    is_assignable = _can_change(value) and cls.__setattr__ is object.__setattr__
+    return is_assignable and any(not str(name).startswith("_") for name in names)
 
 
 def _can_change(part: Any) -> bool:
