@@ -156,6 +156,7 @@ def test_the_calls_of_a_dead_caller_do_not_overtake(journals: Any, tmp_path: Pat
     with pytest.raises(ray.exceptions.WorkerCrashedError):
         get(ray.remote(num_cpus=0, max_retries=0)(call_and_die).remote())
     gate.touch()
+    eventually(lambda: get(journal.read.remote()))
     assert get(journal.read.remote()) == [0]
 
 
