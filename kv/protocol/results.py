@@ -10,6 +10,7 @@ that nor what was asked for.
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from struct import Struct
@@ -322,7 +323,7 @@ def decode_expiries(result: bytes) -> dict[str, int]:
     """Returns the milliseconds until each key expires; 0: never."""
     try:
         fields = iter(fields_of(result))
-        return {key.decode(): int(left_ms) for key, left_ms in zip(fields, fields, strict=True)}
+        return {key.decode(): operator.index(left_ms) for key, left_ms in zip(fields, fields, strict=True)}
     except (AttributeError, TypeError, ValueError):
         raise malformed() from None
 

@@ -329,6 +329,7 @@ _RESULTS: Final = (
     results.encode_fields([1, 1, 0, 0, 2, 0, 9, 5, "claimed", 1, b"\x01x", b"key", b"", 0, 7, 900, b"me"]),
     results.encode_fields(results.Contender(b"line", 1, 0, 7, 900, b"me", holds=True)),
     results.encode_fields([7, 8]),
+    results.encode_fields([b"k", 900, b"l", 0]),
     results.encode_fields([7, 8, b"k"]),
     *(
         _machine().apply(9, wrong)
@@ -487,6 +488,15 @@ _STORE: Final = (
         _QUERIES[1],
     ),
     _request_decoder(
+        "measure",
+        commands.decode_measure,
+        lambda prefixes, after: commands.encode_measure(
+            map(bytes.decode, prefixes), after and after.decode(), limits=_LIMITS
+        ),
+        _QUERIES[0],
+        commands.encode_measure(["k", "l"], "key 3", limits=_LIMITS),
+    ),
+    _request_decoder(
         "scan",
         commands.decode_scan,
         lambda prefix, after, limit: commands.encode_scan(
@@ -611,6 +621,7 @@ _STORE: Final = (
     _result_decoder("removed", results.decode_removed),
     _result_decoder("quota", results.decode_quota),
     _result_decoder("page size", results.decode_page_size),
+    _result_decoder("expiries", results.decode_expiries),
     _result_decoder("prefix deleted", results.decode_prefix_deleted),
     _result_decoder("committed", lambda data: results.decode_committed(data, ["k", "l"], ["m"])),
     _result_decoder("point read", transactions.decode_point_read),
