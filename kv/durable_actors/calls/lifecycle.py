@@ -152,10 +152,13 @@ class ObjectLifecycle:
             if old is not None:
                 await old.committer.drain(waiter)
             may_have_run = self._may_have_run(call)
-            if not may_have_run and self._outage is not None and self._outage[0] > arrived_s:
+            # Any call that wakes an entity may be a repeat, and most are not. So it keeps to `timeout_s`, and fails
+            # with an unknown outcome.
+            waits = may_have_run and not (self._is_entity and old is None)
+            if not waits and self._outage is not None and self._outage[0] > arrived_s:
                 # Another call's build has met an outage while this call waited. Do not wait for a second timeout.
                 raise own_copy(self._outage[1])
-            return await self._build_for_a_call(waiter, may_have_run=may_have_run)
+            return await self._build_for_a_call(waiter, may_have_run=may_have_run, waits=waits)
         finally:
             self._build_mutex.release()
 
@@ -185,12 +188,12 @@ class ObjectLifecycle:
             return self._host.is_restarted()
         return call.earlier_runs.may_have_part or (call.id is not None and self.live.committer.find(call.id)[1])
 
-    async def _build_for_a_call(self, waiter: CallWaiter, *, may_have_run: bool) -> LiveObject:
+    async def _build_for_a_call(self, waiter: CallWaiter, *, may_have_run: bool, waits: bool) -> LiveObject:
         try:
             if self._rejection is not None:
                 raise own_copy(self._rejection)
             try:
-                return await self._build(waiter, waits=may_have_run)
+                return await self._build(waiter, waits=waits)
             except StateRejected as rejection:
                 self._rejection = rejection
                 LOG.error("%s", rejection)
@@ -205,7 +208,7 @@ class ObjectLifecycle:
                 if MAY_BE_COMMITTED not in getattr(failure, "__notes__", ()):
                     failure.add_note(MAY_BE_COMMITTED)
                 failure.outcome = "unknown"
-            elif isinstance(failure, OUTAGES):
+            if not waits and isinstance(failure, OUTAGES):
                 self._outage = time.monotonic(), failure
             raise
 

@@ -41,7 +41,7 @@ class EntityContext(LocalHost):
         return True
 
     def is_restarted(self) -> bool:
-        """Any call may be a retry, so a load waits through an outage instead of failing as not done."""
+        """Any call may be a retry, so a failed load must not say that the call was not done."""
         return True
 
     def call_id(self, method: str) -> str | None:

@@ -77,8 +77,8 @@ def _checked_id(entity_id: str) -> str:
 class Entities:
     """A collection of entities, as `kv.entities` returns it. `sessions["ann"]` is the handle of one entity.
 
-    The collection and its handles can be pickled, passed to tasks, actors and Serve replicas, and saved in a durable
-    state. The methods below block, so in a coroutine pass them to `asyncio.to_thread`.
+    The collection and its handles can be pickled, passed to tasks and actors, and saved in a durable state.
+    The methods below block, so in a coroutine pass them to `asyncio.to_thread`.
     """
 
     store: str

@@ -59,6 +59,7 @@ class WorkerPool:
     def submit(self, job: Callable[[], T]) -> Future[T]:
         """Raises `RuntimeError` if the process can start no thread. The job then never runs."""
         future: Future[T] = Future()
+        future.set_running_or_notify_cancel()  # a cancelled future would reject its result, and so end the thread
         with self._changed:
             self._grow_for(len(self._jobs) + 1)
             self._jobs.append((job, future))

@@ -17,6 +17,7 @@ import pytest
 from ray.util.metrics import Metric
 
 from raft_actors import analysis, kv
+from raft_actors.kv.durable_actors.calls import lifecycle
 from raft_actors.kv.durable_actors.collection_keys import PLANS, STATUSES
 from raft_actors.kv.durable_actors.commit import committer, expiring_calls, staging
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
@@ -206,6 +207,41 @@ async def test_a_full_store_keeps_expiring_records_without_results(
     assert list(await store.aio.scan()) == keys
 
 
+class AsyncTally(Tally):
+    async def unused(self) -> None: ...
+
+
+@pytest.mark.parametrize("cls", [Tally, AsyncTally])
+@on_a_loop
+async def test_a_waking_call_fails_in_an_outage_but_never_as_not_done(cls: type, world: World, rig: DurableRig) -> None:
+    assert await world.call(world.host(cls), "a", "add") == 1
+    host = world.host(cls)
+    rig.reads.append(down)
+    with pytest.raises(kv.NoQuorum) as raised:
+        await world.call(host, "a", "add")
+    assert raised.value.outcome == "unknown"
+    assert [len(host), await world.call(host, "a", "add"), await world.call(host, "b", "add")] == [0, 1, 2]
+
+
+@on_a_loop
+async def test_calls_that_wait_for_one_waking_share_its_timeout(world: World, rig: DurableRig) -> None:
+    host = world.host(AsyncTally)
+    rig.reads.append(gate := Gate(down))
+    calls = asyncio.gather(*(world.call(host, call_id, "add") for call_id in "abc"), return_exceptions=True)
+    await gate.reached()
+    gate.open()
+    assert [getattr(ending, "outcome", ending) for ending in await calls] == ["unknown"] * 3
+
+
+@on_a_loop
+async def test_a_resumable_call_wakes_its_entity_after_an_outage(
+    world: World, rig: DurableRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lifecycle, "REBUILD_S", 0)
+    rig.reads.append(down)
+    assert await world.call(world.host(), "a", "count_to", 2) == 2
+
+
 # -- rival hosts ------------------------------------------------------------------------------------------------------
 
 
@@ -298,6 +334,15 @@ def test_a_pool_grows_for_jobs_that_wait_but_not_for_a_burst(monkeypatch: pytest
     assert len({job.result(LONG_S) for job in jobs}) < 10
     for each in (waiting, bursting):
         each.stop_lingering()
+
+
+def test_a_cancelled_waiter_does_not_end_a_thread_of_the_pool() -> None:
+    gate, threads = threading.Event(), pool.WorkerPool()
+    threads.stop_lingering()
+    job = threads.submit(lambda: gate.wait(LONG_S))
+    job.cancel()  # as `asyncio.wrap_future` does when its task is cancelled
+    gate.set()
+    assert job.result(LONG_S)
 
 
 # -- rounds -----------------------------------------------------------------------------------------------------------
