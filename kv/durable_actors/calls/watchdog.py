@@ -29,13 +29,13 @@ class _Stopwatches(Generic[K]):
     """Measures for how long each key has been present without a break."""
 
     def __init__(self) -> None:
-        self._since_s: dict[K, float] = {}
+        self.since_s: dict[K, float] = {}
 
     def overdue(self, present: Iterable[K], now_s: float) -> list[K]:
         """Returns the keys that have been present at every check for `LONG_S`, and starts their time again."""
-        self._since_s = {key: self._since_s.get(key, now_s) for key in present}
-        overdue = [key for key, since_s in self._since_s.items() if now_s - since_s >= LONG_S]
-        self._since_s.update(dict.fromkeys(overdue, now_s))
+        self.since_s = {key: self.since_s.get(key, now_s) for key in present}
+        overdue = [key for key, since_s in self.since_s.items() if now_s - since_s >= LONG_S]
+        self.since_s.update(dict.fromkeys(overdue, now_s))
         return overdue
 
 
@@ -49,6 +49,8 @@ class _Watch:
         """The calls that have ended, and whose tasks or threads still run."""
 
     def check(self, live: LiveObject, now_s: float) -> None:
+        if not (live.running or live.has_background_work or self._calls.since_s or self._starters.since_s):
+            return  # a host has thousands of idle entities
         running = [(call, call.checkpoints) for call in live.running.copy() if _could_commit_sooner(call)]
         suspended = []
         for call, _ in self._calls.overdue(running, now_s):
@@ -126,6 +128,6 @@ def _check_all() -> bool:
     for reference, each in list(_WATCHES.items()):
         if (live := reference()) is None or live.is_discarded:
             del _WATCHES[reference]
-        elif live.running or live.has_background_work:  # a host has thousands of idle entities
+        else:
             each.check(live, time.monotonic())
     return bool(_WATCHES)

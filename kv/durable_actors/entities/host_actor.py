@@ -20,7 +20,7 @@ import ray
 from ray import cloudpickle
 from ray.exceptions import RayError, RayTaskError
 
-from raft_actors.errors import RaftActorsError
+from raft_actors.errors import HeadUnreachable, RaftActorsError
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan
 from raft_actors.kv.durable_actors.entities.context import NO_CALL, PRESENT_CALL, CallIdentity
@@ -164,7 +164,7 @@ class HostActor:
             return None
         try:
             plan = await self._read_plan()
-        except RaftActorsError:  # an outage, in which the call waits here as well as anywhere
+        except RaftActorsError:  # an outage, which the call would meet on any host
             plan = self.setup.plan
         if plan is not None and plan.generation == self.setup.plan.generation:
             if displaced is not None and displaced.is_rejected:
@@ -172,11 +172,11 @@ class HostActor:
             return None
         if plan is not None and plan.hosts:
             name = host_name(self.setup.store, self.setup.name, plan, plan.host_of(envelope.entity_id))
-            with contextlib.suppress(ValueError):
+            with contextlib.suppress(ValueError, HeadUnreachable):  # the latter would say that a retry was not done
                 return await asyncio.to_thread(find_actor, name, NAMESPACE)
         raise DurableActorError(
-            f"the hosts of the entities {self.setup.name!r} were stopped during this call: start them with "
-            "kv.entities, and read the entity's state before you call again",
+            f"the hosts of the entities {self.setup.name!r} were stopped during this call, or Ray's head node is down: "
+            "start them with kv.entities, and read the entity's state before you call again",
             outcome="unknown",
         )
 

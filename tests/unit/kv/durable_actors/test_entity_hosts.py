@@ -11,18 +11,19 @@ from concurrent.futures import Future
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from ray.util.metrics import Metric
 
 from raft_actors import analysis, kv
-from raft_actors.kv.durable_actors.calls import lifecycle
+from raft_actors.errors import HeadUnreachable
+from raft_actors.kv.durable_actors.calls import lifecycle, watchdog
 from raft_actors.kv.durable_actors.collection_keys import PLANS, STATUSES
 from raft_actors.kv.durable_actors.commit import committer, expiring_calls, staging
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
 from raft_actors.kv.durable_actors.commit.rounds import CommitRounds, EncodedCommit
-from raft_actors.kv.durable_actors.entities import reporting, suspects
+from raft_actors.kv.durable_actors.entities import host_actor, reporting, suspects
 from raft_actors.kv.durable_actors.entities.context import CallIdentity
 from raft_actors.kv.durable_actors.entities.deployment import _new_plan
 from raft_actors.kv.durable_actors.entities.residents import Displaced, Residents
@@ -277,6 +278,16 @@ async def test_a_start_never_puts_an_older_time_of_the_last_commit_back(
         await world.call(world.host(), "a", "add")
 
 
+@on_a_loop
+async def test_a_call_that_cannot_be_forwarded_may_have_been_done(monkeypatch: pytest.MonkeyPatch) -> None:
+    old, new = (_new_plan(Tally, hosts=1, idle_s=300, live_max=100) for _ in range(2))
+    host = Mock(_is_named=False, _read_plan=AsyncMock(return_value=new), setup=host_actor.HostSetup("s", "c", old, b""))
+    monkeypatch.setattr(host_actor, "find_actor", Mock(side_effect=HeadUnreachable("down", outcome="not_done")))
+    with pytest.raises(kv.errors.DurableActorError) as raised:
+        await host_actor.HostActor._successor(host, host_actor.CallEnvelope("ann", "add", 0), None)
+    assert raised.value.outcome == "unknown"
+
+
 # -- threads and tasks ------------------------------------------------------------------------------------------------
 
 
@@ -334,6 +345,17 @@ def test_a_pool_grows_for_jobs_that_wait_but_not_for_a_burst(monkeypatch: pytest
     assert len({job.result(LONG_S) for job in jobs}) < 10
     for each in (waiting, bursting):
         each.stop_lingering()
+
+
+def test_the_watchdog_skips_an_idle_object_only_after_it_has_stopped_its_times(monkeypatch: pytest.MonkeyPatch) -> None:
+    starters = [Mock(is_open=False)]
+    live = Mock(is_discarded=False, running=set(), starters=Mock(return_value=starters))
+    monkeypatch.setattr(watchdog, "warn_once", warn := Mock())
+    watch = watchdog._Watch()
+    for now_s, is_working in (0, True), (1, False), (2, False), (20, True):
+        live.has_background_work, live.starters.return_value = is_working, starters * is_working
+        watch.check(live, now_s)
+    assert [warn.call_count, live.starters.call_count] == [0, 3]
 
 
 def test_a_cancelled_waiter_does_not_end_a_thread_of_the_pool() -> None:
