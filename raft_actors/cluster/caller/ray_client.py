@@ -147,7 +147,7 @@ def _call_pickled(call: bytes) -> Any:
 
 
 def _run_here(call: Callable[..., object], key: str, timeout_s: TimeoutArgument, *, has_reports: bool) -> bytes | None:
-    """Runs in the task. Returns the pickled result, exception and warnings of the call; None if nobody waits."""
+    """Runs in the task. Returns the pickled result, exception and warnings of the call; None if the caller has left."""
     if (left := ray_internals.read_from_head(f"{key}-left")) is None:
         return None
     if timeout_s not in (None, USE_DEFAULT):

@@ -419,7 +419,7 @@ class TestASemaphore:
     def test_a_release_wakes_only_the_admitted_waiter(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
         """Otherwise every waiter would query the store at every release."""
         asked, ask, count = [], store._requests.position, 30
-        monkeypatch.setattr(type(store._requests), "position", lambda _, place: (asked.append(place), ask(place))[1])
+        monkeypatch.setattr(type(store._requests), "position", lambda _, *place: (asked.append(place), ask(*place))[1])
         semaphore = store.semaphore("gpu", permits=2)
 
         def work() -> None:
