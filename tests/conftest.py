@@ -35,7 +35,7 @@ settings.load_profile("repeatable")
 TESTS = Path(__file__).parent
 QUICK_ON_RAY = (
     *("every_call", "store", "cli", "faults", "fixtures"),
-    *("durable_actors", "durable_methods", "durable_restarts"),
+    *("durable_actors", "durable_methods", "durable_restarts", "entities"),
 )
 QUICK_UNITS = ("core", "storage", "kv", "testing", "cli", "faults", "analysis", "serve", "optuna")
 QUICK = (
