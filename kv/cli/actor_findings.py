@@ -71,12 +71,8 @@ def _loop_text(report: StartReport) -> str:
 def stored_findings(group: str, timeout_s: float) -> tuple[list[str], list[str]]:
     """Returns the problems (actors of another release, dead hosts and overdue messages) and the risks (failing
     messages, the actors' warnings, and a check that did not finish in time)."""
-    until_s, actors, collections, unread = (
-        time.monotonic() + timeout_s,
-        list[ListedActor](),
-        list[ListedCollection](),
-        [],
-    )
+    until_s = time.monotonic() + timeout_s
+    actors, collections, unread = list[ListedActor](), list[ListedCollection](), []
     try:
         with kv.connect(group, connect_timeout_s=timeout_s, allow_pickle=False) as store, head_timeout(timeout_s):
             actors += listed_actors(store, until_s=until_s)  # an error keeps those that were read before it

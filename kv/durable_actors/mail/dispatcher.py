@@ -11,6 +11,7 @@ message only when the watch reports the key's removal.
 from __future__ import annotations
 
 import logging
+import os
 import threading
 import time
 from collections.abc import Callable
@@ -18,6 +19,7 @@ from concurrent.futures import CancelledError, Future
 from functools import partial
 from typing import Final
 
+from raft_actors.client.shared_client import before_exit
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.advice import log_error
 from raft_actors.kv.durable_actors.errors import MessageFailed
@@ -35,6 +37,8 @@ WATCH_AGAIN_S: Final = 1.0
 SLEEP_S_MAX: Final = 1.0
 """The longest sleep before a due time, since the time of day can jump."""
 SETTLE_POLL_S: Final = 0.01
+
+_RUNNING: Final[set[Dispatcher]] = set()
 
 
 def time_of_day_ms(store: Client) -> int:
@@ -61,7 +65,7 @@ def is_waiting(store: Client, message: DueMessage) -> bool:
 
 
 class Dispatcher:
-    """Runs from its creation until `close`, or until the end of a test's store. Thread-safe."""
+    """Runs from its creation until `close`, the program's exit, or the end of a test's store. Thread-safe."""
 
     def __init__(
         self,
@@ -93,12 +97,14 @@ class Dispatcher:
         if store._scope is not None:
             store._scope.at_end(self, Dispatcher.close)
         self._alarms.add(self)
+        _RUNNING.add(self)
         threading.Thread(target=self._keep_watching, name="kv-durable-mail-watch", daemon=True).start()
         threading.Thread(target=self._keep_delivering, name="kv-durable-mail", daemon=True).start()
 
     def close(self) -> None:
         """Starts no further delivery. Does not wait for the open ones."""
         self._alarms.discard(self)
+        _RUNNING.discard(self)
         with self._changed:
             self._is_closed = True
             self._changed.notify_all()
@@ -156,11 +162,10 @@ class Dispatcher:
 
     def _keep_delivering(self) -> None:
         while (message := self._wait_for_message()) is not None:
-            try:
-                delivery = self._deliver(message)
+            try:  # no variable keeps the future, whose exception would keep the target alive
+                self._deliver(message).add_done_callback(partial(self._note_ending, message))
             except Exception as failure:  # such as a process that can start no thread
-                (delivery := Future()).set_exception(failure)
-            delivery.add_done_callback(partial(self._note_ending, message))
+                self._note_outcome(message, failure)
 
     def _wait_for_message(self) -> DueMessage | None:
         """Returns None when the dispatcher is closed."""
@@ -175,8 +180,10 @@ class Dispatcher:
             return None
 
     def _note_ending(self, message: DueMessage, delivery: Future[None]) -> None:
+        self._note_outcome(message, CancelledError() if delivery.cancelled() else delivery.exception())
+
+    def _note_outcome(self, message: DueMessage, failure: BaseException | None) -> None:
         target = target_of_message(message.key)
-        failure = CancelledError() if delivery.cancelled() else delivery.exception()
         if not (isinstance(failure, MessageFailed | None) or self._is_closed):  # the target logs a failed message
             log_error("the messages for %r wait, because it cannot take a call: %s", target, failure)
         with self._changed:
@@ -222,3 +229,13 @@ class Dispatcher:
         """Whether the schedule has exactly these messages, and no delivery is left to wait for."""
         is_idle = self._schedule.is_idle(time_of_day_ms(self._store)) or self._is_blocked()
         return self.is_synced and is_idle and self._schedule.versions() == stored
+
+
+def _close_all() -> None:
+    """Otherwise a dispatcher would take the end of its client for an outage, and call Ray during Ray's shutdown."""
+    for dispatcher in _RUNNING.copy():
+        dispatcher.close()
+
+
+before_exit(_close_all)
+os.register_at_fork(after_in_child=_RUNNING.clear)

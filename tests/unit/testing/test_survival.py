@@ -132,6 +132,7 @@ def judge(*runs: ScenarioRun, cls: type = Judged, allow_interrupted: bool = Fals
         ([run("raised")], "error", "without kv.durable"),
         ([run(), run(result=2)], "difference", "even without a crash"),
         ([run(), run(), run(result=2, crash=POINT)], "difference", "must not depend on their order"),
+        ([run(), run(), run(result=2, crash=POINT)], "difference", "get_task_id() and a number for each call"),
         ([run(), run(), run(result=2, crash=POINT)], "difference", "transient attributes (self.cache, self.seen)"),
         ([run(), run(), run(result=2, crash=POINT), run(), run(result=2)], "nondeterministic", "two plain runs"),
         ([run(), run(), run("raised", crash=POINT, warnings=["lossy"])], "error", "has warned: lossy"),

@@ -14,6 +14,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors.commit.expiring_calls import RECORD_TTL_S
+from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.testing import ManualClock, memory_store
 from tests.support.kv.waiters import LONG_S, until
 
@@ -214,6 +215,21 @@ def test_a_sleeping_entity_keeps_only_its_state(clock: ManualClock, store: kv.Cl
     assert len(store.scan(".durable/")) == len(keys) + 6
     clock.advance(RECORD_TTL_S)
     assert list(store.scan(".durable/")) == keys
+
+
+def test_a_copy_keeps_the_expiry_of_the_records(clock: ManualClock, store: kv.Client) -> None:
+    def count_keys() -> int:
+        return store.count(ActorKeys(".entities/bank/bob").data)
+
+    bank = kv.entities(Account, "bank")
+    get(bank["ann"].add.remote(10**700))  # a record, and a result with a key of its own
+    clock.advance(RECORD_TTL_S - 10)
+    kv.admin.copy_durable(store, ".entities/bank/ann", ".entities/bank/bob")
+    copied_count = count_keys()
+    clock.advance(9)
+    assert count_keys() == copied_count
+    clock.advance(1)
+    assert (count_keys(), get(bank["bob"].read.remote())) == (copied_count - 2, 10**700)
 
 
 def test_handles_can_be_pickled_and_saved(store: kv.Client) -> None:

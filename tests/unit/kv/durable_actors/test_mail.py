@@ -18,8 +18,10 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
+from raft_actors.client import shared_client
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors import copying, inspection
+from raft_actors.kv.durable_actors.calls import delivery
 from raft_actors.kv.durable_actors.calls.wrappers import instance_of
 from raft_actors.kv.durable_actors.commit import staging
 from raft_actors.kv.durable_actors.layout import MAIL, ActorKeys, mail_prefix, target_of_message
@@ -218,16 +220,30 @@ def test_a_timer_survives_a_restart_and_the_constructor_sends_only_once(rig: Dur
     assert second.notes == notes(store) == ["hello"]
 
 
-def test_the_dispatcher_starts_with_the_first_timer_and_ends_with_the_object(rig: DurableRig) -> None:
+@pytest.mark.parametrize("fails", [False, True])
+def test_the_dispatcher_starts_with_the_first_timer_and_ends_with_the_object(
+    rig: DurableRig, monkeypatch: pytest.MonkeyPatch, fails: bool
+) -> None:
+    monkeypatch.setattr(delivery, "log_error", lambda *_, **__: None)  # pytest would keep the traceback, and the object
+    BROKEN.update(["tea"] * fails)
     actor = diary()
     actor.cancel("tea")
     assert not rig.alarms
-    actor.later("tea", delay_s=1)
+    actor.later("tea", method="try_to_note", delay_s=1)
     rig.clock.advance(1)
     assert rig.alarms
     del actor
     until(lambda: gc.collect() >= 0 and not rig.alarms)
     until(lambda: not any("mail" in thread.name for thread in threading.enumerate()))
+
+
+def test_the_dispatcher_ends_at_exit_before_its_client(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
+    (actor := diary()).later("tea", delay_s=1)
+    hooks = [hook for hook in shared_client._exit_hooks if hook.__module__ == Dispatcher.__module__]
+    monkeypatch.setattr(shared_client, "_exit_hooks", hooks)
+    monkeypatch.setattr(shared_client, "close_all", lambda: actor.note(len(rig.alarms)))
+    shared_client.close_at_exit()
+    assert actor.notes == [0]
 
 
 def test_a_thread_sends_to_its_object(rig: DurableRig) -> None:
