@@ -330,8 +330,8 @@ def send(method: object, /, *args: Any, delay_s: float = 0, timer: str | None = 
     method. The result is dropped. If the method raises without having changed anything, it runs again after 1 s,
     doubling up to an hour, and later messages overtake it.
 
-    This function returns at once and is not awaited. What `__init__` sends is sent only at the start that creates the
-    state. A thread of the actor sends to an entity from inside `with kv.atomic(self):`.
+    This function returns at once and is not awaited. What `__init__` or `__setstate__` sends is sent only at the start
+    that creates the state. A thread of the actor sends to an entity from inside `with kv.atomic(self):`.
 
     Args:
         method: A method of `self`, or of an entity in the same store. It is neither a generator nor `resumable`.

@@ -12,6 +12,7 @@ docs/internals/design/entities.md has the safety argument.
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from typing import Any, Final
 
@@ -91,12 +92,19 @@ class MessageDelivery:
                 if isinstance(failure, Exception):
                     raise self._failed(failure) from failure
                 raise
+            if isinstance(failure, asyncio.CancelledError) and self._is_cancelled_from_outside():
+                live.committer.close()  # the event loop ends: as in a crash, half of the method must not take effect
+                raise
             self._delete_key(live, found)
-            if not isinstance(failure, Exception):  # a cancellation or an exit
+            if not isinstance(failure, Exception):  # such as an exit
                 raise
             self._log("the message to %s of %r has raised after a change, and will not run again: %s", failure)
         else:
             self._delete_key(live, found)
+
+    def _is_cancelled_from_outside(self) -> bool:
+        """A method may also raise `CancelledError` by itself, if it awaits a task that it has cancelled."""
+        return self.method.is_async and (task := asyncio.current_task()) is not None and task.cancelling() > 0
 
     async def _invoke(self, live: LiveObject, message: StoredMessage) -> None:
         """Raises what the method does. A new version of the class may also lack the method."""

@@ -211,13 +211,18 @@ def test_a_timer_survives_a_restart_and_the_constructor_sends_only_once(rig: Dur
             super().__init__()
             kv.send(self.note, "hello", delay_s=1)
 
+        def __setstate__(self, state: dict[str, Any]) -> None:
+            vars(self).update(state)
+            kv.send(self.note, "loaded")
+
     first = diary(Greeter)
     rig.clock.advance(0)
+    assert first.notes == ["loaded"]
     stop(rig)
     rig.crash(first)
     second = diary(Greeter)
     rig.clock.advance(1)
-    assert second.notes == notes(store) == ["hello"]
+    assert second.notes == notes(store) == ["loaded", "hello"]
 
 
 @pytest.mark.parametrize("fails", [False, True])
@@ -315,6 +320,24 @@ def test_a_repeated_or_outdated_delivery_does_nothing(rig: DurableRig, store: kv
     kv.delete_durable(store, "it")
     deliver(actor, new)
     assert not kv.list_durable(store)
+
+
+def test_a_delivery_that_the_end_of_its_loop_interrupts_runs_again_whole(rig: DurableRig, store: kv.Client) -> None:
+    class Slow(AsyncDiary):
+        async def note_slowly(self, text: str) -> None:
+            self.note(text)
+            if len(RUNS) == 1:
+                await asyncio.Event().wait()
+            self.note("end")
+
+    async def main() -> None:
+        await actor.run(lambda self: asyncio.sleep(0, self.later("begin", method="note_slowly")))
+        await asyncio.to_thread(until, lambda: RUNS)
+
+    actor = diary(Slow)
+    asyncio.run(main())
+    rig.clock.advance(0)
+    assert notes(store) == ["begin", "end"]
 
 
 def test_a_rejected_commit_sends_nothing(rig: DurableRig, store: kv.Client) -> None:
