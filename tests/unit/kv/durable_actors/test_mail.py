@@ -18,8 +18,10 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
+from raft_actors.client import shared_client
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors import copying, inspection
+from raft_actors.kv.durable_actors.calls import delivery
 from raft_actors.kv.durable_actors.calls.wrappers import instance_of
 from raft_actors.kv.durable_actors.commit import staging
 from raft_actors.kv.durable_actors.layout import MAIL, ActorKeys, mail_prefix, target_of_message
@@ -209,25 +211,44 @@ def test_a_timer_survives_a_restart_and_the_constructor_sends_only_once(rig: Dur
             super().__init__()
             kv.send(self.note, "hello", delay_s=1)
 
+        def __setstate__(self, state: dict[str, Any]) -> None:
+            vars(self).update(state)
+            kv.send(self.note, "loaded")
+
     first = diary(Greeter)
     rig.clock.advance(0)
+    assert first.notes == ["loaded"]
     stop(rig)
     rig.crash(first)
     second = diary(Greeter)
     rig.clock.advance(1)
-    assert second.notes == notes(store) == ["hello"]
+    assert second.notes == notes(store) == ["loaded", "hello"]
 
 
-def test_the_dispatcher_starts_with_the_first_timer_and_ends_with_the_object(rig: DurableRig) -> None:
+@pytest.mark.parametrize("fails", [False, True])
+def test_the_dispatcher_starts_with_the_first_timer_and_ends_with_the_object(
+    rig: DurableRig, monkeypatch: pytest.MonkeyPatch, fails: bool
+) -> None:
+    monkeypatch.setattr(delivery, "log_error", lambda *_, **__: None)  # pytest would keep the traceback, and the object
+    BROKEN.update(["tea"] * fails)
     actor = diary()
     actor.cancel("tea")
     assert not rig.alarms
-    actor.later("tea", delay_s=1)
+    actor.later("tea", method="try_to_note", delay_s=1)
     rig.clock.advance(1)
     assert rig.alarms
     del actor
     until(lambda: gc.collect() >= 0 and not rig.alarms)
     until(lambda: not any("mail" in thread.name for thread in threading.enumerate()))
+
+
+def test_the_dispatcher_ends_at_exit_before_its_client(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
+    (actor := diary()).later("tea", delay_s=1)
+    hooks = [hook for hook in shared_client._exit_hooks if hook.__module__ == Dispatcher.__module__]
+    monkeypatch.setattr(shared_client, "_exit_hooks", hooks)
+    monkeypatch.setattr(shared_client, "close_all", lambda: actor.note(len(rig.alarms)))
+    shared_client.close_at_exit()
+    assert actor.notes == [0]
 
 
 def test_a_thread_sends_to_its_object(rig: DurableRig) -> None:
@@ -299,6 +320,24 @@ def test_a_repeated_or_outdated_delivery_does_nothing(rig: DurableRig, store: kv
     kv.delete_durable(store, "it")
     deliver(actor, new)
     assert not kv.list_durable(store)
+
+
+def test_a_delivery_that_the_end_of_its_loop_interrupts_runs_again_whole(rig: DurableRig, store: kv.Client) -> None:
+    class Slow(AsyncDiary):
+        async def note_slowly(self, text: str) -> None:
+            self.note(text)
+            if len(RUNS) == 1:
+                await asyncio.Event().wait()
+            self.note("end")
+
+    async def main() -> None:
+        await actor.run(lambda self: asyncio.sleep(0, self.later("begin", method="note_slowly")))
+        await asyncio.to_thread(until, lambda: RUNS)
+
+    actor = diary(Slow)
+    asyncio.run(main())
+    rig.clock.advance(0)
+    assert notes(store) == ["begin", "end"]
 
 
 def test_a_rejected_commit_sends_nothing(rig: DurableRig, store: kv.Client) -> None:
