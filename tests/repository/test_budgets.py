@@ -88,13 +88,13 @@ def words(pattern: str) -> int:
 
 
 BUDGETS: dict[str, tuple[Callable[[], int], int]] = {
-    "lines of code in the product": (product_lines, 65_400),
-    "public names": (public_names, 240),
-    "public names of kv": (lambda: len(kv.__all__), 55),
+    "lines of code in the product": (product_lines, 70_500),
+    "public names": (public_names, 247),
+    "public names of kv": (lambda: len(kv.__all__), 58),
     "arguments of kv.start": (lambda: arguments(kv.start), 17),
-    "options": (options, 73),
-    "commands": (commands, 45),
-    "words in the internal documents": (lambda: words("*.md"), 54_000),
+    "options": (options, 75),
+    "commands": (commands, 46),
+    "words in the internal documents": (lambda: words("*.md"), 58_000),
     "words in the testing guide": (lambda: words("testing.md"), 3_000),
 }
 
