@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from functools import cache
 
 import pytest
 
@@ -24,6 +25,7 @@ EXCEPTIONS = {
 }
 
 
+@cache
 def is_private(name: str) -> bool:
     words = " ".join(re.findall("[A-Z]+(?![a-z])|[A-Z]?[a-z]+", name)).lower()
     return bool(re.search(rf"\b(?:{PRIVATE_WORDS})\b", words.replace("look up", "")))

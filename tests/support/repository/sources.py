@@ -8,6 +8,7 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -27,17 +28,28 @@ class Import:
     """Under `if TYPE_CHECKING`."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Source:
-    """One file."""
+    """One file. It is parsed only as far as a test needs."""
 
     path: str
     text: str
-    tree: ast.Module = field(repr=False)
-    imports: tuple[Import, ...]
-    uses: tuple[tuple[str, int], ...] = field(repr=False)
-    """Every mention of an imported or built-in name, as (absolute dotted name, line): `t.time` after
-    `import time as t`, and `now` after `from time import time as now`, are both `time.time`."""
+
+    @cached_property
+    def tree(self) -> ast.Module:
+        """The syntax tree."""
+        return ast.parse(self.text, filename=self.path)
+
+    @cached_property
+    def imports(self) -> tuple[Import, ...]:
+        """Every import, also those inside functions."""
+        return tuple(_imports(self.tree, False))
+
+    @cached_property
+    def uses(self) -> tuple[tuple[str, int], ...]:
+        """Every mention of an imported or built-in name, as (absolute dotted name, line): `t.time` after
+        `import time as t`, and `now` after `from time import time as now`, are both `time.time`."""
+        return tuple(_uses(self.tree))
 
     @property
     def module(self) -> str:
@@ -74,9 +86,7 @@ def module_name(path: str) -> str:
 
 def parse(path: str, text: str) -> Source:
     """One file from its text; also how tests plant a violation."""
-    tree = ast.parse(text, filename=path)
-    imports = tuple(_imports(tree, False))
-    return Source(path=path, text=text, tree=tree, imports=imports, uses=tuple(_uses(tree)))
+    return Source(path=path, text=text)
 
 
 def read_tree(root: Path = ROOT) -> Sources:
@@ -88,6 +98,8 @@ def read_tree(root: Path = ROOT) -> Sources:
 def _imports(node: ast.AST, for_types: bool) -> Iterator[Import]:
     for child in ast.iter_child_nodes(node):
         match child:
+            case ast.expr():
+                pass  # most nodes are in expressions, and no import is
             case ast.Import(names=names, lineno=line):
                 for alias in names:
                     name = alias.name

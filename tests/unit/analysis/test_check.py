@@ -453,7 +453,7 @@ class TestTheCommand:
         assert result.exit_code == 2
 
     @pytest.mark.long
-    def test_the_page_shows_the_calls_that_have_no_order(self, tmp_path: Path) -> None:
+    def test_the_page_shows_the_calls_that_have_no_order(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         for name, rows, is_shown in (("bad", [*GOOD, LATE], True), ("torn", TORN, True), ("good", GOOD, False)):
             path = recorded(tmp_path / name, rows)
             result = CliRunner().invoke(command_line.main, ["report", str(path)])
@@ -461,6 +461,8 @@ class TestTheCommand:
             page = (path / "report.html").read_text()
             assert ("The calls that have no order" in page) == is_shown
             assert (">late</td>" in page) == (name == "bad")
+            # Pixels are most of a page's cost, so only the first page gets them. The next test draws TORN's anomaly.
+            monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda *_, **__: None)
 
     @pytest.mark.long
     def test_an_anomaly_across_keys_also_gets_a_figure(self, tmp_path: Path) -> None:

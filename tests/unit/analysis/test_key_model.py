@@ -50,6 +50,14 @@ def judge_and_oracle_differ(calls: History, *, begins_empty: bool = True) -> boo
     return (found is Judgement.OK) != is_linearizable(calls, begins_empty=begins_empty)
 
 
+def agreed_legality(calls: History, *, begins_empty: bool = True) -> bool:
+    """Whether the history is legal. Fails unless the checker and the oracle agree."""
+    is_legal = is_linearizable(calls, begins_empty=begins_empty)
+    expected = Judgement.OK if is_legal else Judgement.ILLEGAL
+    assert judgement(calls, begins_empty=begins_empty) is expected, "\n".join(map(str, calls))
+    return is_legal
+
+
 FAULTS: Final[dict[str, tuple[str, Callable[..., object]]]] = {
     "writes are tried against their versions": ("_ranks", lambda calls: _ranks(calls)[::-1]),
     "what is unknown never happened": ("_relevant", lambda calls: [c for c in _relevant(calls) if c.result]),
@@ -84,8 +92,7 @@ class TestAgainstTheOracle:
         legal, illegal, reordered = 0, 0, 0
         for seed in range(RANDOM_COUNT):
             calls = any_history(random.Random(seed))
-            assert not judge_and_oracle_differ(calls), "\n".join(map(str, calls))
-            is_legal = is_linearizable(calls)
+            is_legal = agreed_legality(calls)
             legal, illegal = legal + is_legal, illegal + (not is_legal)
             reordered += is_legal and takes_effect_against_invocation(calls)
         assert min(legal, illegal) > RANDOM_COUNT // 5
@@ -97,8 +104,7 @@ class TestAgainstTheOracle:
         told = {True: 0, False: 0}
         for seed in range(2 * FAULTY_COUNT):
             calls = any_history(random.Random(seed), ops=(Op.APPEND, Op.APPEND, Op.GET))
-            assert not judge_and_oracle_differ(calls), "\n".join(map(str, calls))
-            told[is_linearizable(calls)] += 1
+            told[agreed_legality(calls)] += 1
         assert min(told.values()) > FAULTY_COUNT // 5
 
     @pytest.mark.long
@@ -110,8 +116,7 @@ class TestAgainstTheOracle:
             calls = sorted(any_history(rng), key=lambda call: call.invoked)[rng.randrange(3) :]
             calls = history(*(c for c in calls if not isinstance(c.result, WrongType)))
             if calls:
-                assert not judge_and_oracle_differ(calls, begins_empty=False), "\n".join(map(str, calls))
-                told[is_linearizable(calls, begins_empty=False)] += 1
+                told[agreed_legality(calls, begins_empty=False)] += 1
         assert min(told.values()) > FAULTY_COUNT // 10
 
     @pytest.mark.parametrize("why", FAULTS)

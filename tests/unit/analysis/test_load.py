@@ -192,7 +192,9 @@ class TestARunThatWasCutOffStillLoads:
         spool = run_path / "events.jsonl"
         spool.write_bytes(b"".join(lines_of("events", [row]).data for row in ROWS["events"]))
         data = spool.read_bytes()
-        for length in range(len(data)):
+        end = data.index(b"\n")
+        # Each kind of cut, in both lines. The next test cuts at every byte, without the cost of building frames.
+        for length in (0, 1, end - 1, end, end + 1, end + 2, len(data) - 2, len(data) - 1):
             spool.write_bytes(data[:length])
             whole = data[: length + 1].count(b"\n")  # a line that lacks nothing but its end is whole
             torn = length > 0 and data[length - 1] != ord("\n") and data[length] != ord("\n")
@@ -208,7 +210,7 @@ class TestARunThatWasCutOffStillLoads:
             spool.write_bytes(data[:length])
             _, row_count, unreadable_count = load_module._read_lines([spool], FRAMES["ops"])
             assert row_count == 2 * data[: length + 1].count(b"\n")
-            assert unreadable_count <= 1
+            assert unreadable_count == (0 < length < len(data) - 1)
 
     @pytest.mark.long
     def test_a_closed_run_whose_rows_are_gone_is_not_complete(self, tmp_path: Path) -> None:

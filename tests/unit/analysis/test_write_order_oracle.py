@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable, Iterator
 from dataclasses import replace
 from functools import cache, partial
 from itertools import permutations
-from typing import Any, Final, TypeAlias
+from typing import Final, TypeAlias
 
 import pytest
 from hypothesis import given, settings
@@ -188,10 +188,16 @@ def change(operations: list[list[Call]], rng: random.Random) -> None:
             parts[:] = [replace(part, invoked=timed.invoked, returned=timed.returned) for part in parts]
 
 
-def differs(calls: History, is_legal: Callable[[History], bool], **options: Any) -> bool:
-    """Whether `judge_by_version` gives a definite verdict that is wrong."""
-    found = by_version(calls, **options)
-    return found is not Judgement.UNKNOWN and (found is Judgement.OK) != is_legal(calls)
+@cache
+def run_of(seed: int, begins_empty: bool) -> tuple[History, Callable[[], bool]]:
+    """A random run, and a function for the oracle's verdict. The planted bugs share both, which no bug can affect."""
+    calls = any_run(random.Random(seed), begins_empty=begins_empty)
+    return calls, cache(partial(has_an_order, calls, begins_empty=begins_empty))
+
+
+def is_wrong(found: Judgement, is_legal: Callable[[], bool]) -> bool:
+    """Whether a verdict of `judge_by_version` is definite and wrong."""
+    return found is not Judgement.UNKNOWN and (found is Judgement.OK) != is_legal()
 
 
 def is_legal_by_search(calls: History) -> bool:
@@ -259,15 +265,17 @@ class TestAgainstTheSearch:
     @settings(max_examples=300)
     @given(st.randoms(use_true_random=False))
     def test_definite_verdicts_agree_with_the_search(self, rng: random.Random) -> None:
-        assert not differs(calls := any_history(rng), is_legal_by_search), text(calls)
+        calls = any_history(rng)
+        assert not is_wrong(by_version(calls), partial(is_legal_by_search, calls)), text(calls)
 
     @pytest.mark.long
     def test_definite_verdicts_agree_on_many_seeds(self) -> None:
         found: Counter[Judgement] = Counter()
         for seed in range(10_000):
             calls = any_history(random.Random(seed))
-            found[by_version(calls)] += 1
-            assert not differs(calls, is_legal_by_search), text(calls)
+            verdict = by_version(calls)
+            found[verdict] += 1
+            assert not is_wrong(verdict, partial(is_legal_by_search, calls)), text(calls)
         assert found[Judgement.OK] > 4_000
         assert found[Judgement.ILLEGAL] > 1_500
 
@@ -278,10 +286,10 @@ class TestAgainstTheOracle:
     def test_definite_verdicts_agree_with_the_oracle(self, begins_empty: bool) -> None:
         found: Counter[Judgement] = Counter()
         for seed in range(RANDOM_COUNT):
-            calls = any_run(random.Random(seed), begins_empty=begins_empty)
-            found[by_version(calls, begins_empty=begins_empty)] += 1
-            is_legal = partial(has_an_order, begins_empty=begins_empty)
-            assert not differs(calls, is_legal, begins_empty=begins_empty), text(calls)
+            calls, is_legal = run_of(seed, begins_empty)
+            verdict = by_version(calls, begins_empty=begins_empty)
+            found[verdict] += 1
+            assert not is_wrong(verdict, is_legal), text(calls)
         assert min(found[Judgement.OK], found[Judgement.ILLEGAL]) > RANDOM_COUNT // 5
         assert found[Judgement.UNKNOWN] < RANDOM_COUNT // 5
 
@@ -304,5 +312,5 @@ class TestAgainstTheOracle:
     ) -> None:
         place, fault = FAULTS[why]
         monkeypatch.setattr(f"raft_actors.analysis.checker.{place}", fault)
-        runs = (any_run(random.Random(seed)) for seed in range(20 * RANDOM_COUNT))
-        assert any(differs(calls, has_an_order) for calls in runs)
+        runs = (run_of(seed, True) for seed in range(20 * RANDOM_COUNT))
+        assert any(is_wrong(by_version(calls), is_legal) for calls, is_legal in runs)

@@ -87,14 +87,12 @@ Step: TypeAlias = Send | Resume | Tick | Crash | Fault | Literal["hold", "releas
 
 
 def scripts(subject: Subject, steps_max: int) -> st.SearchStrategy[list[Step]]:
-    sends = st.sampled_from(sorted(subject.methods)).flatmap(
-        lambda name: st.builds(
-            Send,
-            st.just(name),
-            st.tuples(*map(st.sampled_from, subject.methods[name])),
-            st.sampled_from((WAYS[0], *WAYS)),
-        )
-    )
+    ways = st.sampled_from((WAYS[0], *WAYS))
+    by_method = {  # built once, because Hypothesis validates each new strategy
+        name: st.builds(Send, st.just(name), st.tuples(*map(st.sampled_from, arguments)), ways)
+        for name, arguments in subject.methods.items()
+    }
+    sends = st.sampled_from(sorted(by_method)).flatmap(by_method.__getitem__)
     kinds: dict[str, Any] = {
         "send": sends,
         "crash": st.builds(Crash, st.integers(0, 2), st.booleans(), st.sampled_from(CRASHES)),

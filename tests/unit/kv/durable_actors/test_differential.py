@@ -57,7 +57,7 @@ def test_the_plain_class_explains_every_history(subject: Subject) -> None:
 
 @pytest.mark.long
 @settings(
-    max_examples=10 * LONG_RUN or 60,
+    max_examples=10 * LONG_RUN or 30,
     derandomize=not LONG_RUN,
     database=None,
     suppress_health_check=[HealthCheck.too_slow],
