@@ -13,6 +13,7 @@ import re
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
+from functools import lru_cache
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
@@ -250,8 +251,10 @@ def _load_frame(directory: Path, frame: FrameSchema, meta: dict[str, Any]) -> tu
     if (parquet := directory / f"{frame.name}.parquet").exists():
         return _load_parquet(parquet, frame, meta), 0
     columns, row_count, unreadable_count = _read_lines(segment_files(directory, frame.name), frame)
+    if not row_count:
+        return _empty_frame(frame).copy(), unreadable_count
     loaded = _frame_of(frame, columns, row_count, meta["utc_start_ns"])
-    if frame.name == "calls" and row_count:
+    if frame.name == "calls":
         _join_commits(loaded, _load_frame(directory, FRAMES["commits"], meta)[0])
     return loaded, unreadable_count
 
@@ -346,6 +349,12 @@ def _frame_of(frame: FrameSchema, columns: Columns, row_count: int, utc_start_ns
             values = [None if value is None else json.dumps(value) for value in values]
         made[column.name] = _series(column, pd.Series(values, dtype=object), column.name)
     return _completed(frame, pd.DataFrame(made), utc_start_ns)
+
+
+@lru_cache(maxsize=2 * len(FRAMES))
+def _empty_frame(frame: FrameSchema) -> pd.DataFrame:
+    """Built once and then copied: typing the columns of empty frames would be most of the time of a small load."""
+    return _frame_of(frame, {}, 0, 0)
 
 
 def _series(column: Column, values: pd.Series[Any], where: str) -> pd.Series[Any]:

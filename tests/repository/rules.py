@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from functools import cache
 from graphlib import CycleError, TopologicalSorter
 
 from tests.support.repository.sources import Source, Sources, module_name
@@ -171,6 +172,7 @@ def banned_uses(sources: Sources, bans: tuple[Ban, ...] = BANS) -> Iterator[str]
                     yield f"{file.path}:{line}: {name}: {ban.instead}"
 
 
+@cache  # most names occur many times
 def matches_name(name: str, patterns: tuple[str, ...]) -> bool:
     """Whether a used name matches; here `time.*` does not match `time`."""
     return any(fnmatchcase(name, pattern) for pattern in patterns)
@@ -204,7 +206,7 @@ def unbounded_head_calls(sources: Sources) -> Iterator[str]:
     for file in sources.files:
         if matches(file.path, WAITS_FOR_THE_HEAD):
             continue
-        calls = [node for node in ast.walk(file.tree) if isinstance(node, ast.Call)]
+        calls = [node for node in file.nodes if isinstance(node, ast.Call)]
         deferred = [
             argument
             for call in calls
@@ -241,7 +243,7 @@ def missing_docstrings(sources: Sources) -> Iterator[str]:
 def vague_docstrings(sources: Sources) -> Iterator[str]:
     """A docstring names its subject: the caller, a peer, a thread."""
     for file in sources.files:
-        for node in ast.walk(file.tree):
+        for node in file.nodes:
             match node:
                 case ast.Expr(value=ast.Constant(value=str() as text)) if found := VAGUE.search(text):
                     yield f"{file.path}:{node.lineno}: {found[0]!r} in a docstring; say who or what it is"
@@ -253,8 +255,8 @@ VAGUE = re.compile(r"\b(?:whoever|nobody|somebody|he|him|his|himself)\b|^(?:Of|A
 def groups_in_messages(sources: Sources) -> Iterator[str]:
     """The code says "group", but an error, a log line, a repr or a help text says "store"."""
     for file in sources.files:
-        docstrings = {node.value for node in ast.walk(file.tree) if isinstance(node, ast.Expr)}
-        for node in ast.walk(file.tree):
+        docstrings = {node.value for node in file.nodes if isinstance(node, ast.Expr)}
+        for node in file.nodes:
             match node:
                 case ast.Constant(value=str() as text) if node not in docstrings and says_group(text):
                     yield f"{file.path}:{node.lineno}: {text!r:.80} says 'group' to a user; say 'store'"
@@ -283,7 +285,7 @@ def faulty_exports(sources: Sources) -> Iterator[str]:
     also the name of a submodule (importing the submodule would hide it). All errors of the package are exported."""
     by_module = {file.module: file for file in sources.files}
     for file in (each for each in sources.files if each.is_lazy_facade):
-        aliases = (node for node in ast.walk(file.tree) if isinstance(node, ast.alias))
+        aliases = (node for node in file.nodes if isinstance(node, ast.alias))
         exported = {alias.name for alias in aliases if alias.asname == alias.name}
         for found in (each for each in file.imports if each.for_types):
             where, name = f"{file.path}:{found.line}", found.name.rpartition(".")[2]

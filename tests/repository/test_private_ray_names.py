@@ -26,7 +26,7 @@ def private_paths(file: Source) -> set[str]:
 def private_names(file: Source) -> set[str]:
     """Returns `private_paths`, and the private names that occur as attributes or strings."""
     words = []
-    for node in ast.walk(file.tree):
+    for node in file.nodes:
         match node:
             case ast.Attribute(value=ast.Name(id="self")):
                 pass

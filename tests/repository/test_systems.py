@@ -30,7 +30,7 @@ SYSTEM_MODULES = {"os", "socket", "time", "fcntl", "select", "signal", "errno", 
 
 def names_of_one_system(file: Source) -> set[str]:
     words = [name for name, _ in file.uses]
-    for node in ast.walk(file.tree):
+    for node in file.nodes:
         match node:
             case ast.Attribute(attr=word):
                 words.append(f".{word}")

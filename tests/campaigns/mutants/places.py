@@ -6,6 +6,7 @@ import ast
 import difflib
 from collections.abc import Iterator
 from functools import cache
+from itertools import takewhile
 from typing import Final
 
 MODULE: Final = "module"
@@ -14,12 +15,21 @@ MODULE: Final = "module"
 
 def changed_places(before: str, after: str) -> tuple[str, ...]:
     """Names, dotted within the file, of the innermost functions and classes whose lines differ. Sorted."""
-    matcher = difflib.SequenceMatcher(None, before.splitlines(), after.splitlines(), autojunk=False)
+    old, new = before.splitlines(), after.splitlines()
+    # The matcher's time is quadratic, so it gets only the lines from the first difference to the last.
+    head = _common_length(old, new)
+    tail = _common_length(old[head:][::-1], new[head:][::-1])
+    matcher = difflib.SequenceMatcher(None, old[head : len(old) - tail], new[head : len(new) - tail], autojunk=False)
     places: set[str | None] = set()
     for kind, old_begin, old_end, new_begin, new_end in matcher.get_opcodes():
         if kind != "equal":
-            places.update(_places(before)[old_begin:old_end], _places(after)[new_begin:new_end])
+            places.update(_places(before)[head:][old_begin:old_end], _places(after)[head:][new_begin:new_end])
     return tuple(sorted(filter(None, places)))
+
+
+def _common_length(one: list[str], other: list[str]) -> int:
+    """The number of equal lines at the start of both lists."""
+    return len(list(takewhile(bool, map(str.__eq__, one, other))))
 
 
 @cache  # many patches change the same file

@@ -41,6 +41,11 @@ class Source:
         return ast.parse(self.text, filename=self.path)
 
     @cached_property
+    def nodes(self) -> tuple[ast.AST, ...]:
+        """All nodes of the tree, in the order of `ast.walk`."""
+        return tuple(ast.walk(self.tree))
+
+    @cached_property
     def imports(self) -> tuple[Import, ...]:
         """Every import, also those inside functions."""
         return tuple(_imports(self.tree, False))
@@ -49,7 +54,7 @@ class Source:
     def uses(self) -> tuple[tuple[str, int], ...]:
         """Every mention of an imported or built-in name, as (absolute dotted name, line): `t.time` after
         `import time as t`, and `now` after `from time import time as now`, are both `time.time`."""
-        return tuple(_uses(self.tree))
+        return tuple(_uses(self.nodes))
 
     @property
     def module(self) -> str:
@@ -118,8 +123,7 @@ def _imports(node: ast.AST, for_types: bool) -> Iterator[Import]:
                 yield from _imports(child, for_types)
 
 
-def _uses(tree: ast.Module) -> Iterator[tuple[str, int]]:
-    nodes = list(ast.walk(tree))
+def _uses(nodes: tuple[ast.AST, ...]) -> Iterator[tuple[str, int]]:
     known: dict[str, str] = {}
     for node in nodes:
         if isinstance(node, ast.Import):
