@@ -286,7 +286,10 @@ def killed_in_time(peer: Any, *, may_be_gone: bool = False) -> bool:
 
 
 def run_script(path: Path, *arguments: str, environment: dict[str, str] | None = None, timeout_s: float = 90) -> str:
-    """Runs a Python file in a new process, asserts that it succeeds, and returns its output."""
+    """Runs a Python file in a new process, asserts that it succeeds, and returns its output.
+
+    The output lacks the progress of a store's start, which is printed only if the machine is slow.
+    """
     done = subprocess.run(
         [sys.executable, str(path), *arguments],
         env={**os.environ, **(environment or {})},
@@ -299,7 +302,7 @@ def run_script(path: Path, *arguments: str, environment: dict[str, str] | None =
     assert done.returncode == 0, "\n".join(
         [each for each in done.stdout.splitlines() if not re.search(r"\(raylet\)|state-dump", each)][-40:]
     )
-    return done.stdout
+    return re.sub(r"(?m)^store '.*' after \d+ s: .*\n", "", done.stdout)
 
 
 def run_scenario(program: str, directory: str) -> dict[str, Any]:
