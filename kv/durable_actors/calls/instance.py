@@ -88,6 +88,7 @@ class DurableInstance(ObjectLifecycle):
         """Runs a method as one call, and returns its ending once that may leave the actor."""
         measured = self._builder.meter.call_arrived(method.name, is_starting=self.live is None)
         try:
+            self._own_mail.resume()
             ending = await self._admit(waiter, method, (args, kwargs), items, measured)
         except BaseException as failure:
             measured.failed(failure)

@@ -2,7 +2,8 @@
 
 The `Dispatcher` starts at the first such message, or at a load that finds one, so an actor without timers has no thread
 for them. A Ray actor's dispatcher calls the actor through Ray, so that the method runs in the usual thread. Outside Ray
-a delivery runs in a thread of its own, or on the event loop of an async object.
+a delivery runs in a thread of its own, or on the event loop of an async object. `ray.shutdown()` ends the
+dispatcher. The messages stay stored, and the object's first call after the next `ray.init()` starts a new dispatcher.
 """
 
 from __future__ import annotations
@@ -54,11 +55,17 @@ class OwnMail:
         if live.current.has_own_mail:
             live.on_own_mail()
 
+    def resume(self) -> None:
+        """Called at each call of the instance."""
+        if self._dispatcher is not None and self._dispatcher.needs_successor() and (live := self._live()) is not None:
+            live.on_own_mail()
+
     def _start(self, current: CurrentInstance) -> None:
         with self._lock:
-            self._dispatcher = self._dispatcher or Dispatcher(
-                current.store, current.keys.own_mail, self._begin_delivery, is_blocked=self._is_loop_blocked
-            )
+            if self._dispatcher is None or self._dispatcher.needs_successor():
+                self._dispatcher = Dispatcher(
+                    current.store, current.keys.own_mail, self._begin_delivery, is_blocked=self._is_loop_blocked
+                )
 
     def _close(self) -> None:
         if self._dispatcher is not None:

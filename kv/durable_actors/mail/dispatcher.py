@@ -29,6 +29,8 @@ from raft_actors.kv.durable_actors.scheduling.waiting import submit_once
 from raft_actors.kv.protocol.conditions import MISSING, version_of
 from raft_actors.kv.recipes.watch import Change, Watch
 from raft_actors.kv.stand_ins import StandIn
+from raft_actors.network.actors import connection
+from raft_actors.network.disconnecting import IN_USE, before_disconnect
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
@@ -65,7 +67,7 @@ def is_waiting(store: Client, message: DueMessage) -> bool:
 
 
 class Dispatcher:
-    """Runs from its creation until `close`, the program's exit, or the end of a test's store. Thread-safe."""
+    """Runs until `close`, the program's exit, or the end of a test's store or of the connection to Ray. Thread-safe."""
 
     def __init__(
         self,
@@ -92,7 +94,10 @@ class Dispatcher:
         self._is_closed = False
         self._ended_count = 0
         """How many deliveries have ended."""
-        self._alarms = set() if (stand_in := _stand_in(store)) is None else stand_in.alarms
+        self._needs_ray = (stand_in := _stand_in(store)) is None
+        self._ended_connection: str | None = None
+        """The connection to Ray whose end has closed this dispatcher."""
+        self._alarms = set() if stand_in is None else stand_in.alarms
         """The alarms of a test's clock, among which this dispatcher is."""
         if store._scope is not None:
             store._scope.at_end(self, Dispatcher.close)
@@ -110,6 +115,15 @@ class Dispatcher:
             self._changed.notify_all()
         if self._watch is not None:
             self._watch.close()
+
+    def close_with_connection(self) -> None:
+        if self._needs_ray:
+            self._ended_connection = connection()
+            self.close()
+
+    def needs_successor(self) -> bool:
+        """Whether `ray.shutdown()` has closed this dispatcher, and the process has connected to Ray again."""
+        return self._ended_connection is not None and connection() not in (None, self._ended_connection)
 
     def counts(self) -> tuple[int, int]:
         """Returns the numbers of overdue and of failing messages."""
@@ -163,7 +177,9 @@ class Dispatcher:
     def _keep_delivering(self) -> None:
         while (message := self._wait_for_message()) is not None:
             try:  # no variable keeps the future, whose exception would keep the target alive
-                self._deliver(message).add_done_callback(partial(self._note_ending, message))
+                with IN_USE:  # a delivery may call Ray, whose shutdown first closes this dispatcher
+                    if not self._is_closed:
+                        self._deliver(message).add_done_callback(partial(self._note_ending, message))
             except Exception as failure:  # such as a process that can start no thread
                 self._note_outcome(message, failure)
 
@@ -237,5 +253,11 @@ def _close_all() -> None:
         dispatcher.close()
 
 
+def _close_those_on_ray() -> None:
+    for dispatcher in _RUNNING.copy():
+        dispatcher.close_with_connection()
+
+
 before_exit(_close_all)
+before_disconnect(_close_those_on_ray)
 os.register_at_fork(after_in_child=_RUNNING.clear)

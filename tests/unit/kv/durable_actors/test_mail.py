@@ -31,6 +31,7 @@ from raft_actors.kv.durable_actors.mail.dispatcher import Dispatcher, is_waiting
 from raft_actors.kv.durable_actors.mail.schedule import DueMessage, Schedule
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Suspending, submit_once
 from raft_actors.kv.testing import ManualClock, clock, memory_store
+from raft_actors.network import disconnecting
 from tests.support.kv.durable import (
     DurableRig,
     Exited,
@@ -249,6 +250,29 @@ def test_the_dispatcher_ends_at_exit_before_its_client(rig: DurableRig, monkeypa
     monkeypatch.setattr(shared_client, "close_all", lambda: actor.note(len(rig.alarms)))
     shared_client.close_at_exit()
     assert actor.notes == [0]
+
+
+def test_the_dispatcher_ends_with_ray_and_returns_at_a_call_on_the_next_connection(
+    rig: DurableRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connections: list[str | None] = ["first"]
+    monkeypatch.setattr(f"{Dispatcher.__module__}.connection", lambda: connections[-1])
+    monkeypatch.setattr(
+        disconnecting, "_HOOKS", [x for x in disconnecting._HOOKS if x.__module__ == Dispatcher.__module__]
+    )
+    (actor := diary()).later("tea", delay_s=1)
+    disconnecting.run_hooks()
+    [dispatcher] = rig.alarms  # a store in memory needs no Ray
+    monkeypatch.setattr(dispatcher, "_needs_ray", True)
+    disconnecting.run_hooks()
+    assert not rig.alarms
+    until(lambda: not any("mail" in thread.name for thread in threading.enumerate()))
+    for connection in ("first", None, "second"):
+        connections.append(connection)
+        actor.cancel("another")
+        assert len(rig.alarms) == (connection == "second")
+    rig.clock.advance(1)
+    assert actor.notes == ["tea"]
 
 
 def test_a_thread_sends_to_its_object(rig: DurableRig) -> None:
