@@ -657,13 +657,9 @@ class _Planner:
 
     def _bad_disk_of(self, member_id: MemberId) -> BadDisk | None:
         """Returns the log's bad disk if this slot holds its directory, or is empty in its place."""
-        disk = self._bad_disk
-        is_its_slot = disk is not None and disk.member_id == member_id
-        return (
-            disk
-            if disk and is_its_slot and self._members[member_id].directory_id in (None, disk.directory_id)
-            else None
-        )
+        if (disk := self._bad_disk) is None or disk.member_id != member_id:
+            return None
+        return disk if self._members[member_id].directory_id in (None, disk.directory_id) else None
 
     def _is_listed(self, disk: BadDisk) -> bool:
         return any(member.directory_id == disk.directory_id for member in self._view.members)
