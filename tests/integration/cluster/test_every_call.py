@@ -259,7 +259,7 @@ def test_every_management_call_works(group_name: str, data_dir: str, tmp_path: P
         await members.remove(1)
         assert [member.id for member in await members.list()] == [0, 2]
         assert (await package.status(group_name)).has_quorum
-        with pytest.raises(kv.NotFound):  # test_durable_actors.py copies the states of running actors
+        with pytest.raises(kv.errors.NotFound):  # test_durable_actors.py copies real states
             await admin.copy_durable(store.real, "missing", "copy")
         await store.put("expiring", 1, ttl_s=3600)
         await store.set_quota(1)

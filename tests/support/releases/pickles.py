@@ -106,6 +106,7 @@ def _values(classes: dict[str, type]) -> list[Any]:
     if "ArchiveConfig" in classes:  # since 2.0
         make("ArchiveConfig", storage_options={"region": "here"}, retain_s=60.0)
         make("RestoreConfig", point=NOON, source="s3://bucket/other")
+        make("EntityMethod", make("Entity", make("Entities", "jobs", "chat"), "ann"), "say")
     make("BarrierResult", 1, 2)
     make("Change", "key", "put", [1], 8, 7, True)
     make("Committed", failed=None, versions={"key": 8})
