@@ -88,7 +88,7 @@ def test_each_run_has_fresh_state_and_names_and_never_reaches_the_real_store() -
     with kv.testing.ray_store(subjects.REAL_STORE, members=1, config=CONFIG) as real:
         assert len(survives(subjects.Parent, scenario, max_crashes=1, on_progress=lines.append)) == 1
         assert (real.count(""), real.names()) == (0, [])
-    assert "Parent: the class uses kv.atomic or kv.enqueue, so the durable class is the reference" in lines
+    assert "Parent: the class uses kv.atomic, kv.enqueue or kv.send, so the durable class is the reference" in lines
     assert {row["state"] for row in ray.util.placement_group_table().values() if row["name"] == "kept"} == {"REMOVED"}
 
 
