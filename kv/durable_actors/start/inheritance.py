@@ -55,8 +55,7 @@ def announce_question(settings: DurableSettings, class_name: str, key: str) -> N
     """Warns now, because the next job may be an unattended retry. A test's store has no next job."""
     if not stand_ins.is_replaced(settings.store):
         warn_once(
-            "%s keeps its state under the name %r, and will not start while another job has left a state there: "
-            + CHOICES,
+            "%s keeps its state under the name %r, so in a later job it will not start unless you choose: " + CHOICES,
             class_name,
             key,
         )

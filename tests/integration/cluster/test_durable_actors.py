@@ -272,7 +272,7 @@ def test_an_actor_asks_before_it_continues_from_the_state_of_another_job(store: 
     assert get(same_job.add.remote()) == 12
 
     def announced() -> list[str]:
-        return [each for each in stored_findings(STORE, PATIENCE_S)[1] if "will not start while another job" in each]
+        return [each for each in stored_findings(STORE, PATIENCE_S)[1] if "in a later job it will not start" in each]
 
     eventually(announced)
     assert announced()[0].startswith("durable actor 'progress' logged")

@@ -157,7 +157,7 @@ def test_only_the_first_start_of_an_undecided_actor_announces_the_question(
     for _ in range(2):
         advice.GIVEN.clear()
         progress(**settings)
-    assert caplog.text.count("will not start while another job") == len(advice.LOGGED) == (not settings)
+    assert caplog.text.count("in a later job it will not start") == len(advice.LOGGED) == (not settings)
 
 
 @pytest.mark.usefixtures("rig")
