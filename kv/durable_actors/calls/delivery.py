@@ -2,7 +2,8 @@
 
 A delivery has no call id. The message's key takes that role, in these steps under the target's mutex:
 
-1. If an uncommitted checkpoint changes the key, do nothing: the message was applied, replaced or cancelled.
+1. If an uncommitted checkpoint changes the key, do nothing, and begin once more after that checkpoint's commit. The
+   checkpoint may be the one that has created the message. Any later one has applied, replaced or cancelled it.
 2. Read the key. If it is missing or has another version, do nothing.
 3. Run the method, and delete the key in the same checkpoint as the method's changes.
 
@@ -40,6 +41,8 @@ class MessageDelivery:
         self._due = due
         self._call: ActorCall | None = None
         """The latest run of the call."""
+        self.has_met_uncommitted_change = False
+        """Whether the latest run has ended at step 1."""
         # A delivery that does nothing must not check the head: after a deletion, that would create the state again.
         self.method: Final = Method(
             name=f"{due.method} (message)",
@@ -72,7 +75,8 @@ class MessageDelivery:
         live = live_object_of(actor)
         assert live is not None
         self._call, key, store = live.scheduler.call, self._due.key, live.current.store
-        if live.is_changing_mail(key):
+        self.has_met_uncommitted_change = live.is_changing_mail(key)
+        if self.has_met_uncommitted_change:
             return
         if self.method.is_async:
             found = await store.aio.get_versioned(key, consistency="linearizable")

@@ -153,6 +153,10 @@ class DurableInstance(ObjectLifecycle):
         delivery = MessageDelivery(message, is_async=self._is_async)
         try:
             ending = await self.call(waiter, delivery.method, (), {})
+            # The watch can report a new message before its sender has the commit's answer. The first call has waited
+            # for that answer. Without a second call, the next message would overtake this one.
+            if delivery.has_met_uncommitted_change:
+                ending = await self.call(waiter, delivery.method, (), {})
         except Exception:
             delivery.raise_if_at_fault()
             raise

@@ -24,6 +24,7 @@ from raft_actors.kv.durable_actors import copying, inspection
 from raft_actors.kv.durable_actors.calls import delivery
 from raft_actors.kv.durable_actors.calls.wrappers import instance_of
 from raft_actors.kv.durable_actors.commit import staging
+from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.layout import MAIL, ActorKeys, mail_prefix, target_of_message
 from raft_actors.kv.durable_actors.mail import schedule
 from raft_actors.kv.durable_actors.mail.addresses import Addressed
@@ -421,6 +422,19 @@ def test_write_behind_waits_for_a_message_and_tells_its_changes_from_earlier_one
 
 
 # -- failures ---------------------------------------------------------------------------------------------------------
+
+
+@both_kinds
+def test_a_message_keeps_its_place_if_the_watch_hears_of_its_commit_before_the_sender(
+    rig: DurableRig, store: kv.Client, monkeypatch: pytest.MonkeyPatch, base: type
+) -> None:
+    """The first delivery then finds the checkpoint that has created the message still in the queue."""
+    is_changing, first_check = LiveObject.is_changing_mail, iter([True])
+    monkeypatch.setattr(LiveObject, "is_changing_mail", lambda *args: next(first_check, False) or is_changing(*args))
+    actor = diary(base)
+    actor.later("first", "second")
+    rig.clock.advance(0)
+    assert notes(store) == ["first", "second"]
 
 
 @both_kinds
