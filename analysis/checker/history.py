@@ -330,7 +330,7 @@ def _gone_since(rows: Iterable[Mapping[str, Any]]) -> dict[str, int]:
 
 
 def _calls(row: Mapping[str, Any], keys: Sequence[str], gone: Mapping[str, int]) -> Iterator[Call]:
-    """Yields the calls that one recorded operation adds to the history. Some operations add no call.
+    """Yields the history's calls for one recorded operation: none, one or several.
 
     `keys` are all keys of the history, sorted. `gone` maps keys to the time after which they are missing permanently.
     """

@@ -82,7 +82,7 @@ def _acknowledged(run: Run | pd.DataFrame, by: str) -> pd.DataFrame:
 
 
 class _Sample:
-    """The sorted latencies of some operations of one run. The block bootstrap resamples these latencies."""
+    """The sorted latencies of the selected operations of one run: the input of the block bootstrap."""
 
     def __init__(self, ops: pd.DataFrame) -> None:
         ordered = ops.sort_values("latency_ms")

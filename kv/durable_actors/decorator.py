@@ -376,13 +376,18 @@ def _sender(function: str, owner: object = None) -> LiveObject:
     """Returns the object whose code is running. A thread does not know that, but may have named a method of `owner`."""
     live = live_object_of(running_object()) or live_object_of(owner)
     if live is None:
-        if probing.probe is not None:
-            probing.probe.note_needs_decorator()
-        raise DurableActorError(
+        raise _missing_object_error(
             f"{function} is committed with a durable object's changes, and no such object is running: call it in a "
             "method of a class with @kv.durable, or in a thread inside `with kv.atomic(self):`"
         )
     return live
+
+
+def _missing_object_error(message: str) -> DurableActorError:
+    """Also informs a crash test, which then knows that the class cannot run without its decorator."""
+    if probing.probe is not None:
+        probing.probe.note_needs_decorator()
+    return DurableActorError(message)
 
 
 async def _live_object(actor: object, waiter: CallWaiter) -> LiveObject:
@@ -390,9 +395,7 @@ async def _live_object(actor: object, waiter: CallWaiter) -> LiveObject:
     if isinstance(target, DurableInstance):
         return await target.ready(waiter, ActorCall("kv.atomic"))
     if target is None:
-        if probing.probe is not None:
-            probing.probe.note_needs_decorator()
-        raise DurableActorError(
+        raise _missing_object_error(
             f"this {type(actor).__name__} is not a durable object, or its state has been loaded into a new one: "
             "decorate the class with @kv.durable, and pass `self` from one of its methods"
         )

@@ -350,7 +350,7 @@ class Overlaps:
             whole += n
         return self._report()
 
-    def look(self, key, n):
+    def make_view(self, key, n):
         windows = np.lib.stride_tricks.sliding_window_view(self.grid[1], 2)
         self.views[key] = [self.grid[::-1, 1], windows, memoryview(self.raw)[::2], np.frombuffer(self.raw, "i1")[2:]][n]
 
