@@ -27,9 +27,9 @@ class _PoolThread(threading.Thread):
     pass
 
 
-def threads_outside_pools() -> list[threading.Thread]:
-    """Returns the process's threads, except those of a `WorkerPool`, which no user has started."""
-    return [thread for thread in threading.enumerate() if type(thread) is not _PoolThread]
+def outside_pools(threads: list[threading.Thread]) -> list[threading.Thread]:
+    """Returns these threads, except those of a `WorkerPool`, which no user has started."""
+    return [thread for thread in threads if type(thread) is not _PoolThread]
 
 
 class WorkerPool:

@@ -11,7 +11,7 @@ import threading
 from typing import Final
 
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.pool import threads_outside_pools
+from raft_actors.kv.durable_actors.scheduling.pool import outside_pools
 from raft_actors.kv.durable_actors.state.parts import reachable
 
 OBJECTS_MAX: Final = 200
@@ -23,8 +23,8 @@ class ActorThreads:
 
     def __init__(self, actor: object) -> None:
         self._actor = actor
-        self._known = threads_outside_pools()
-        """The threads of the process at the last poll."""
+        self._known = threading.enumerate()
+        """All threads of the process at the last poll."""
         self.running: dict[threading.Thread, ActorCall | None] = {}
         """The threads whose target, arguments or attributes refer to the actor, as of the last poll. Each has
         the call that has started it, if one has."""
@@ -33,8 +33,8 @@ class ActorThreads:
         """Returns whether a thread that refers to the actor is running, or was at the last poll. `author`: the call
         that has run since the last poll, and so counts as the starter of any new thread."""
         earlier = self.running
-        if (threads := threads_outside_pools()) != self._known:
-            new, self._known = set(threads).difference(self._known), threads
+        if (threads := threading.enumerate()) != self._known:
+            new, self._known = set(outside_pools(threads)).difference(self._known), threads
             alive = {thread: earlier[thread] for thread in threads if thread in earlier}
             self.running = alive | dict.fromkeys(filter(self._has_the_actor, new), author)
         return bool(earlier or self.running)

@@ -40,7 +40,7 @@ from raft_actors.kv.durable_actors.hosts.placement_groups import InitGroups
 from raft_actors.kv.durable_actors.layout import ENTITIES, FORMAT, UNNAMED, ActorManifest, Changes
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter, CommitMeasurement, stored_bytes
 from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording, EntityRecording
-from raft_actors.kv.durable_actors.scheduling.pool import threads_outside_pools
+from raft_actors.kv.durable_actors.scheduling.pool import outside_pools
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, Timers
 from raft_actors.kv.durable_actors.settings import DurableSettings
@@ -176,10 +176,10 @@ class ObjectBuilder:
         A hold admits only the tasks that were started inside it. So a task that `__init__` or `__setstate__` has
         started does not run during the later steps."""
         began_s, is_first = time.monotonic(), not self._has_reported
-        threads = set(threads_outside_pools())
+        threads = set(threading.enumerate())
         with self._groups.replacing(), live.scheduler.hold(), _blaming_the_class():  # step 1
             await self._construct(live)
-            new_threads = [thread for thread in threads_outside_pools() if thread not in threads]
+            new_threads = [thread for thread in outside_pools(threading.enumerate()) if thread not in threads]
             arguments = (*self._construction.args, *self._construction.kwargs.values())
             installer = StateInstaller(live, self._settings.transient, new_threads, arguments)
         created = installer.created

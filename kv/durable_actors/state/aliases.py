@@ -66,7 +66,8 @@ class UsedEntry:
 def repeated_parts(compared: Iterable[tuple[TableEntries, Comparison]]) -> set[int]:
     """Returns the ids of the mutable objects that are in the pickles of several compared entries, and of the owners
     of memory in which the entries' views overlap."""
-    parts = list(chain.from_iterable(comparison.parts for _, comparison in compared))
+    if not (parts := [part for _, comparison in compared for part in comparison.parts]):
+        return set()
     groups = changing_together(list(filter(is_loose, buffers_among(parts))), parts)
     owners = {id(owner_of(each)) for group in groups for each in group}
     if len(set(map(id, parts))) == len(parts):

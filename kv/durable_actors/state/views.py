@@ -19,6 +19,7 @@ import ctypes
 import pickle
 import sys
 from dataclasses import dataclass, field
+from functools import cache
 from operator import getitem
 from types import MappingProxyType
 from typing import Any, Final, TypeAlias
@@ -38,6 +39,8 @@ make new views for each pickler."""
 _DICT_VIEWS: Final[dict[type, Any]] = {type(method({})): method for method in (dict.keys, dict.values, dict.items)}
 _NATIVE_FORMATS: Final = frozenset("cbB?hHiIlLqQnNfd")
 """Those that `memoryview.cast` accepts."""
+_NUMBER_KINDS: Final = "biufc"
+"""The values of `dtype.kind` for booleans and numbers."""
 
 
 def same_memory(value: Any) -> tuple[Any, ...]:
@@ -98,8 +101,11 @@ class ViewReducer:
             return reduction
         else:
             array = self.copies.get(id(array), array)
+        # NumPy returns the same reduction, but imports two modules for each array, which takes three times as long.
+        if (dtype := array.dtype).kind in _NUMBER_KINDS and dtype.isnative and array.flags.c_contiguous:
+            return _from_buffer(), (pickle.PickleBuffer(array), dtype, array.shape, "C")
         if len(reduction := array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)) == 2:
-            return reduction  # a load turns it into an owner: see `owning`
+            return reduction
         # NumPy's other pickle, as for dates and objects, loses the flags. It also gives the array its memory only after
         # the items, and an item may be a view of the array.
         strides = array.strides if array.nbytes and (base is None or array.flags.forc) else None
@@ -131,6 +137,12 @@ class ViewReducer:
         """Returns the roots for the loose objects that overlap."""
         groups = overlapping(self.loose, cpython.written_by(pickler))
         return {extent[:2]: root for extents in groups for root in [_root_of(extents)] for extent in extents}
+
+
+@cache
+def _from_buffer() -> Any:
+    """Returns the function by which NumPy's pickles create an array. A load makes that array an owner: see `owning`."""
+    return sys.modules["numpy"].empty(1).__reduce_ex__(pickle.HIGHEST_PROTOCOL)[0]
 
 
 def _root_of(extents: list[Extent]) -> tuple[Any, int]:

@@ -18,6 +18,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors.state import frames
+from raft_actors.kv.durable_actors.state.views import ViewReducer
 from raft_actors.kv.protocol import stored_names
 from tests.support.kv.boxes import box
 from tests.support.kv.durable import DurableRig
@@ -219,3 +220,12 @@ def test_what_cannot_stay_a_view_is_rejected_and_a_copy_is_not() -> None:
     box().keep([words[::2], words[1::2]])
     with pytest.raises(kv.errors.TypeMismatch, match="in shared memory"):
         box().keep(memoryview(mmap.mmap(-1, 1)))
+
+
+def test_an_array_of_numbers_has_the_pickle_that_numpy_gives_it() -> None:
+    for dtype in ["?", ">i4", *np.typecodes["AllInteger"], *np.typecodes["AllFloat"]]:
+        read_only = np.ones(2, dtype)
+        read_only.flags.writeable = False
+        for each in (read_only, *(np.ones(shape, dtype, order) for shape in ((), 0, (2, 3)) for order in ("C", "F"))):
+            ours = ViewReducer(saves_bases=True).reduce_array(each)
+            assert pickle.dumps(ours, 5) == pickle.dumps(each.__reduce_ex__(5), 5), (dtype, each)
