@@ -12,7 +12,7 @@ from pandas.api.types import union_categoricals
 from raft_actors.analysis.arguments import frame_of, require_run
 from raft_actors.analysis.run import Run, entry
 from raft_actors.errors import ConfigError, WrongArgumentType
-from raft_actors.recording.schema import FRAMES
+from raft_actors.recording.schema import DURABLE_KEYS, FRAMES
 
 
 def concat(runs: Mapping[str, Run], frame: str = "ops") -> pd.DataFrame:
@@ -57,3 +57,23 @@ def detail(frame: Run | pd.DataFrame, name: str, *, column: str | None = None) -
     column = column or ("params" if isinstance(frame, pd.DataFrame) and "params" in frame else "details")
     frame_name = next((each.name for each in FRAMES.values() if column in each.column_names), "events")
     return entry(frame_of(frame, frame_name, column)[column], name)
+
+
+def is_of_actors(ops: pd.DataFrame) -> pd.Series[bool]:
+    """Marks the operations with which durable actors load and save their state. The program has called the others.
+
+    A `count`, or a `commit` of too many keys, names no key. It is marked if its client has made commits for an actor.
+    """
+    nothing = pd.Series(False, index=ops.index)
+    is_marked, names_keys = nothing, nothing
+    # `load_run` may have left these columns out. In JSON, a key or a prefix follows a quotation mark.
+    for column in {"key", "parts", "conditions", "scanned"} & {*ops}:
+        texts = ops[column].astype("string")
+        found = (
+            texts.str.startswith(DURABLE_KEYS)
+            if column == "key"
+            else texts.str.contains(f'"{DURABLE_KEYS}', regex=False)
+        )
+        is_marked, names_keys = is_marked | found.fillna(False).astype(bool), names_keys | texts.notna()
+    actors = ops.loc[is_marked & (ops["op"] == "commit"), "client"].unique()
+    return is_marked | (~names_keys & ops["op"].isin(["commit", "count"]) & ops["client"].isin(actors))

@@ -51,8 +51,13 @@ def fault_name(kind: object, target: object, params: object = None) -> str:
     return f"{kind} {target}".rstrip() if isinstance(target, str) else str(kind)
 
 
-def counted(count: int, what: str) -> str:
-    return f"{count:,} {what}{'' if count == 1 else 's'}"
+def counted(count: int, what: str, plural: str = "") -> str:
+    return f"{count:,} {what if count == 1 else plural or f'{what}s'}"
+
+
+def duration(ms: float) -> str:
+    """38.4 ms, 2.01 s."""
+    return f"{number(ms)} ms" if ms < 999.5 else f"{number(ms / 1000)} s"
 
 
 def byte_size(size_bytes: float) -> str:
@@ -63,6 +68,7 @@ def byte_size(size_bytes: float) -> str:
 
 def actor_name(key: str, class_name: str, part: str = "") -> str:
     """Names a durable actor, or one of its methods or attributes: "Cart (shop/7)", "Cart.add (shop/7)"."""
+    key = key.removeprefix(".entities/")
     name = f"{class_name}{' ' if part.startswith('(') else '.'}{part}" if part else class_name
     return _shortened(name) if key == class_name else f"{_shortened(name)} ({_shortened(key)})"
 
@@ -79,6 +85,6 @@ def left_out(actors: Sequence[str]) -> str:
 
 
 def main_phase(times: Mapping[Any, Any]) -> str:
-    """Names the longest phase in a row of `call_times`: "93 % running"."""
+    """Names the longest phase in a row of `calls` or of `call_times`: "93 % running"."""
     phase = max(PHASE_NAMES, key=times.__getitem__)
-    return f"{100 * times[phase] / (times['mean_ms'] or 1):.0f} % {PHASE_NAMES[phase]}"
+    return f"{100 * times[phase] / (sum(times[each] for each in PHASE_NAMES) or 1):.0f} % {PHASE_NAMES[phase]}"

@@ -1,11 +1,13 @@
 """Plots of the durable actors of a run: where a call's time goes, who writes the most, and what each crash cost.
 
+A plot names ten methods, attributes or actors, and shows all others together as *the rest*.
 stats/actors.py computes the numbers, and figures.py has the conventions that all plots share.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import cycle
 from typing import Any, Final
 
 import numpy as np
@@ -17,21 +19,53 @@ from matplotlib.patches import Patch
 
 from raft_actors.analysis.actor_processes import ActorProcess, actor_processes
 from raft_actors.analysis.arguments import require_run
-from raft_actors.analysis.plots.figures import SERIES, axes_for, over_time
+from raft_actors.analysis.plots.figures import MARKERS, SERIES, axes_for, latency_axis, over_time
 from raft_actors.analysis.plots.time_axis import end_ns
 from raft_actors.analysis.run import Run
-from raft_actors.analysis.stats.actors import actor_crashes, attribute_writes, call_times
+from raft_actors.analysis.stats.actors import actor_crashes, attribute_writes, by_collection, call_times
 from raft_actors.analysis.wording import PHASE_NAMES, actor_name, byte_size, counted, main_phase, number
 
 PHASE_COLOURS: Final = dict(zip(PHASE_NAMES, ("#B0B0B0", "#0072B2", "#E69F00", "#009E73"), strict=True))
 LOADING: Final[dict[str, Any]] = {"facecolor": "#E69F00"}
 RUNNING: Final[dict[str, Any]] = {"facecolor": "#BFE1F6"}
 GAP: Final[dict[str, Any]] = {"facecolor": "#FBE3D3", "edgecolor": "#D55E00", "hatch": "////"}
-BARS_MAX: Final = 12
+NAMED_MAX: Final = 10
+REST_COLOUR: Final = "#B0B0B0"
+POINTS_MAX: Final = 20_000
+"""The most calls that `plot_calls` draws: the slowest tenth of this number, and a sample of the others."""
 TICKS_MAX: Final = 1000
 """The most tick marks for calls in one lane. Calls that end in the same thousandth of the run share one mark."""
 LABEL_WIDTH: Final = 0.06
 """The space that the label of a gap needs, as a fraction of the picture's width."""
+
+
+def plot_calls(run: Run) -> Axes:
+    """Plots the time of each call against its start, and the gap after each crash. Names the methods that took most of
+    the time."""
+    axes, by = axes_for(None, run, height=3.2), ["key", "class_name", "method"]
+    calls = by_collection(run.calls.dropna(subset="total_ms"))
+    busiest = calls.groupby(by, observed=True)["total_ms"].sum().sort_values(ascending=False).reset_index()
+    calls = calls.merge(busiest[by].assign(rank=busiest.index.to_series().clip(upper=NAMED_MAX)), on=by)
+    title = "The time of each call inside its actor"
+    if len(calls) > POINTS_MAX:
+        title = f"The time of {POINTS_MAX:,} of {len(calls):,} calls, the slowest among them"
+        slowest = calls.nlargest(POINTS_MAX // 10, "total_ms")
+        calls = pd.concat([slowest, calls.drop(slowest.index).sample(POINTS_MAX - len(slowest), random_state=0)])
+    entries: list[Artist] = []
+    size = np.clip(20_000 / len(calls), 4, 16)
+    for rank, (name, colour, marker) in enumerate(zip(_names(busiest, "method"), cycle(SERIES), cycle(MARKERS))):
+        style: dict[str, Any] = {"color": REST_COLOUR if rank == NAMED_MAX else colour, "marker": marker}
+        rows, layer = calls[calls["rank"] == rank], 2 if rank == NAMED_MAX else 3
+        x, y = rows["t_start"] / 1e9, rows["total_ms"].clip(lower=0.001)
+        axes.scatter(x, y, s=size, alpha=0.75, linewidths=0, zorder=layer, **style)
+        entries.append(Line2D([], [], linestyle="", label=name.replace("$", r"\$"), **style))
+    crashes = actor_crashes(run)
+    for begin_s, gap_ms in zip(crashes["t_last_seen"] / 1e9, crashes["gap_ms"], strict=True):
+        axes.axvspan(begin_s, begin_s + gap_ms / 1000, color=GAP["facecolor"], linewidth=0, zorder=0)
+    entries += [Patch(color=GAP["facecolor"], label="an actor is down")] if len(crashes) else []
+    latency_axis(axes)
+    axes.set_ylabel("ms")
+    return over_time(axes, run, title, leaders=False, named=entries)
 
 
 def plot_call_times(run: Run, *, ax: Axes | None = None) -> Axes:
@@ -45,15 +79,17 @@ def plot_call_times(run: Run, *, ax: Axes | None = None) -> Axes:
         The axes.
     """
     table = call_times(require_run(run))
-    shown = table.head(BARS_MAX)
-    axes, left = _lanes(ax, run, _names(shown, "method")), np.zeros(len(shown))
+    means = list(PHASE_NAMES)
+    shown = _with_rest(table[means].mul(table["count"], axis="index").assign(count=table["count"]))
+    shown[means] = shown[means].div(shown["count"], axis="index")
+    axes, left = _lanes(ax, run, _names(table, "method")), np.zeros(len(shown))
     for phase, colour in PHASE_COLOURS.items():
         axes.barh(range(len(shown)), shown[phase], left=left, height=0.62, color=colour)
         left = left + shown[phase].to_numpy()
-    rows = shown.to_dict("records")
+    rows = shown.assign(mean_ms=left).to_dict("records")
     _notes(axes, [f"{number(x['mean_ms'])} ms, {main_phase(x)}; {counted(x['count'], 'call')}" for x in rows])
     axes.set_xlabel("mean time of a call inside the actor, in ms")
-    axes.set_title(f"Where a call's time goes{_first_of(len(table), 'methods')}", loc="left", fontsize=10, pad=22)
+    axes.set_title("Where a call's time goes", loc="left", fontsize=10, pad=22)
     handles = [Patch(color=colour, label=PHASE_NAMES[phase]) for phase, colour in PHASE_COLOURS.items()]
     style: dict[str, Any] = {"ncols": len(handles), "frameon": False, "fontsize": 8, "borderaxespad": 0}
     axes.legend(handles=handles, loc="lower left", bbox_to_anchor=(0, 1), **style)
@@ -71,16 +107,16 @@ def plot_attribute_writes(run: Run, *, ax: Axes | None = None) -> Axes:
         The axes.
     """
     table = attribute_writes(require_run(run))
-    shown = table.head(BARS_MAX)
-    axes = _lanes(ax, run, _names(shown, "attribute"))
-    axes.barh(range(len(shown)), shown["bytes"], height=0.62, color=SERIES[0])
-    rows = zip(shown["bytes"], shown["commits"], shown["bytes_per_commit"], strict=True)
+    shown = _with_rest(table[["bytes", "commits"]])
+    axes = _lanes(ax, run, _names(table, "attribute"))
+    axes.barh(range(len(shown)), shown["bytes"], height=0.62, color=[*[SERIES[0]] * NAMED_MAX, REST_COLOUR])
+    rows = zip(shown["bytes"], shown["commits"], strict=True)
     _notes(
-        axes, [f"{byte_size(total)}: {counted(count, 'commit')} of {byte_size(each)}" for total, count, each in rows]
+        axes, [f"{byte_size(size)}: {counted(count, 'write')} of {byte_size(size // count)}" for size, count in rows]
     )
     axes.xaxis.set_major_formatter(lambda value, _: byte_size(value))
     axes.set_xlabel("written in the whole run")
-    axes.set_title(f"Which attribute writes the most{_first_of(len(table), 'attributes')}", loc="left", fontsize=10)
+    axes.set_title("Which attribute writes the most", loc="left", fontsize=10)
     return axes
 
 
@@ -100,25 +136,25 @@ def plot_actor_crashes(run: Run, *, ax: Axes | None = None) -> Axes:
         by_key.setdefault(each.key, []).append(each)
     restarts = {key: sum(each.is_restart for each in processes) for key, processes in by_key.items()}
     # First the actors with the most restarts, and among equals those whose last process ended in a gap.
-    keys = sorted(by_key, key=lambda key: (-restarts[key], not by_key[key][-1].has_gap, key))[:BARS_MAX]
-    names = [f"{actor_name(key, by_key[key][-1].class_name)}\n{counted(restarts[key], 'restart')}" for key in keys]
+    keys = sorted(by_key, key=lambda key: (-restarts[key], not by_key[key][-1].has_gap, key))
+    lanes = [(actor_name(key, by_key[key][-1].class_name), [key]) for key in keys[:NAMED_MAX]]
+    lanes += [(_rest(len(rest), "actor"), rest)] if (rest := keys[NAMED_MAX:]) else []
+    names = [f"{name}\n{counted(sum(restarts[key] for key in shown), 'restart')}" for name, shown in lanes]
     axes = _lanes(ax, run, names, lane_inches=0.6)
-    for lane, key in enumerate(keys):
-        _draw_processes(axes, lane, by_key[key], end)
-        calls = run.calls[run.calls["key"] == key].dropna(subset="total_ms")
+    for lane, (_, shown) in enumerate(lanes):
+        _draw_processes(axes, lane, [process for key in shown for process in by_key[key]], end)
+        calls = run.calls[run.calls["key"].isin(shown)].dropna(subset="total_ms")
         answered_ns = calls["t_start"] + 1e6 * calls["total_ms"]
         ticks = np.unique((answered_ns / end * TICKS_MAX).round()) * end / TICKS_MAX
         axes.vlines(ticks / 1e9, lane - 0.1, lane + 0.1, color=SERIES[0], linewidth=0.7, zorder=3)
-        _label_gaps(axes, lane, crashes[crashes["key"] == key], end)
+        _label_gaps(axes, lane, crashes[crashes["key"].isin(shown)], end)
     legend_entries: list[Artist] = [
         Patch(**LOADING, label="loading"),
         Patch(**RUNNING, label="running"),
         Line2D([], [], color=SERIES[0], marker="|", linestyle="", label="answered call"),
         Patch(**GAP, linewidth=0, label="down, or rows missing"),
     ]
-    return over_time(
-        axes, run, f"What each crash cost{_first_of(len(by_key), 'actors')}", leaders=False, named=legend_entries
-    )
+    return over_time(axes, run, "What each crash cost", leaders=False, named=legend_entries)
 
 
 def _draw_processes(axes: Axes, lane: int, processes: Sequence[ActorProcess], end: int) -> None:
@@ -163,8 +199,16 @@ def _notes(axes: Axes, notes: Sequence[str]) -> None:
 
 
 def _names(table: pd.DataFrame, column: str) -> list[str]:
-    return list(map(actor_name, table["key"], table["class_name"], table[column]))
+    """Names the first rows by their actor and their `column`, and then the rest."""
+    first = table.head(NAMED_MAX)
+    names = list(map(actor_name, first["key"], first["class_name"], first[column]))
+    return [*names, _rest(len(table) - NAMED_MAX, column)] if len(table) > NAMED_MAX else names
 
 
-def _first_of(count: int, what: str) -> str:
-    return f": the first {BARS_MAX} of {count:,} {what}" if count > BARS_MAX else ""
+def _with_rest(numbers: pd.DataFrame) -> pd.DataFrame:
+    """Returns the first rows, and a row with the sums of the rest."""
+    return numbers.groupby(np.minimum(np.arange(len(numbers)), NAMED_MAX)).sum()
+
+
+def _rest(count: int, what: str) -> str:
+    return f"the rest: {counted(count, what)}"

@@ -32,7 +32,7 @@ from matplotlib.patches import Patch
 from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 
 from raft_actors.analysis.arguments import columns_of, require_run
-from raft_actors.analysis.frames import concat
+from raft_actors.analysis.frames import concat, is_of_actors
 from raft_actors.analysis.plots.time_axis import end_ns, mark_leaders, name_faults, shade_faults
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.replication import TOGETHER_NS, replication_lag
@@ -91,11 +91,20 @@ class Picture(Figure):
 def overview(run: Run) -> Figure:
     """Returns a figure of three stacked plots: operations per second, latencies, and the members' roles.
 
+    A store of one member has no plot of roles.
+
     Args:
         run: A run, from `load_run`.
     """
-    lanes = max(3, require_run(run).events["member"].nunique())
+    if has_one_member(require_run(run)):
+        return _stacked(run, [plot_rate, plot_latency], [2.2, 3.6])
+    lanes = max(3, run.events["member"].nunique())
     return _stacked(run, [plot_rate, plot_latency, plot_members], [2.2, 3.6, 0.4 * lanes])
+
+
+def has_one_member(run: Run) -> bool:
+    """Whether the store began with one member, and no other joined."""
+    return run.meta.get("cluster_size") == 1 and run.events["member"].nunique() <= 1
 
 
 def resources(run: Run) -> Figure:
@@ -120,14 +129,16 @@ def _stacked(run: Run, plots: Sequence[Callable[..., Axes]], inches: Sequence[fl
 
 
 def conditions(run: Run, *, named: bool = True) -> str:
-    """Describes the run's setup in one line, which starts with the run's name if `named`."""
-    meta = run.meta
+    """Describes the run's setup in one line, which starts with the run's name if `named`.
+
+    Clients and load are those of the program's own operations: a user has not chosen how durable actors save."""
+    meta, ops = run.meta, run.ops[~is_of_actors(run.ops)]
     machines = len(meta.get("nodes") or ())
     facts = [
         str(meta.get("name", run.path.name)) if named else "",
         _counted(meta.get("cluster_size"), "member") + (f" on {_counted(machines, 'machine')}" if machines else ""),
-        _counted(run.ops["client"].nunique(), "client"),
-        _load(run.ops),
+        _counted(ops["client"].nunique(), "client"),
+        _load(ops),
         _counted(meta.get("cpu_count"), "core"),
         meta.get("fsync"),
         f"raft-actors {meta.get('versions', {}).get('raft_actors', '')}".removesuffix("raft-actors "),
@@ -229,7 +240,7 @@ def plot_latency(run: Run, *, ax: Axes | None = None) -> Axes:
     legend_entries = [entry(color=styles[name]["color"], marker=markers[name], label=name) for name in styles]
     for status in (status for status in FAILURES if (points["status"] == status).any()):
         legend_entries.append(entry(color=FAILURES[status], marker="o", markeredgecolor="#000000", label=status))
-    _latency_axis(axes)
+    latency_axis(axes)
     return over_time(axes, run, title, named=legend_entries)
 
 
@@ -251,7 +262,7 @@ def plot_percentiles(run: Run, window: str = "1s", *, ax: Axes | None = None) ->
     styles = dict(zip(found, _styles(), strict=False)) | {"max_ms": {"color": "#777777", "linewidth": 0.9}}
     for name in found.dropna(axis="columns", how="all").columns[::-1]:  # the legend has the order of the lines
         _stairs(axes, edges, found[name], **styles[name], label=name.removesuffix("_ms"))
-    _latency_axis(axes)
+    latency_axis(axes)
     return over_time(axes, run, f"Latency by quantile, of the operations acknowledged in windows of about {window}")
 
 
@@ -437,7 +448,7 @@ def axes_for(ax: Axes | None, *runs: Run, height: float = 3.8) -> Axes:
         return _picture(*runs, height=height).subplots()
 
 
-def _latency_axis(axes: Axes) -> None:
+def latency_axis(axes: Axes) -> None:
     axes.set_yscale("log")
     _plain_numbers(axes.yaxis)
     axes.set_ylabel("latency in ms")

@@ -44,7 +44,7 @@ def call_times(calls: Run | pd.DataFrame, by: str | Sequence[str] = ("key", "cla
     Raises:
         ConfigError: The data is neither a run nor a frame of calls. Or it lacks a column of `by`.
     """
-    frame = _by_collection(frame_of(calls, "calls", "total_ms", "error", *CALL_PHASES).dropna(subset="total_ms"))
+    frame = by_collection(frame_of(calls, "calls", "total_ms", "error", *CALL_PHASES).dropna(subset="total_ms"))
     groups = frame.groupby(columns_of(frame, by, "calls"), observed=True, dropna=False)
     total, count = groups["total_ms"], groups.size()
     table = pd.DataFrame(
@@ -79,7 +79,7 @@ def attribute_writes(commits: Run | pd.DataFrame) -> pd.DataFrame:
     """
     needed, by = ["key", "class_name", "bytes", "attributes", "result_bytes"], ["key", "class_name", "attribute"]
     rows = []
-    frame = _by_collection(frame_of(commits, "commits", *needed)[needed])
+    frame = by_collection(frame_of(commits, "commits", *needed)[needed])
     for key, class_name, total, text, results in frame.itertuples(index=False):
         written = json.loads(text)
         written |= {OTHERS: total - sum(written.values()), RESULTS: results}
@@ -92,7 +92,7 @@ def attribute_writes(commits: Run | pd.DataFrame) -> pd.DataFrame:
     return table.sort_values("bytes", ascending=False, kind="stable").reset_index()
 
 
-def _by_collection(frame: pd.DataFrame) -> pd.DataFrame:
+def by_collection(frame: pd.DataFrame) -> pd.DataFrame:
     """Replaces the key of each entity by that of its collection."""
     if "key" not in frame:
         return frame

@@ -31,6 +31,11 @@ UNKNOWN_VALUE: Final = "?"
 """Stands in `parts` for the fingerprint of a sum that the client has not learned."""
 UNKNOWN_WRITE: Final = "unknown_write"
 """The kind of an event whose details are a deleted row of `ops`: a write that may still take effect."""
+WAKING: Final = "(wake)"
+"""The `method` in the row of `calls` that an entity's load gets."""
+DURABLE_KEYS: Final = ".durable/"
+"""The prefix of the keys that hold the state of durable actors."""
+
 WRITE_OPS: Final = frozenset(
     {
         *("put", "append", "delete", "put_many", "commit", "add", "take", "submit"),

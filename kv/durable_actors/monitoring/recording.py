@@ -23,10 +23,8 @@ from raft_actors.kv.durable_actors.monitoring.measuring import (
     SnapshotCost,
 )
 from raft_actors.recording.recorder import Recorder
-from raft_actors.recording.schema import ATTRIBUTES_MAX
+from raft_actors.recording.schema import ATTRIBUTES_MAX, WAKING
 
-WAKING: Final = "(wake)"
-"""The method in the row of an entity's load."""
 OPEN_FOR_NS: Final = 100_000_000
 """A call that is older when a batch of rows is sent gets a row as "unfinished"."""
 WAIT_S_MAX: Final = 0.5

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -68,12 +70,39 @@ def test_a_crash_costs_the_time_from_the_last_heartbeat(run: analysis.Run) -> No
 
 def test_the_report_answers_three_questions(run: analysis.Run, tmp_path: Path) -> None:
     analysis.write_report(run, analysis.check_run(run), tmp_path / "report.html")
-    section = (tmp_path / "report.html").read_text().partition("Durable actors</h2>")[2].partition("<h2>")[0]
-    assert section.count("<img") == 3
+    page = (tmp_path / "report.html").read_text()
+    assert re.findall("<h2.*?>(.*?)</h2>", page) == [
+        *("Was anything lost?", "Was anything slow?", "Durable actors", "The store", "Conditions")
+    ]
+    assert "Possibly. An actor crashed after 1 write-behind call without a recorded commit." in page
+    assert "Yes. Cart (&lt;b&gt;$a$) was down for up to 3 s after the longest of 2 crashes, at 6.0 s." in page
+    assert len(analysis.overview(run).axes) == 2, "the only member's leadership says nothing"
+    section = page.partition("Durable actors</h2>")[2].partition("<h2>")[0]
+    assert section.count("<img") == 4
     assert "Cart.pay (&lt;b&gt;$a$): 10 ms a call, 90 % running" in section
     assert "Cart.items (&lt;b&gt;$a$) wrote 8 kB, which is 80 %" in section
     assert "had 2 restarts, which cost 4.0 s" in section
-    assert "<b>" not in section
+    assert "<b>" not in page
+
+
+def test_figures_show_ten_actors_and_the_rest(run: analysis.Run) -> None:
+    """Actor N has N calls of N ms, each of which writes N bytes."""
+    actors = [{"key": f"{n}", "class_name": "C", "process": f"{n}"} for n in range(1, 14) for _ in range(n)]
+    call = {"method": "m", "t_start": S, "outcome": "returned", "wait_ms": 0, "pickle_ms": 0, "commit_ms": 0}
+    rows = {
+        "calls": [x | call | {"run_ms": int(x["key"])} for x in actors],
+        "commits": [x | {"t_start": S, "bytes": int(x["key"]), "attributes": {}, "result_bytes": 0} for x in actors],
+        "events": [{"time": 0, "kind": "actor_start", "details": x | {"sender": "s"}} for x in actors],
+    }
+    many = replace(run, **{name: analysis.frame_from_rows(name, each) for name, each in rows.items()})  # type: ignore[arg-type]
+    for plot, name, note in (
+        (analysis.plot_call_times, "the rest: 3 methods", "2.33 ms, 100 % running; 6 calls"),
+        (analysis.plot_attribute_writes, "the rest: 3 attributes", "14 B: 6 writes of 2 B"),
+        (analysis.plot_actor_crashes, "the rest: 3 actors\n0 restarts", None),
+    ):
+        axes = plot(many)
+        assert [label.get_text() for label in axes.get_yticklabels()][10:] == [name]
+        assert note is None or axes.texts[-1].get_text() == note
 
 
 @pytest.mark.long

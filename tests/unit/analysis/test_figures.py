@@ -29,7 +29,7 @@ from matplotlib.text import Annotation, Text
 from raft_actors import analysis
 from raft_actors.analysis import wording
 from raft_actors.analysis.plots import figures
-from raft_actors.analysis.plots.report import PAGE
+from raft_actors.analysis.plots.page import PAGE
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.roles import spans_of
 from raft_actors.errors import RaftActorsError
@@ -275,7 +275,7 @@ class TestOneOutageHasOneLength:
         page = (tmp_path / "page.html").read_text()
         assert "was 188 ms, after" in page
         for title in ("Faults, and what each cost", "Changes of leader"):
-            assert ">188</td>" in page.split(f"<h2>{title}")[1].split("</table>")[0]
+            assert ">188</td>" in page.split(f"<h3>{title}")[1].split("</table>")[0]
         assert labels_of(analysis.plot_rate(run)) == {"kill member 1\ngap 188 ms": 2}
 
     def test_a_time_in_two_tables_has_two_names_if_it_is_measured_in_two_ways(self, run: Run) -> None:
@@ -576,7 +576,7 @@ class TestTheHtmlReport:
         path = tmp_path / "page.html"
         analysis.write_report(killed, analysis.check_run(killed), path)
         page = path.read_text()
-        assert "The longest gap in the answers to writes or reads was 2,005 ms" in page
+        assert "Yes. The store&#x27;s longest gap in its answers was 2 s, after “kill member 1” at 4.0 s." in page
         assert "http" not in page.replace("http-equiv", "")
         assert page.count("<img") == 5
         assert len(page) < 5_000_000
@@ -585,14 +585,14 @@ class TestTheHtmlReport:
     def test_the_longest_silence_is_said_without_a_fault_too(self, tmp_path: Path) -> None:
         answered = [op(at / 10, 100) for at in range(30)]
         for ops, faults, said in (
-            ([*answered, op(3, 2500)], [], "reads was 2,500 ms, until 5.5 s."),
+            ([*answered, op(3, 2500)], [], "answers was 2.5 s, until 5.5 s."),
             (
                 [*answered, op(3, 2500), op(6, 10)],
                 [fault(5.8)],
-                "reads was 2,500 ms, until 5.5 s.",
+                "answers was 2.5 s, until 5.5 s.",
             ),
-            ([*answered, op(3, 2500, "unknown")], [], "reads was 7,000 ms, until the run ended."),
-            ([op(1, 5, name="get")], [], "reads was 5 ms"),
+            ([*answered, op(3, 2500, "unknown")], [], "answers was 7 s, until the run ended."),
+            ([op(1, 5, name="get")], [], "answers was 5 ms"),
         ):
             run = run_of(ops, faults=faults)
             analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
@@ -601,7 +601,7 @@ class TestTheHtmlReport:
     def test_an_open_loop_is_timed_in_both_ways(self, tmp_path: Path) -> None:
         run = run_of([op(2, 5) | {"t_intended": S}, op(3, 7)])
         analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
-        tables = [text.split("</table>")[0] for text in (tmp_path / "page.html").read_text().split("<h2>")]
+        tables = [text.split("</table>")[0] for text in (tmp_path / "page.html").read_text().split("<h3>")]
         waited, took = (
             next(table for table in tables if table.startswith(name)) for name in ("Operations", "Open-loop")
         )
@@ -612,21 +612,13 @@ class TestTheHtmlReport:
         told = {"closed": False, "dropped": {"ops": 7, "rpcs": 8}, "lines_unreadable": {"ops": 1}, "rows": {}}
         run = replace(killed, faults=run_of([], faults=void).faults, meta=killed.meta | told)
         analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
-        said = re.findall('<p class="verdict open">(.*?)</p>', (tmp_path / "page.html").read_text())
+        said = re.findall('<li class="open">(.*?)</li>', (tmp_path / "page.html").read_text())
         for words in ("cut off", "7 rows of ops", "8 rows of rpcs", "lines of ops", "did nothing"):
             assert len([sentence for sentence in said if words in sentence]) == 1, words
 
-    def test_a_run_without_reads_does_not_claim_that_nothing_was_lost(self, tmp_path: Path) -> None:
-        for name, is_told in (("put", True), ("claimed", True), ("get", False)):
-            run = run_of([op(1, 5, name=name) | {"key": "a"} | ({"found": False} if name == "get" else {"version": 1})])
-            analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
-            page = (tmp_path / "page.html").read_text()
-            assert ("No client read a key" in page) == is_told
-            assert ("Nothing was lost of what clients read again" in page) != is_told
-
     def test_a_silence_long_after_a_fault_is_not_said_to_follow_it_at_once(self, tmp_path: Path) -> None:
         answered = [op(at / 10, 100) for at in range(60)]
-        for at_s, said in ((3, "2,500 ms, at 6.0 s: 3.0 s after “kill member 1”."), (6, "2,500 ms, after “kill")):
+        for at_s, said in ((3, "2.5 s, at 6.0 s: 3.0 s after “kill member 1”."), (6, "2.5 s, after “kill")):
             run = run_of([*answered, op(6, 2500)], faults=[fault(at_s)])
             analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
             assert said in (tmp_path / "page.html").read_text()

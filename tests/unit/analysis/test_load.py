@@ -223,7 +223,7 @@ class TestARunThatWasCutOffStillLoads:
         write_report(run, check_run(run), run_path / "report.html")
         page = (run_path / "report.html").read_text()
         assert page.count("3 rows of ops were written, 0 are here") == 1
-        assert "answers to writes or reads is not available: rows are missing" in page
+        assert "answers is not known: rows are missing" in page
 
     @pytest.mark.long
     def test_a_frame_with_unreadable_lines_is_not_converted(self, tmp_path: Path) -> None:

@@ -1,0 +1,181 @@
+"""Answers the two questions at the top of a run's report: was anything lost, and was anything slow?
+
+Each answer is a headline and the facts behind it. A good headline about losses needs writes that were read again
+(stats/read_back.py), and claims no more than those. Whatever the run cannot show is one of the facts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, Literal, NamedTuple
+
+import pandas as pd
+
+from raft_actors.analysis.checker.search import Judgement
+from raft_actors.analysis.checker.verdict import RunVerdict
+from raft_actors.analysis.frames import is_of_actors
+from raft_actors.analysis.run import Run, trimmed_until_ns
+from raft_actors.analysis.stats.actors import actor_crashes, by_collection, call_times
+from raft_actors.analysis.stats.outages import longest_gap, unavailability
+from raft_actors.analysis.stats.read_back import HEADS, loads, read_back
+from raft_actors.analysis.wording import actor_name, counted, duration, fault_name, left_out, main_phase
+from raft_actors.recording.schema import DURABLE_KEYS, WAKING
+
+SLOW_MS: Final = 1000
+AT_ONCE_S: Final = 0.1
+"""A gap that begins less than this many seconds after a fault is reported at the fault's time."""
+HISTORY: Final = {
+    Judgement.OK: "The history is linearizable: one order of the operations explains all results.",
+    Judgement.ILLEGAL: "The history is not linearizable: no order of the operations explains all results.",
+    Judgement.UNKNOWN: "Whether the history is linearizable could not be decided.",
+}
+
+
+class Finding(NamedTuple):
+    """A sentence, and its colour: "open" is a warning or a doubt, and "plain" a fact that is neither good nor bad."""
+
+    tone: Literal["good", "bad", "open", "plain"]
+    text: str
+
+
+def was_anything_lost(run: Run, verdict: RunVerdict) -> list[Finding]:
+    """Returns the headline, and then the facts."""
+    writes, crashes = read_back(run), actor_crashes(run)
+    loaded = loads(run, writes)
+    commits = writes[writes["key"].str.startswith(HEADS) & (writes["version"] > 0)]
+    last_writes = writes[~writes["key"].str.startswith(DURABLE_KEYS)].drop_duplicates("key", keep="last")
+    last_writes = last_writes[last_writes["version"] > 0]
+    losses = [*_lost_commits(loaded)]
+    if losses or verdict.judgement is Judgement.ILLEGAL:
+        headline = Finding("bad", "Yes. The store lost or mixed up acknowledged writes.")
+    elif count := int(crashes["unconfirmed"].sum()):
+        calls = counted(count, "write-behind call")
+        headline = Finding("open", f"Possibly. An actor crashed after {calls} without a recorded commit.")
+    elif "found" not in {*commits["fate"], *last_writes["fate"]}:
+        headline = Finding("open", "The run cannot tell: nothing that was written was read again.")
+    elif verdict.judgement is Judgement.UNKNOWN or (loaded["fate"] != "found").any():
+        headline = Finding("open", "No loss was found, but the check is incomplete.")
+    else:
+        headline = Finding("good", "No loss was found in what was read again.")
+    facts = [headline, *losses]
+    for rows, what in (
+        (loaded, "restarts and wakings found the last recorded commit"),
+        (commits, "recorded commits of durable actors were seen again"),
+        (last_writes, "keys of your program were seen after their last write"),
+    ):
+        if len(rows):
+            others = " The run says nothing about the others." if (rows["fate"] == "unread").any() else ""
+            facts.append(Finding("plain", f"{(rows['fate'] == 'found').sum():,} of {len(rows):,} {what}.{others}"))
+    facts += _failures(run)
+    facts.append(Finding("bad" if verdict.judgement is Judgement.ILLEGAL else "plain", HISTORY[verdict.judgement]))
+    if verdict.actors_left_out:
+        facts.append(Finding("open", left_out(verdict.actors_left_out)))
+    doubts = dict.fromkeys([*verdict.reasons, *run.gaps])
+    return [*facts, *(Finding("open", f"{doubt[:1].upper()}{doubt[1:]}.") for doubt in doubts)]
+
+
+def _lost_commits(loaded: pd.DataFrame) -> Iterator[Finding]:
+    if len(older := loaded[loaded["fate"] == "older"]):
+        first = older.iloc[0]
+        name, more = actor_name(first["key"], first["class_name"]), len(older) - 1
+        text = f"At {first['t_start'] / 1e9:,.1f} s, {name} loaded a state from before its last acknowledged commit."
+        yield Finding("bad", f"{text} So did {counted(more, 'later load')}." if more else text)
+
+
+def _failures(run: Run) -> Iterator[Finding]:
+    """A caller that got an error has lost no acknowledged write, but its work may be undone."""
+    if count := run.calls["outcome"].isin(["failed", "interrupted"]).sum():
+        yield Finding("open", f"{counted(count, 'call')} of durable actors failed or got kv.Interrupted.")
+    if count := (run.ops["status"][~is_of_actors(run.ops)] == "unknown").sum():
+        yield Finding("open", f"{counted(count, 'operation')} of your program ended with an unknown outcome.")
+
+
+def was_anything_slow(run: Run) -> list[Finding]:
+    """Returns the longest wait as the headline, then the longest of each other kind, and what the run cannot show."""
+    waits, doubts = [*_longest_crash(run), *_slowest_call(run), *_slowest_operation(run)], [*_unmeasured(run)]
+    if _lacks_operations(run):
+        doubts.append(Finding("open", "The longest gap in the store's answers is not known: rows are missing."))
+    else:
+        waits += _longest_silence(run)
+    facts = [Finding("open" if ms >= SLOW_MS else "plain", text) for ms, text in sorted(waits, reverse=True)]
+    if not facts:
+        headline = Finding("open", "The run cannot tell: it has no answered call.")
+    elif facts[0].tone == "open":
+        headline = Finding("open", f"Yes. {facts.pop(0).text}")
+    else:
+        headline = Finding("open" if doubts else "good", "No recorded wait took as long as a second.")
+    return [headline, *facts, *_busiest_method(run), *doubts]
+
+
+def _longest_crash(run: Run) -> Iterator[tuple[float, str]]:
+    if len(crashes := actor_crashes(run)):
+        row = crashes.iloc[crashes["gap_ms"].argmax()]
+        text = f"{actor_name(row['key'], row['class_name'])} was down for up to {duration(row['gap_ms'])}"
+        among = f"the longest of {len(crashes):,} crashes" if len(crashes) > 1 else "a crash"
+        yield row["gap_ms"], f"{text} after {among}, at {row['t_last_seen'] / 1e9:,.1f} s."
+
+
+def _slowest_call(run: Run) -> Iterator[tuple[float, str]]:
+    if len(calls := run.calls.dropna(subset="total_ms")):
+        row = by_collection(calls.nlargest(1, "total_ms")).iloc[0]
+        name, phase = actor_name(row["key"], row["class_name"], row["method"]), main_phase(row.to_dict())
+        text = f"The slowest call took {duration(row['total_ms'])}, {phase}: {name}, at {row['t_start'] / 1e9:,.1f} s."
+        yield row["total_ms"], text
+
+
+def _slowest_operation(run: Run) -> Iterator[tuple[float, str]]:
+    if len(ops := run.ops[~is_of_actors(run.ops)].dropna(subset="latency_ms")):
+        row = ops.iloc[ops["latency_ms"].argmax()]
+        text = f"The slowest operation of your program took {duration(row['latency_ms'])}"
+        yield row["latency_ms"], f"{text}: {row['op']}, at {row['t_invoke'] / 1e9:,.1f} s."
+
+
+def _longest_silence(run: Run) -> Iterator[tuple[float, str]]:
+    """Describes the run's longest time without an acknowledgement, whether or not a fault caused it."""
+    longest = longest_gap(run)
+    if not (gap_ms := longest["gap_ms"]) > 0:
+        return
+    text, until = f"The store's longest gap in its answers was {duration(gap_ms)}", longest["first_ok_after"]
+    faults = run.faults.merge(unavailability(run)[["fault_id", "gap_ms"]], on="fault_id", how="left")
+    earlier = faults if until is None else faults[faults["t_start"] < until]
+    if earlier.empty:
+        yield gap_ms, f"{text}, until {'the run ended' if until is None else f'{until / 1e9:,.1f} s'}."
+        return
+    # Name the first fault whose own gap this is, or else the last fault that began before the gap ended.
+    with_this_gap = earlier[earlier["gap_ms"] == gap_ms]
+    fault = with_this_gap.iloc[0] if len(with_this_gap) else earlier.iloc[-1]
+    name = fault_name(fault["kind"], fault["target"], fault["params"])
+    began_s, fault_s = (longest["last_ok_before"] or 0) / 1e9, fault["t_start"] / 1e9
+    if began_s - fault_s < AT_ONCE_S:
+        yield gap_ms, f"{text}, after “{name}” at {fault_s:,.1f} s."
+    else:
+        yield gap_ms, f"{text}, at {began_s:,.1f} s: {began_s - fault_s:,.1f} s after “{name}”."
+
+
+def _busiest_method(run: Run) -> Iterator[Finding]:
+    if len(times := call_times(run)):
+        row = times.iloc[(times["count"] * times["mean_ms"]).argmax()].to_dict()
+        calls = f"{counted(row['count'], 'call')} of {duration(row['mean_ms'])} on average, {main_phase(row)}"
+        name = actor_name(row["key"], row["class_name"], row["method"])
+        yield Finding("plain", f"Most time went into {name}: {calls}.")
+        yield Finding("plain", "The time in Ray's queue, before an actor takes a call, is not recorded.")
+
+
+def _unmeasured(run: Run) -> Iterator[Finding]:
+    """Yields the waits that the run is known to lack."""
+    if len(unfinished := run.calls[run.calls["outcome"] == "unfinished"]):
+        name = actor_name(*unfinished.iloc[0][["key", "class_name", "method"]])
+        yield Finding("open", f"Calls without a recorded answer: {len(unfinished):,}. The first is of {name}.")
+    if (run.calls["method"] == WAKING).any() and (count := run.meta.get("clients_cut_off")):
+        text = f"Processes that were killed, or still at work at the end: {count:,}."
+        yield Finding("open", f"{text} The time in which a host of entities was down is not recorded.")
+    if any(trimmed_until_ns(run, frame) is not None for frame in ("ops", "calls")):
+        yield Finding("open", "The waits at the run's beginning are not known, because their rows were deleted.")
+
+
+def _lacks_operations(run: Run) -> bool:
+    """Whether rows of `ops` are missing, which makes a gap look longer than it was."""
+    meta = run.meta
+    if meta["closed"] and not meta["complete"] and len(run.ops) != meta.get("rows", {}).get("ops", 0):
+        return True
+    return any(meta.get(name, {}).get("ops") for name in ("dropped", "malformed", "lines_unreadable"))

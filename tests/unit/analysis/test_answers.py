@@ -1,0 +1,122 @@
+"""The answers at the top of a report claim no more than the run shows. The rows are written by hand."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raft_actors import analysis
+from raft_actors.analysis.answers import was_anything_lost, was_anything_slow
+from raft_actors.analysis.frames import is_of_actors
+from raft_actors.analysis.plots.figures import conditions
+from raft_actors.recording.schema import FRAMES, WAKING
+
+S = 1_000_000_000
+HEAD = ".durable/heads/cart"
+X = "str:1:" + 32 * "0"
+"""The fingerprint of every value."""
+CART = {"key": "cart", "class_name": "Cart", "process": "1"}
+NO_LOSS, NO_READS, INCOMPLETE = "No loss was found in", "The run cannot tell", "No loss was found, but"
+
+
+def op(at_s: float, name: str, took_s: float = 0.01, **columns: Any) -> dict[str, Any]:
+    times = {"t_invoke": round(at_s * S), "t_return": round((at_s + took_s) * S)}
+    return {"op_id": f"{at_s}", "client": "c", "op": name, "status": "ok"} | times | columns
+
+
+def put(at_s: float, key: str, version: int) -> dict[str, Any]:
+    return op(at_s, "put", key=key, version=version, value=X, value_size=83)
+
+
+def get(at_s: float, key: str, version: int, **columns: Any) -> dict[str, Any]:
+    return op(at_s, "get", key=key, version=version, found=bool(version), value=X if version else None, **columns)
+
+
+def commit(at_s: float, version: int, before: int) -> dict[str, Any]:
+    return op(at_s, "commit", parts={HEAD: [version, X]}, conditions={HEAD: before}, found=True)
+
+
+def run_of(ops: list[dict[str, Any]], meta: dict[str, Any] | None = None, **frames: Any) -> analysis.Run:
+    made = {name: analysis.frame_from_rows(name, (frames | {"ops": ops}).get(name, [])) for name in FRAMES}
+    whole = {"closed": True, "complete": True, "rows": {name: len(frame) for name, frame in made.items()}}
+    return analysis.Run(path=Path("made"), meta=whole | (meta or {}), **made)
+
+
+def lost(run: analysis.Run) -> list[str]:
+    return [finding.text for finding in was_anything_lost(run, analysis.check_run(run))]
+
+
+@pytest.mark.parametrize(
+    ("ops", "headline"),
+    [
+        ([put(1, "a", 1), get(2, "a", 1)], NO_LOSS),
+        ([put(1, "a", 1)], NO_READS),
+        ([get(0, "a", 0), put(1, "a", 1)], NO_READS),
+        ([put(1, "a", 1), get(2, "b", 0)], NO_READS),
+        ([put(1, "a", 1), get(1.005, "a", 1)], NO_READS),
+        ([put(1, "a", 1), get(2, "a", 1, consistency="stale")], NO_READS),
+        ([put(1, "a", 1), get(2, "a", 1), put(3, "a", 2)], NO_READS),
+        ([get(0, HEAD, 0), commit(1, 1, 0)], NO_READS),
+        ([commit(1, 1, 0), commit(2, 2, 1)], NO_LOSS),
+        ([put(1, "a", 1), get(2, "a", 0)], "Yes."),
+    ],
+)
+def test_only_a_write_that_was_seen_again_is_evidence(ops: list[dict[str, Any]], headline: str) -> None:
+    assert lost(run_of(ops))[0].startswith(headline)
+
+
+def test_the_answer_counts_the_keys_that_nobody_read() -> None:
+    run = run_of([put(1, "a", 1), put(2, "b", 2), get(3, "a", 1)])
+    assert lost(run)[1].startswith("1 of 2 keys of your program were seen after their last write. The run says nothing")
+
+
+@pytest.mark.parametrize(
+    ("meta", "headline"),
+    [
+        ({"closed": False}, INCOMPLETE),
+        ({"other_clocks": ["ops"]}, NO_READS),
+        ({"clock_bounds_ns": {"ops": S}}, NO_READS),
+    ],
+)
+def test_missing_rows_or_uncertain_clocks_give_no_good_answer(meta: dict[str, Any], headline: str) -> None:
+    assert lost(run_of([put(1, "a", 1), get(2, "a", 1)], meta))[0].startswith(headline)
+
+
+@pytest.mark.parametrize("is_entity", [False, True])
+@pytest.mark.parametrize(("loaded", "headline"), [(2, "No loss"), (7, "No loss"), (1, "Yes."), (0, INCOMPLETE)])
+def test_a_restart_must_find_the_last_recorded_commit(loaded: int, headline: str, is_entity: bool) -> None:
+    """The linearizability check cannot tell, because the killed process has lost rows, such as that of version 7."""
+    starts = [(0, "actor_start"), (5 * S, "actor_restart")]
+    if is_entity:
+        frames = {"calls": [CART | {"method": WAKING, "t_start": at, "outcome": "returned"} for at, _ in starts]}
+    else:
+        events = [(at, kind, CART | {"process": kind, "sender": kind}) for at, kind in starts]
+        frames = {"events": [{"time": at, "kind": kind, "details": details} for at, kind, details in events]}
+    ops = [commit(1, 1, 0), commit(2, 2, 1), get(6, HEAD, loaded), put(7, "a", 8)]
+    run = run_of(ops, {"clients_cut_off": 1}, **frames)
+    assert analysis.check_run(run).judgement is not analysis.Judgement.ILLEGAL
+    said = lost(run)
+    assert said[0].startswith(headline)
+    assert ("1 of 1 restarts and wakings found the last recorded commit." in said) == (loaded >= 2)
+    assert ("At 5.0 s, Cart (cart) loaded a state from before its last acknowledged commit." in said) == (loaded == 1)
+
+
+def test_the_longest_wait_is_the_headline_and_a_call_without_an_answer_is_a_doubt() -> None:
+    call = CART | {"method": "pay", "t_start": 3 * S, "outcome": "returned", "wait_ms": 0, "pickle_ms": 0}
+    quick, slow = (call | {"run_ms": 3 * ms, "commit_ms": ms} for ms in (1, 500))
+    for calls, tone, headline in (
+        ([quick], "good", "No recorded wait took as long as a second."),
+        ([quick, call | {"outcome": "unfinished"}], "open", "No recorded wait took as long as a second."),
+        ([quick, slow], "open", "Yes. The slowest call took 2 s, 75 % running: Cart.pay (cart), at 3.0 s."),
+    ):
+        assert was_anything_slow(run_of([commit(1, 1, 0)], calls=calls))[0] == (tone, headline)
+
+
+def test_what_an_actor_sends_to_the_store_is_not_the_programs_load() -> None:
+    scan = op(2, "scan", parts={}, scanned={"prefix": ".durable/data/cart/", "start_after": None, "more": False})
+    of_actor = [get(0, HEAD, 0, value_size=83), commit(1, 1, 0), scan, op(3, "count")]
+    own = [put(4, "my.durable/key", 2), op(5, "count", client="driver"), op(6, "commit", parts={"a": [3, X]})]
+    assert list(is_of_actors(run_of([*of_actor, *own]).ops)) == [True] * 4 + [False] * 3
+    assert conditions(run_of(of_actor)) == "made"
