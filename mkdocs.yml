@@ -6,6 +6,8 @@ exclude_docs: "*.py\n__pycache__/"
 not_in_nav: internals/adr/
 hooks: [docs/site/hooks.py]
 extra_css: [site/style.css]
+extra:
+  polyfills: [search/from-disk.js] # hooks.py writes it
 
 validation:
   omitted_files: warn
@@ -15,7 +17,7 @@ validation:
 theme:
   name: material
   font: false
-  features: [navigation.tabs, navigation.footer, content.code.copy]
+  features: [navigation.tabs, navigation.footer, toc.integrate, content.code.copy]
 
 markdown_extensions:
   - admonition

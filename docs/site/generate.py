@@ -34,6 +34,8 @@ PAGE_OF_PACKAGE = {
     optuna: "optuna",
 }
 SETTINGS = (kv.Config, kv.Limits, kv.ArchiveConfig, kv.RestoreConfig, raft_actors.RaftConfig, raft_actors.SessionLimits)
+FIRST = (kv.durable, kv.entities, kv.send, kv.start, kv.connect)
+"""The names that open their pages, in this order."""
 WRAPPERS = ("Asked[", "Steps[", "-> Arguments", "awaited(", "submitted(")
 
 
@@ -66,11 +68,12 @@ def page_of(path: str, value: object) -> str:
 
 
 def entries() -> dict[str, str]:
-    """The mkdocstrings directives of each page: functions first, and each coroutine twin after its blocking class."""
+    """The mkdocstrings directives of each page: `FIRST`, functions, then classes, each before its coroutine twin."""
 
-    def order(item: tuple[str, object]) -> tuple[bool, str, bool]:
+    def order(item: tuple[str, object]) -> tuple[int, bool, str, bool]:
         name = item[0].rpartition(".")[2]
-        return not inspect.isfunction(item[1]), name.removeprefix("Async"), name.startswith("Async")
+        rank = next((at for at, each in enumerate(FIRST) if each is item[1]), len(FIRST))
+        return rank, not inspect.isfunction(item[1]), name.removeprefix("Async"), name.startswith("Async")
 
     pages: dict[str, str] = defaultdict(str)
     for package, page in PAGE_OF_PACKAGE.items():
@@ -80,6 +83,8 @@ def entries() -> dict[str, str]:
             options = "    options: {inherited_members: false}\n" if is_error(value) else ""
             if any(value is each for each in SETTINGS):
                 options = "    options: {members: false}\n"  # their docstrings list every setting
+            if value is kv.durable:
+                options = "    options: {show_overloads: false}\n"  # they would repeat its 15 arguments before its text
             pages[page_of(path, value)] += f"::: {path}\n{options}\n"
     return pages
 

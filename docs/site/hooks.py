@@ -1,10 +1,11 @@
-"""MkDocs hooks: fill in the generated parts, and give each linked source file or folder a page.
+"""MkDocs hooks: fill in the generated parts, give each linked source file a page, and make the search work from disk.
 
 The documents link to files of the repository, so that they can be read without the site too.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from pathlib import Path
@@ -21,6 +22,12 @@ CODE = re.compile(r"`[^`\n]*`")
 """Code in a table: the usual hosts need its bars escaped, and MkDocs would show the backslash."""
 SERVED = {".md", ".png", ".svg", ".csv", ".json", ".ipynb"}
 """Files of these kinds in docs/ are linked as they are."""
+SEARCH_FROM_DISK = """if (location.protocol === "file:") {{
+  const script = URL.createObjectURL(new Blob([{source}], {{type: "text/javascript"}}));
+  window.Worker = class extends Worker {{ constructor() {{ super(script); }} }};
+}}
+"""
+"""The theme's only web worker runs the search. A browser starts no worker from a file, but starts one from a text."""
 
 sources: dict[str, Path] = {}
 """The file or folder behind each added page."""
@@ -83,3 +90,12 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     return re.sub(
         r"^<!-- generated: (\S+) -->$", lambda name: (GENERATED / f"{name[1]}.md").read_text(), markdown, flags=re.M
     )
+
+
+def on_post_build(config: MkDocsConfig) -> None:
+    """A page that was opened from disk may load scripts, but no other files. So the search's worker and its index
+    become scripts. The theme's plugin `offline` does the same with a script from the internet."""
+    site = Path(config.site_dir)
+    (worker,) = site.glob("assets/javascripts/workers/search.*.min.js")
+    (site / "search/from-disk.js").write_text(SEARCH_FROM_DISK.format(source=json.dumps(worker.read_text())))
+    (site / "search/search_index.js").write_text(f"var __index = {(site / 'search/search_index.json').read_text()}")

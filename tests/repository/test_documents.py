@@ -22,6 +22,8 @@ from tests.support.repository.documents import (
 from tests.support.repository.sources import FOLDERS
 
 FILE = re.compile(r"`((?:tests|docs|raft_actors|kv|analysis)/[\w./-]*\w)`")
+CODE_CHARACTERS_MAX = 120
+"""What the built site shows of a line in a window of 1,280 pixels (docs/site/style.css)."""
 FORBIDDEN = {
     "a machine's path": re.compile(r"(?<![\w.~])/(?:work|home|root|tmp|var|mnt|opt|Users)/"),
     "a registry's host": re.compile(
@@ -59,6 +61,16 @@ class TestEveryDocument:
     def test_the_text_has_no_machine_paths_or_working_notes(self, document: Path) -> None:
         text = document.read_text()
         assert not {what: found.group() for what, pattern in FORBIDDEN.items() if (found := pattern.search(text))}
+
+    def test_each_line_of_code_fits_a_laptops_screen(self, document: Path) -> None:
+        """Only a program's output may be longer, and wraps as in a terminal."""
+        blocks = re.findall(r"^ *```(\w*)\n(.*?)^ *```", document.read_text(), re.MULTILINE | re.DOTALL)
+        lines = [line for kind, code in blocks if kind not in ("text", "json") for line in code.splitlines()]
+        assert not [line for line in lines if len(line) > CODE_CHARACTERS_MAX]
+
+
+def test_the_site_wraps_a_line_of_code_that_does_not_fit() -> None:
+    assert re.search(r"pre > code \{[^}]*white-space: pre-wrap", (ROOT / "docs/site/style.css").read_text())
 
 
 def test_the_product_names_only_pages_that_exist_and_cites_no_record_by_number() -> None:
