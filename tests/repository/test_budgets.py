@@ -1,4 +1,4 @@
-"""Budgets for the size of the product and of its internal documents.
+"""Budgets for the size of the product, of its manual and of its internal documents.
 
 Each feature looks small by itself, and a reader meets their sum. So a change that exceeds a budget either removes
 something else, or raises the budget in a commit that says why. A change that saves much lowers the budget.
@@ -31,6 +31,7 @@ PACKAGES = (
     ".kv.testing",
     ".kv.types",
 )
+MANUAL = ("programs", "guide", "reference", "operations")
 
 
 def lines_of_code(text: str) -> int:
@@ -83,8 +84,9 @@ def commands() -> int:
     return count(raft_kv) + count(raft_analysis)
 
 
-def words(pattern: str) -> int:
-    return sum(len(path.read_text("utf-8").split()) for path in (ROOT / "docs/internals").rglob(pattern))
+def words(*patterns: str) -> int:
+    """Counts as `wc -w` does, with code and tables."""
+    return sum(len(path.read_text("utf-8").split()) for each in patterns for path in (ROOT / "docs").glob(each))
 
 
 BUDGETS: dict[str, tuple[Callable[[], int], int]] = {
@@ -94,8 +96,9 @@ BUDGETS: dict[str, tuple[Callable[[], int], int]] = {
     "arguments of kv.start": (lambda: arguments(kv.start), 17),
     "options": (options, 75),
     "commands": (commands, 46),
-    "words in the internal documents": (lambda: words("*.md"), 58_000),
-    "words in the testing guide": (lambda: words("testing.md"), 3_000),
+    "words in the internal documents": (lambda: words("internals/**/*.md"), 58_000),
+    "words in the testing guide": (lambda: words("internals/testing.md"), 3_000),
+    "words in the manual": (lambda: words(*(f"{folder}/**/*.md" for folder in MANUAL)), 72_000),
 }
 
 
