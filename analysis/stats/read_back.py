@@ -1,6 +1,6 @@
 """Finds the evidence that acknowledged writes were kept: a later operation has seen them.
 
-A linearizable history does not show that nothing was lost, because a write that nobody reads again may be gone
+A linearizable history does not show that nothing was lost, because a write that is never read again may be gone
 unnoticed. So each write is paired with the first read of its key that began after the write's acknowledgement. The
 condition of a successful commit counts as a read.
 
