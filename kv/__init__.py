@@ -18,9 +18,9 @@ Begin with `help(kv.start)` and `help(kv.Client)`. The main names, grouped by pu
 
 - Run a store: `start`, `connect`, `status`, `membership`, `shutdown`. Its settings are `Config`, `Limits`,
   `ArchiveConfig` and `RestoreConfig`.
-- Persist an actor's state: `durable` and `Table`. Its methods can use `once`, `stale`, `exclusive`, `resumable`,
-  `atomic`, `enqueue`, `send` and `cancel_timer`. Access the state from outside the actor with `list_durable`,
-  `read_durable` and `delete_durable`.
+- Persist an actor's state: `durable`, `Table` and `List`. Its methods can use `once`, `stale`, `exclusive`,
+  `resumable`, `atomic`, `enqueue`, `send` and `cancel_timer`. Access the state from outside the actor with
+  `list_durable`, `read_durable` and `delete_durable`.
 - Keep one durable object for each user or id, many in each process: `entities`.
 - Read and write: `Client`, and `AsyncClient` (`store.aio`) for coroutines.
 - Store a class that has moved, or whose pickle loses something: `TypeRule`, `register_types`.
@@ -104,6 +104,7 @@ if TYPE_CHECKING:
     from raft_actors.kv.durable_actors.inspection import delete_durable as delete_durable
     from raft_actors.kv.durable_actors.inspection import read_durable as read_durable
     from raft_actors.kv.durable_actors.listing import list_durable as list_durable
+    from raft_actors.kv.durable_actors.lists import List as List
     from raft_actors.kv.durable_actors.table import Table as Table
     from raft_actors.kv.errors import ClaimLost as ClaimLost
     from raft_actors.kv.errors import Conflict as Conflict

@@ -7,7 +7,7 @@ The files at the top are what users or stored data depend on:
 
 - decorator.py: `durable`, the decorators of methods, `atomic`, `enqueue` and `send`. settings.py: their arguments.
 - confirmation.py: `committed`, with which a caller waits for the commit of write-behind calls.
-- table.py: `Table`. errors.py: the errors.
+- table.py: `Table`. lists.py: `List`. errors.py: the errors.
 - listing.py: the list of a store's actors. inspection.py: reading and deleting a state from outside.
 - copying.py: copying a state.
 - layout.py: an actor's keys in the store. stored_names.py: the functions that stored pickles call.

@@ -18,6 +18,7 @@ from raft_actors.kv import discovery
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, apply_changes, in_steps
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorHead, ActorKeys, ActorManifest, StoredMessage
+from raft_actors.kv.durable_actors.lists import inner_table
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
 from raft_actors.kv.durable_actors.state.unpickling import readable_attributes
@@ -30,9 +31,9 @@ LOG: Final = logging.getLogger("raft_actors.kv")
 def read_durable(store: Client, key: str) -> dict[str, Any]:
     """Returns an actor's saved attributes by name, as of its last commit.
 
-    An attribute that holds a `Table` is returned as a dict. Attributes of built-in data are readable without the
-    actor's classes, and with `allow_pickle=False`. Any other attribute or entry that this process cannot unpickle, or
-    may not, is returned as a `kv.types.Encoded`.
+    An attribute that holds a `Table` is returned as a dict, and one that holds a `List` as a list. Attributes of
+    built-in data are readable without the actor's classes, and with `allow_pickle=False`. Any other attribute, entry or
+    item that this process cannot unpickle, or may not, is returned as a `kv.types.Encoded`.
 
     Args:
         store: A client of the store.
@@ -43,11 +44,11 @@ def read_durable(store: Client, key: str) -> dict[str, Any]:
     """
     attributes, snapshots, _ = _read(store, key)
     tables = {id(entries.table): entries.readable() for entries in snapshots.tables()}
-    return {name: tables.get(id(value), value) for name, value in attributes.items()}
+    return {name: tables.get(id(inner_table(value)), value) for name, value in attributes.items()}
 
 
 def read_with_sizes(store: Client, key: str) -> tuple[dict[str, Any], dict[str, int]]:
-    """Like `read_durable`, but leaves a `Table` unread, and also returns the stored bytes of each attribute."""
+    """Like `read_durable`, but leaves tables and lists unread, and also returns each attribute's stored bytes."""
     values, snapshots, stored = _read(store, key)
     return values, snapshots.bytes_by_attribute(stored)
 

@@ -11,7 +11,7 @@ For example, the actor "jobs/counter" has these keys. docs/internals/formats.md#
         5f0c1d2e3a4b/           the attributes' generation
           index                   the names and the order of the attributes
           a/count                 the pickle of `self.count`
-          t/...                   the entries of each `kv.Table`
+          t/...                   the entries of each `kv.Table`, and the items of each `kv.List`
           d/...                   the large containers that are saved as diffs
           c/...                   the chunks of values above 64 KiB
           staged/...              a change that is too large for one commit (commit/staging.py)

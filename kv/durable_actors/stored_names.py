@@ -17,6 +17,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors.hosts import placement_groups, ray_host, ray_objects
+from raft_actors.kv.durable_actors.lists import List
 from raft_actors.network import ray_internals
 
 
@@ -45,6 +46,11 @@ def load_actor() -> object:
 
 def load_table(number: int) -> Any:
     return LOAD_CONTEXT.get().table_of(number)
+
+
+def load_list(number: int, maxlen: int | None) -> Any:
+    """Returns the `kv.List` whose items are in the table with this number."""
+    return List[Any]()._use(load_table(number), maxlen)
 
 
 def load_reference(value: Any) -> Any:

@@ -61,7 +61,7 @@ class Table(MutableMapping[K, V]):
                 self.tasks[task] = "done"
     """
 
-    __slots__ = ("_entries", "_uses")
+    __slots__ = ("_entries", "_order", "_uses")
 
     def __init__(self, entries: Mapping[K, V] | Iterable[tuple[K, V]] = (), /) -> None:
         """Creates a table.
@@ -75,6 +75,8 @@ class Table(MutableMapping[K, V]):
         self._entries: dict[K, Any] = {}
         self._uses: TableUses | None = None
         """None: the table is not part of a durable actor's state."""
+        self._order: Any = None
+        """The `ItemOrder`, if the table holds the items of a `kv.List` (lists.py)."""
         self.update(entries)
 
     def __getitem__(self, key: K) -> V:

@@ -34,6 +34,7 @@ from raft_actors.kv.durable_actors.calls.methods import INSTANCES, MARKS, WRAPPE
 from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.hosts import creation, libraries, ray_host
 from raft_actors.kv.durable_actors.hosts.host import Host, LocalHost
+from raft_actors.kv.durable_actors.lists import List
 from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
@@ -185,7 +186,7 @@ def _require_saveable(cls: type) -> None:
             "container in an attribute"
         )
     for name in dir(cls):
-        if type(inspect.getattr_static(cls, name, None)) is Table:
+        if type(inspect.getattr_static(cls, name, None)) in (Table, List):
             raise ConfigError(
                 f"{cls.__name__}.{name} is an attribute of the class, and would not be saved: create it in __init__"
             )

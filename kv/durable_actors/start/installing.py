@@ -50,8 +50,8 @@ class StateInstaller:
         self.in_place: Final = InPlaceLoad(_without(all_attributes(live.actor), transient))
         live.made_again = ResourceAttributes(self._class_name, live.attributes())
         # Pickle the attributes once, only to raise now if one of them cannot be saved.
-        ObjectSnapshots(self._class_name, live.codec, {}).take(live.attributes(), is_trial=True)
-        self.created: Final = CreatedState.of(live.attributes(), live.made_again)
+        (trial := ObjectSnapshots(self._class_name, live.codec, {})).take(live.attributes(), is_trial=True)
+        self.created: Final = CreatedState.of(live.attributes(), live.made_again, trial.places)
         self._holders = HolderSearch(live, threads, arguments)
 
     # -- the first start ----------------------------------------------------------------------------------------------

@@ -14,12 +14,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.errors import MigrationFailed, StateRejected
 from raft_actors.kv.durable_actors.layout import ActorManifest
+from raft_actors.kv.durable_actors.lists import List
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.state.fingerprints import differ, fingerprint
 from raft_actors.kv.durable_actors.state.kinds import TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.parts import saved_among
+from raft_actors.kv.durable_actors.state.places import PLAIN, Places, classes_by_place, warn_of_plain
 from raft_actors.kv.durable_actors.state.resources import ResourceAttributes
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.protocol.conditions import MISSING
@@ -27,6 +30,8 @@ from raft_actors.kv.protocol.encoded import Encoded
 
 A_TABLE: Final = "table"
 """Takes the place of the fingerprint if `__init__` creates a table."""
+A_LIST: Final = "list"
+"""The same for a `kv.List`. Its `maxlen` follows, so that a new one counts as another value."""
 
 
 def has_to_migrate(manifest: ActorManifest, settings: DurableSettings) -> bool:
@@ -55,32 +60,42 @@ class CreatedState:
 
     attributes: dict[str, Any]
     fingerprints: dict[str, str]
-    """A hash of each attribute's value, or `A_TABLE`."""
+    """A hash of each attribute's value, or `A_TABLE` or `A_LIST`."""
     made_again: ResourceAttributes
     """The further attributes, which hold only resources and are not saved."""
+    places: Places
+    """The classes in the attributes that hold a `Table` or a `List`."""
 
     @staticmethod
-    def of(attributes: dict[str, Any], made_again: ResourceAttributes) -> CreatedState:
-        return CreatedState(attributes, {name: _fingerprint(value) for name, value in attributes.items()}, made_again)
+    def of(attributes: dict[str, Any], made_again: ResourceAttributes, places: Places) -> CreatedState:
+        return CreatedState(attributes, {name: _fingerprint(x) for name, x in attributes.items()}, made_again, places)
 
     def differences(self, manifest: ActorManifest) -> list[str]:
         """Returns the attributes to which an earlier `__init__` gave other values."""
-        earlier = manifest.initial
-        return [name for name, each in self.fingerprints.items() if each != A_TABLE and differ(each, earlier.get(name))]
+        earlier, created = manifest.initial, self.fingerprints.items()
+        return [name for name, x in created if differ(x, earlier.get(name)) and not self.converts(name, manifest)]
+
+    def converts(self, name: str, manifest: ActorManifest) -> bool:
+        """Whether `__init__` has begun to create a `Table` or a `List` for this attribute."""
+        kind = self.fingerprints[name].partition(" ")[0]
+        return kind in (A_TABLE, A_LIST) and not manifest.initial.get(name, "").startswith(kind)
 
     def initial(self, manifest: ActorManifest, settings: DurableSettings) -> dict[str, str]:
         """Returns the manifest's `initial` after this start. An attribute keeps the hash of its earliest value, unless
-        it is now a table. A migration resets all hashes."""
+        it is now a table or a list. A migration resets all hashes."""
         if has_to_migrate(manifest, settings):
             return self.fingerprints
         unsaved = settings.transient | self.made_again.names
         earlier = {name: each for name, each in manifest.initial.items() if name not in unsaved}
-        return earlier | {name: x for name, x in self.fingerprints.items() if x == A_TABLE or not earlier.get(name)}
+        new = [name for name in self.fingerprints if not earlier.get(name) or self.converts(name, manifest)]
+        return earlier | {name: self.fingerprints[name] for name in new}
 
 
 def _fingerprint(value: Any) -> str:
     if kind_of(value) is TypeKind.PLACEMENT_GROUP:  # each `__init__` makes another one, and no load ignores that one
         return ""
+    if type(value) is List:
+        return f"{A_LIST} {value.maxlen}"
     return A_TABLE if type(value) is Table else fingerprint(value)
 
 
@@ -96,8 +111,10 @@ def fit(
     # Release 1.0.0 saved metrics, and release 1.1.0 an empty pool of children.
     saved = {name: value for name, value in saved.items() if not created.made_again.is_unsaved(name, value)}
     for name, value in created.attributes.items():
-        if type(value) is Table and isinstance(saved.get(name), dict) and manifest.initial.get(name) != A_TABLE:
-            saved[name] = _as_table(name, saved, actor)
+        if created.converts(name, manifest) and isinstance(saved.get(name), PLAIN[type(value)]):
+            saved[name] = _converted(name, saved, value, actor)
+    places = classes_by_place({name: saved.get(name) for name, *_ in created.places})
+    warn_of_plain(type(actor).__name__, created.places, places, "raise version=, and convert it in a migrate= function")
     return saved | {name: x for name, x in created.attributes.items() if name not in saved and name not in deleted}
 
 
@@ -125,13 +142,20 @@ def _migrated(
     return {name: value for name, value in migrated.items() if value is not MISSING and name not in settings.transient}
 
 
-def _as_table(name: str, saved: dict[str, Any], actor: object) -> Table[Any, Any]:
-    """Converts a saved dict, because `__init__` has begun to create a table. Raises `MigrationFailed` if anything else
-    holds the dict, even one of its own values: that holder would keep the dict, and the two would diverge."""
-    for holder, value in (saved | {name: list(saved[name].values())}).items():
-        if saved_among({id(saved[name])}, [value], skipped=[actor], separate_tables=()):
+def _converted(name: str, saved: dict[str, Any], created: Table[Any, Any] | List[Any], actor: object) -> Any:
+    """Converts a saved dict, list or deque, because `__init__` has begun to create a `Table` or a `List`. Raises
+    `MigrationFailed` if anything else holds the saved one, even one of its own values: the two would diverge."""
+    old = saved[name]
+    for holder, value in (saved | {name: list(old.values() if isinstance(old, dict) else old)}).items():
+        if saved_among({id(old)}, [value], skipped=[actor], separate_tables=()):
+            plain, new = "dict" if isinstance(old, dict) else type(old).__name__, type(created).__name__
             raise MigrationFailed(
-                f"the dict {name} cannot become a kv.Table by itself, because something in {holder} refers to that "
-                "dict too; let a migrate= function create the table, and replace or remove the other reference"
+                f"the {plain} {name} cannot become a kv.{new} by itself, because something in {holder} refers to that "
+                f"{plain} too; let a migrate= function create the kv.{new}, and replace or remove the other reference"
             )
-    return Table(saved[name])
+    if isinstance(created, Table):
+        return Table(old)
+    if (maxlen := created.maxlen) is not None and len(old) > maxlen:
+        message = "the maxlen of %s is %d, to keep all saved items: to drop some, assign kv.List(items, %d) in a method"
+        warn_once(message, f"{type(actor).__name__}.{name}", maxlen := len(old), created.maxlen)
+    return List(old, maxlen)

@@ -7,6 +7,7 @@ by which a load builds an object.
 - kinds.py: the table of types, which says what can change. parts.py: the objects that a value consists of.
 - attributes.py: which attributes are the state. class_attributes.py: warns of state that belongs to the class.
 - snapshots.py: what has changed in the attributes. entries.py: what has changed in a table.
+- items.py: what a `kv.List` adds to that. places.py: warns of a plain dict or list in the place of either.
 - diffs/: what has changed in a large dict, list, set or deque of constant items.
 - aliases.py: the objects that an attribute shares with the entry of a table.
 - pickling.py: how a value is pickled. primitives.py: locks, events and queues. views.py: views of arrays and dicts.

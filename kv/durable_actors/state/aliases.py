@@ -7,6 +7,9 @@ Each entry is pickled alone, so a restart would turn a shared object into two. T
     self.jobs["b"].after = self.jobs["a"]  # a whole entry in another one: the same, unless both are aliases
     self.jobs["b"].tags = self.jobs["a"].tags  # a part of two entries: a warning, because shared options are common
 
+The items of a `kv.List` are entries too, but cause no error. An item of which an attribute holds a part is treated as
+an alias, and one that shares anything with another item or entry gets the warning.
+
 A restart must not fail on a state that was committed. So where `__setstate__` or a migration would cause the error, the
 entries are treated as aliases, which is correct but costs time at every snapshot. So are entries that share an object
 which may well be immutable, such as a `functools.partial`: no list of such classes would be complete.
@@ -119,7 +122,7 @@ def find_aliases(
             shared_here += overlaps(cpython.written_by(codec.dump([entry.value]).pickler))
         if shared_here:
             # Sharing is tolerated if a restart has caused it, or if the last snapshot has tolerated it already.
-            if not (is_restart or entry.entries.aliased.get(entry.key)):
+            if not (entry.entries.is_list or is_restart or entry.entries.aliased.get(entry.key)):
                 # Name a part that is no dict, if there is one: a dict may be merely an object's `__dict__`.
                 part = min(shared_here, key=lambda each: type(each) is dict)
                 holders = [name for name, value in attributes.items() if among({id(part)}, [value])]
@@ -145,7 +148,7 @@ def _check_among_entries(
 ) -> None:
     """Raises `TypeMismatch` if entries share a whole entry that is evidently mutable, and warns if they share a
     part. Aliases are pickled together, so they may share anything."""
-    whole = {id(entry.value): entry for entry in used}
+    whole = {id(entry.value): entry for entry in sorted(used, key=lambda x: not x.entries.is_list)}  # a table's wins
     holders, objects = defaultdict[int, list[UsedEntry]](list), dict[int, Any]()
     for entry in used:
         parts = parts_of([entry.value])
@@ -159,13 +162,18 @@ def _check_among_entries(
         inside = parts_of([objects[key]]).items() if apart else ()
         if all(each not in repeated or codec.is_saved_by_name(part) for each, part in inside):
             continue
-        if key not in whole:  # the whole entries came first, so only further parts remain
+        in_tables = [x for x in holders[key] if not x.entries.is_list]
+        if key not in whole or len(in_tables) < len(holders[key]):
             names = type(codec.actor).__name__, *map(str, holders[key][:2]), type(objects[key]).__name__
             warn_once(_SHARED_PART, *names)
+        if key not in whole:  # the whole entries came first, so only further parts remain
             return
+        apart = [x for x in apart if not x.entries.is_list]
+        if len(in_tables) < 2 or whole[key].entries.is_list:
+            continue
         if _is_evidently_mutable(objects[key]) and not (is_restart or all(x.entries.aliased.get(x.key) for x in apart)):
             raise TypeMismatch(
-                f"{next(x for x in holders[key] if x is not whole[key])} holds the same object as {whole[key]}, and a "
+                f"{next(x for x in in_tables if x is not whole[key])} holds the same object as {whole[key]}, and a "
                 "restart would make two objects of it: store that entry's key instead, or a copy.deepcopy"
             )
         for entry in apart:

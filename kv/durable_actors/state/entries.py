@@ -8,6 +8,7 @@ No call may scan a table, so a snapshot compares only the entries that code can 
     `_takers`         A call has taken the entry, and is still open: it may change the entry after an `await`.
     `_in_background`  *Background work*, a task or thread of no open call, has recently taken the entry.
     `_shared`         Something outside the table refers to the entry, such as a variable of a thread.
+                      For a `kv.List`, whose items are the entries of a table, a reference to a part counts (items.py).
     `aliased`         A saved attribute holds the entry, as after `self.current = self.jobs["a"]` (aliases.py).
 
 A snapshot calls four methods of `TableEntries`, in this order:
@@ -23,17 +24,19 @@ may have any length. The stored bytes are the key as JSON, a newline, and the en
 
 from __future__ import annotations
 
+import contextlib
 import json
 import weakref
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Any, Final
 
 from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.layout import Changes
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues
+from raft_actors.kv.durable_actors.state.items import ListItems
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, is_constant, kind_of
 from raft_actors.kv.durable_actors.state.load_hooks import is_built_by_user
 from raft_actors.kv.durable_actors.state.losses import ENTRIES_MAX, LossCheck, warn_of_losses
@@ -82,6 +85,8 @@ class Comparison:
     """The `ObjectRef`s in each compared entry that has any, or had any."""
     parts: list[Any] = field(default_factory=list)
     """The objects in the pickles of the compared entries, once for each entry. Scalars are left out."""
+    held_parts: dict[Any, dict[int, int]] = field(default_factory=dict)
+    """For each compared item of a list, the result of `ListItems.count`."""
 
 
 class TableEntries:
@@ -111,12 +116,19 @@ class TableEntries:
         """The entries that saved attributes held at the last snapshot; True: they held a part (aliases.py)."""
         self._in_background: dict[Any, None] = {}
         """The last entries that background work has taken, oldest first."""
+        self._items = ListItems(codec)
+        self._examined: dict[Any, None] | None = None
+        """For a list, from `compare` to `watch`: the items that this snapshot examines in full."""
         self._loss_check = LossCheck()
         self._references: dict[Any, list[SavedReference]] = {}
         """The `ObjectRef`s in each entry that has any. This keeps their outcomes alive (references.py)."""
         self._pending: dict[Any, list[SavedReference]] = {}
         """For each entry, the references that were not ready when the entry was last pickled."""
         table._uses = self._new_uses
+
+    @property
+    def is_list(self) -> bool:
+        return self.table._order is not None
 
     def load(self, values: Mapping[str, Pieces]) -> None:
         """Fills the empty table from its stored values, by the last part of their paths."""
@@ -142,10 +154,11 @@ class TableEntries:
         return self._saved[key].key_text if key in self._saved else json.dumps(key).encode()
 
     def describe(self, key: Any) -> str:
-        return f"the entry {key!r:.80} of the table in {self.attribute}"
+        what = "an item of the list" if self.is_list else f"the entry {key!r:.80} of the table"
+        return f"{what} in {self.attribute}"
 
-    def readable(self) -> dict[Any, Any]:
-        """Returns the loaded entries, with a `kv.types.Encoded` for each that cannot be read here."""
+    def readable(self) -> dict[Any, Any] | list[Any]:
+        """Returns the loaded entries or items, with a `kv.types.Encoded` for each that cannot be read here."""
         entries = {}
         for key, saved in self._saved.items():
             data = b"".join(saved.pieces)
@@ -153,7 +166,7 @@ class TableEntries:
                 entries[key] = self._codec.decode(data)
             except Exception:  # a pickle runs its writer's code, which may raise anything
                 entries[key] = Encoded(data)
-        return entries
+        return [entries[key] for key in self.table._order.numbers()] if self.is_list else entries
 
     def _read(self, key: Any) -> Any:
         """Decodes a loaded entry at its first use. Raises `ValueUnreadable`."""
@@ -170,7 +183,7 @@ class TableEntries:
             raise
         except Exception as failure:  # a pickle runs its writer's code, which may raise anything
             raise ValueUnreadable(
-                f"the entry {key!r:.80} of a kv.Table cannot be loaded ({type(failure).__name__}: {failure!s:.200}): "
+                f"{self.describe(key)} cannot be loaded ({type(failure).__name__}: {failure!s:.200}): "
                 "make sure that the classes of its value are installed here, name a class that has moved in "
                 "types=[kv.TypeRule(cls, old_names=[...])], or delete the entry"
             ) from failure
@@ -183,8 +196,13 @@ class TableEntries:
         # so treat all saved entries as removed, and all present entries as new.
         if self.table._uses is not self._new_uses:
             self._new_uses = self.table._uses = TableUses(dict.fromkeys(self.table), set(self._saved))
-        if (new := self._new_uses).touched or new.removed:
-            self._new_uses = self.table._uses = TableUses()
+        with self.table._order.lock if self.is_list else contextlib.nullcontext():  # no change is half made
+            if self.is_list:
+                self.table._order.save(self.table)
+            if (new := self._new_uses).touched or new.removed:
+                self._new_uses = self.table._uses = TableUses()
+        self._examined = None
+        if new is not self._new_uses:
             for key in new.removed:
                 self._uses.touched.pop(key, None)
             self._uses.removed |= new.removed
@@ -195,6 +213,8 @@ class TableEntries:
     def _compared_keys(self) -> dict[Any, None]:
         """Returns the keys whose entries may have changed, as an ordered set. New keys are in the order of the table.
         Aliases keep their order, so that their pickle stays the same."""
+        if self._examined is not None:
+            return self._examined
         aliased = [key for key in self.aliased if key not in self._uses.removed]
         return dict.fromkeys([*aliased, *self._uses.touched, *self._takers, *self._shared, *self._in_background])
 
@@ -209,9 +229,35 @@ class TableEntries:
     def compare(self) -> Comparison:
         """Encodes the entries that may have changed, and returns those whose bytes differ. The saved entries stay as
         they are, so a snapshot may still fail afterwards. Raises `TypeMismatch`."""
+        comparison = self._compare_items() if self.is_list else self._compare_each()
+        if self._codec.has_nested_tables and any(kind_of(each) is TypeKind.TABLE for each in comparison.parts):
+            message = "%s holds a further kv.Table or kv.List, which each use pickles whole: %s"
+            warn_once(message, self.attribute, "make the outer one a plain dict or list")
+        if self._loss_check.is_due(self._codec.class_count, has_changed=bool(comparison.changed)):
+            entries = ((f"{self.attribute}[{key!r:.40}]", value) for key, value in self.compared_values())
+            warn_of_losses(islice(entries, ENTRIES_MAX), self._codec.actor)
+        return comparison
+
+    def _compare_items(self) -> Comparison:
+        """Skips the items that a quick check finds unchanged, and adds those that share with a changed one."""
+        self._uses.touched |= dict.fromkeys(self._items.sharers(self._uses.removed) - self._uses.removed)
+        old = ((keys := self._compared_keys()).keys() & self._saved.keys()) - self._uses.removed
+        old -= old & self._references.keys()  # an `ObjectRef` needs the bookkeeping of the full comparison
+        same = self._items.unchanged(self.table._entries, old, lambda key: self._saved[key].pieces) if old else old
+        keys = self._examined = dict.fromkeys(filterfalse(same.__contains__, keys))
+        comparison = self._compare_each()
+        if not (sharers := self._items.sharers(comparison.changed).difference(keys, self._uses.removed)):
+            return comparison
+        keys |= dict.fromkeys(sharers)
+        del comparison  # its parts would count as outside references
+        return self._compare_each()
+
+    def _compare_each(self) -> Comparison:
         # Find the shared entries first. Otherwise a thread could change an entry that is already pickled, and then drop
         # its reference, so that no later snapshot would compare the entry.
         comparison = Comparison({}, {key for key in self._compared_keys() if self._is_shared(key)})
+        if self.is_list:
+            comparison.held_parts = {key: self._items.count(value) for key, value in self.compared_values()}
         met = self._codec.references.met  # grows by each `ObjectRef` that is pickled
         for key, value in self.compared_values():
             saved = None if key in self._uses.removed else self._saved.get(key)
@@ -223,9 +269,6 @@ class TableEntries:
                 raise cannot_be_saved({self.describe(key): failure}) from None
             if len(met) > met_before or key in self._references:
                 comparison.references[key] = met[met_before:]
-        if self._loss_check.is_due(self._codec.class_count, has_changed=bool(comparison.changed)):
-            entries = ((f"{self.attribute}[{key!r:.40}]", value) for key, value in self.compared_values())
-            warn_of_losses(islice(entries, ENTRIES_MAX), self._codec.actor)
         return comparison
 
     def apply(self, comparison: Comparison, changes: Changes) -> int:
@@ -237,7 +280,11 @@ class TableEntries:
                 self._stored.remove(saved.number, changes)
                 growth_bytes -= saved.size_bytes
             self._keep_references(key, [])
+            self._items.update(key, {})
         self._uses.removed.clear()
+        for key, counts in comparison.held_parts.items():
+            self._items.update(key, counts)
+        comparison.shared.update(filter(self._items.is_held, comparison.held_parts))
         for key, references in comparison.references.items():
             self._keep_references(key, references)
         first_new = self._next_number
@@ -273,23 +320,25 @@ class TableEntries:
 
         The table does not note who has taken an entry, so each of the authors counts as having taken it. A call stays
         among the entry's takers until a snapshot finds that the call has ended."""
+        self._examined = None
         calls = {call for call in authors if not call.is_background}
-        for key in self._uses.touched:
+        open_calls = {call for call in calls if call.is_open}
+        for key in self._uses.touched if open_calls or len(calls) < len(authors) else ():
             if type(self.table._entries.get(key)) not in SCALARS:
                 self._takers.setdefault(key, set()).update(calls)
                 if len(calls) < len(authors):  # an author is background work: move the key to the newest end
                     self._in_background.pop(key, None)
                     self._in_background[key] = None
         self._uses.touched.clear()
-        if open_calls := {call for call in calls if call.is_open}:
+        if open_calls:
             for key in (*self._shared, *self.aliased):  # a call can have reached these without the table
                 self._takers.setdefault(key, set()).update(open_calls)
         for key in list(self._in_background)[:-BACKGROUND_ENTRIES_MAX]:
             del self._in_background[key]
         if len(shared & self._shared) >= SHARED_ENTRIES_WARNING:
             warn_once(
-                "every call compares many entries of the table in %s (%d), because something outside the table refers "
-                "to them: keep their keys there instead",
+                "every call compares many entries of the container in %s (%d), because something outside it refers to "
+                "them: keep their keys there instead, or a copy.deepcopy",
                 self.attribute,
                 len(shared),
             )

@@ -43,7 +43,7 @@ class TypeKind(Enum):
     CONTAINER = auto()
     """A list, a dict or a set."""
     TABLE = auto()
-    """A `kv.Table`."""
+    """A `kv.Table`, or a `kv.List`, which keeps its items in one."""
     PRIMITIVE = auto()
     """A lock, an event, a semaphore or a queue (primitives.py)."""
     THREAD_SIGNAL = auto()
@@ -111,6 +111,7 @@ _ROWS: Final = (
     (TypeKind.FUNCTION, "types", "FunctionType BuiltinFunctionType MethodType"),
     (TypeKind.CONTAINER, "builtins", "list dict set"),
     (TypeKind.TABLE, "raft_actors.kv.durable_actors.table", "Table"),
+    (TypeKind.TABLE, "raft_actors.kv.durable_actors.lists", "List"),
     (TypeKind.PRIMITIVE, "_thread", "LockType RLock"),
     (TypeKind.PRIMITIVE, "threading", "Condition+ Semaphore+"),
     (TypeKind.PRIMITIVE, "asyncio", "Lock+ Condition+ Event+ Semaphore+ Queue+"),

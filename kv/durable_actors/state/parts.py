@@ -20,6 +20,7 @@ from types import CellType, FunctionType
 from typing import Any, Final
 
 from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors.lists import List
 from raft_actors.kv.durable_actors.state.kinds import (
     ALWAYS_CONSTANT,
     FROZEN,
@@ -110,6 +111,8 @@ def _reduce_to_parts(value: Any) -> Any:
         return object, ()
     if kind is TypeKind.THREAD_SIGNAL and type(items := vars(value).get("queue")) is deque:
         return object, (), vars(value) | {"queue": items.copy()}  # a thread may take an item during the search
+    if type(value) is List:
+        return object, (), [value._table]
     if kind is TypeKind.TABLE:  # nothing can share a part with an entry that is not loaded yet
         return object, (), [each for each in value._entries.copy().values() if type(each) is not UnreadEntry]
     if type(value) is FunctionType and "<locals>" not in value.__qualname__:  # its variables are the program's

@@ -26,6 +26,7 @@ from types import MappingProxyType, MethodType
 from typing import Any, Final
 
 from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors.lists import List, inner_table
 from raft_actors.kv.durable_actors.state import ended, frames, resources
 from raft_actors.kv.durable_actors.state.attributes import all_attributes
 from raft_actors.kv.durable_actors.state.finalizers import has_finalizer, is_due_to_placeholder, reduce_to_placeholder
@@ -43,6 +44,7 @@ from raft_actors.kv.durable_actors.stored_names import (
     LOAD_CONTEXT,
     LoadContext,
     load_actor,
+    load_list,
     load_table,
 )
 from raft_actors.kv.durable_actors.table import Table
@@ -52,7 +54,7 @@ from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, Value
 from raft_actors.kv.protocol.library_types import Rejected
 from raft_actors.kv.protocol.type_rules import reducers_of
 
-_OPAQUE: Final = bytes([ValueKind.OPAQUE])
+OPAQUE: Final = bytes([ValueKind.OPAQUE])
 _OWN_REDUCTION: Final = methodcaller("__reduce_ex__", pickle.HIGHEST_PROTOCOL)
 _OF_THE_PROCESS: Final = (
     *RESOURCES,
@@ -152,6 +154,7 @@ class StateCodec:
         earlier: Iterable[Pieces] = (),
         initial_memo: Sequence[Any] = (),
         roots: Roots | None = None,
+        is_each_alone: bool = False,
     ) -> Pickled:
         """Pickles the objects with one pickler, so that they may share parts. Raises `Unsaveable`.
 
@@ -159,7 +162,8 @@ class StateCodec:
         `after`: a dump to continue, with its pickler.
         `earlier`: the last pickles of the objects; what has not changed in their large arrays is not copied again.
         `initial_memo`: containers that are stored apart, and get only a reference (diffs/tracking.py).
-        `roots`: a first dump has found objects that share memory, and this is the second (views.py)."""
+        `roots`: a first dump has found objects that share memory, and this is the second (views.py).
+        `is_each_alone`: no pickle refers to an earlier one."""
         file = PieceFile()
         file.earlier = earlier
         views = after.views if after else ViewReducer(saves_bases=number_of is not None)
@@ -179,6 +183,8 @@ class StateCodec:
                 pickled.classes_by_value.append(writing.classes)
                 writing.classes, writing.reducers = set(), {}
                 dumped.append(each)
+                if is_each_alone:
+                    pickled.pickler.clear_memo()
         except Exception as failure:  # an object's own methods may raise anything
             raise Unsaveable(len(pickled.values), failure) from failure
         finally:
@@ -194,11 +200,13 @@ class StateCodec:
         cls: Any = type(obj)
         kind = kind_of(obj)
         if kind is TypeKind.TABLE:
-            if writing.number_of is not None and (number := writing.number_of(obj)) is not None:
-                return load_table, (number,)
+            if writing.number_of is not None and (number := writing.number_of(inner_table(obj))) is not None:
+                return (load_list, (number, obj.maxlen)) if cls is List else (load_table, (number,))
             self.has_nested_tables |= writing.is_state
+            if cls is List and (self.allow_pickle or not writing.is_state):  # its own pickle is a plain list
+                return (List, ((), obj.maxlen), None, iter(obj)) if writing.is_state else NotImplemented
         if not self.allow_pickle:
-            if obj is load_table:
+            if obj is load_table or obj is load_list or obj is list:
                 return NotImplemented
             raise Rejected(f"it holds a {cls.__name__}, and allow_pickle=False permits only built-in data")
         if (reducers := reducers_of(cls)) is not None and reducers.is_users:
@@ -346,9 +354,15 @@ class StateCodec:
             own = id(pickled.pickler.dispatch_table), id(vars(pickled.pickler)), id(self.actor)
             parts += [x for x in cpython.written_by(pickled.pickler) if type(x) not in _NO_PARTS and id(x) not in own]
         first, *others = pickled.values[0]
-        if not same_bytes(pieces := [_OPAQUE + first, *others], earlier):
+        if not same_bytes(pieces := [OPAQUE + first, *others], earlier):
             self.require_loadable(pickled, [value], is_whole=True)
         return pieces
+
+    def encode_each(self, objects: list[Any], earlier: list[Pieces]) -> list[Pieces]:
+        """Pickles each object alone, but with one pickler and without a trial. Only for a comparison with the `earlier`
+        results of `encode_pieces`. Raises `Unsaveable`."""
+        pickled = self.dump(objects, earlier=earlier, is_each_alone=True)
+        return [[OPAQUE + first, *others] for first, *others in pickled.values]
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
@@ -381,7 +395,7 @@ class StateCodec:
 
     def decode_entry(self, data: bytes) -> tuple[Any, bool]:
         """Returns the decoded value, and whether it should be written again because its classes have changed."""
-        if not data.startswith(_OPAQUE):
+        if not data.startswith(OPAQUE):
             return values.decode(Encoded(data)), False
         loaded: list[Any] = []
         outdated = self.load(data[1:], 1, loaded, lambda _: Table())
@@ -426,10 +440,11 @@ def _shared_object(key: int) -> Any:
 
 
 def find_only_tables(module: str, name: str, _: object) -> Any:
-    """A `Finder` under which a pickle imports nothing, and calls nothing but `load_table`."""
-    if (module, name) != (load_table.__module__, load_table.__name__):
+    """A `Finder` under which a pickle imports nothing, and calls nothing but `load_table`, `load_list` and `list`."""
+    permitted: Any = {(x.__module__, x.__name__): x for x in (load_table, load_list, list)}.get((module, name))
+    if permitted is None:
         raise PickleForbidden(
             f"the stored value names {module}.{name}, and opening it would run its writer's code: if you trust the "
             "writer, use allow_pickle=True"
         )
-    return lambda number: load_table(number)  # noqa: PLW0108 - a pickle can set the attributes of what it is given
+    return list if permitted is list else lambda *given: permitted(*given)  # noqa: PLW0108 - a pickle can set attributes

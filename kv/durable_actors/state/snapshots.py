@@ -32,6 +32,7 @@ from typing import Any, Final, TypeAlias
 
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.layout import ALIASES, ATTRIBUTES, INDEX, TABLES, Changes, attribute_of, damaged
+from raft_actors.kv.durable_actors.lists import List
 from raft_actors.kv.durable_actors.state.aliases import find_aliases, repeated_parts
 from raft_actors.kv.durable_actors.state.attributes import WHOLE
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues, sizes_by_path
@@ -44,6 +45,7 @@ from raft_actors.kv.durable_actors.state.load_hooks import is_built_by_user
 from raft_actors.kv.durable_actors.state.losses import LossCheck, warn_of_losses
 from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec
 from raft_actors.kv.durable_actors.state.pieces import Pieces, same_bytes, size_of
+from raft_actors.kv.durable_actors.state.places import Places, classes_by_place, warn_of_plain
 from raft_actors.kv.durable_actors.state.primitives import Author
 from raft_actors.kv.durable_actors.state.references import SavedReference
 from raft_actors.kv.durable_actors.state.resources import holds_only_resources
@@ -57,7 +59,7 @@ SLOW_COUNT: Final = 5
 """The warning comes when this many snapshots in a row have each taken more than `SLOW_S` seconds of CPU time."""
 SMALL_BYTES: Final = 4096
 """Attributes up to this size count as equally large, so that their order is stable."""
-_CONSTANT: Final = SCALARS | {Table}
+_CONSTANT: Final = SCALARS | {Table, List}
 """The types whose objects always have the same pickle."""
 _Compared: TypeAlias = list[tuple[TableEntries, Comparison]]
 
@@ -96,6 +98,8 @@ class ObjectSnapshots:
         """The tables in the attributes, by the id of the `Table`."""
         self._stored_tables: dict[int, TableEntries] = {}
         """The loaded tables, by number, until the first snapshot."""
+        self.places: Places = {}
+        """The classes in the attributes that hold tables, as of the last time that a table came or went (places.py)."""
         self._next_table = 0
         """The number for the next new table."""
         self._simple_values: list[Any] | None = None
@@ -201,6 +205,7 @@ class ObjectSnapshots:
             # With nested tables, an attribute's table may be an entry too.
             if not (self._codec.has_nested_tables or repeated_parts(compared)):
                 return self._take_numbers(attributes, numbers, compared, authors)
+            del compared  # its parts would count as holders of the entries
         met = self._codec.references.met  # grows by each `ObjectRef` that is pickled
         met_before = len(met)
         pickled, pickles, tables = self._pickle_attributes(attributes, may_search=not (is_trial or self._is_restart))
@@ -224,6 +229,10 @@ class ObjectSnapshots:
         if may_lose and self._loss_check.is_due(self._codec.class_count, has_changed=bool(changes)):
             names = [name for name in reversed(pickles) if name in attributes]
             warn_of_losses([(f"{self._class_name}.{name}", attributes[name]) for name in names], self._codec.actor)
+        if self._is_restart or self._tables.keys() != tables.keys():
+            holders = {x.attribute.removeprefix(f"{self._class_name}.") for x in (self._tables | tables).values()}
+            before, self.places = self.places, classes_by_place({x: attributes.get(x) for x in holders})
+            warn_of_plain(self._class_name, before, self.places, "change that one in place, as in `del items[:-20]`")
         for key in self._tables.keys() - tables.keys():
             self.growth_bytes += self._tables[key].remove(changes)
         self._tables, self._is_restart, self._references = tables, False, references
@@ -426,7 +435,8 @@ class ObjectSnapshots:
             )
             warn_once(
                 "each save of %s spends %.0f ms on pickling and comparing its attributes, of which %s is the largest "
-                "(%s bytes): keep a large collection in a kv.Table, and list in transient= only what no call changes",
+                "(%s bytes): keep a large dict in a kv.Table and a large list or deque in a kv.List, and list in "
+                "transient= only what no call changes",
                 self._class_name,
                 1000 * seconds,
                 name,

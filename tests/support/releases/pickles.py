@@ -130,6 +130,7 @@ def _values(classes: dict[str, type]) -> list[Any]:
     make(
         "Status", name="jobs", members=(make("MemberStatus", id=1, role="leader", term=2),), keeper_phase="supervising"
     )
+    make("List", [1, [2]])
     make("Table", {"a": 1, (2, "b"): [3]})
     make("TypeRule", "app.State", reject="it holds a socket")
     make("UseDefault", raft_actors.USE_DEFAULT.value)

@@ -27,6 +27,16 @@ class Tracker:
 
 
 @pytest.mark.usefixtures("kv_store")
+def test_a_list_is_shown_with_its_size_and_its_items(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Common, "connected", lambda _: nullcontext())
+    Tracker().set(history=kv.List(["a" * 100, {"b": 1}]))
+    shown = json.loads(CliRunner().invoke(cli, ["actor", "app/tracker", "--format=json"]).stdout)
+    assert (shown["attribute_types"]["history"], shown["attribute_bytes"]["history"] > 100) == ("List", True)
+    values = json.loads(CliRunner().invoke(cli, ["actor", "app/tracker", "--values"]).stdout)
+    assert values["history"] == ["a" * 100, {"b": 1}]
+
+
+@pytest.mark.usefixtures("kv_store")
 def test_a_state_is_listed_printed_without_opening_its_pickles_and_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Common, "connected", lambda _: nullcontext())
     Tracker()

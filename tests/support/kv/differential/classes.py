@@ -737,6 +737,46 @@ class TwoTables:
         return sorted(self.current.items()), sorted(self.previous.items())
 
 
+class Conversation:
+    """`sequence` is `list` in the plain class, and `kv.List` in the durable one. Attributes share items and parts."""
+
+    def __init__(self, sequence):
+        self.history = sequence({"rank": n % 4, "parts": []} for n in range(10))
+        self.current, self.parts = None, []
+
+    def say(self, n):
+        self.parts = []
+        self.history.append({"rank": n, "parts": self.parts})
+
+    def insert(self, n):
+        self.history.insert(n, {"rank": -n, "parts": []})
+
+    def select(self, n):
+        self.current = self.history[-n]
+
+    def stream(self, n):
+        self.parts.append(n)
+
+    def promote(self):
+        self.current["rank"] += 1
+
+    def mark(self, n):
+        for message in self.history:
+            message["parts"] += ["marked"] * (message["rank"] == n)
+
+    def pop(self, n):
+        return self.history.pop(n - 1)
+
+    def trim(self):
+        del self.history[:-8]
+
+    def sort(self):
+        self.history.sort(key=lambda message: message["rank"])
+
+    def last(self, n):
+        return self.history[-n:]
+
+
 class Blobs:
     """One call changes more bytes than one commit of the store can hold."""
 

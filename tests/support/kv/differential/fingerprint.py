@@ -30,6 +30,14 @@ class PlainTable(dict):
     """Stands for `kv.Table` in the plain class."""
 
 
+class PlainList(list):
+    """Stands for `kv.List` in the plain class."""
+
+
+TABLES: Final = (PlainTable, kv.Table, PlainList, kv.List)
+"""A list counts as a table whose keys are the positions."""
+
+
 def fingerprint(value: object, actor: object = None) -> Any:
     walk = _Walk(actor)
     described = walk.visit(value)
@@ -45,8 +53,10 @@ def state_of(actor: object, ignored: Collection[str]) -> Any:
 
 def _entries(table: Any) -> dict[Any, Any]:
     """Bypasses `kv.Table.__getitem__`, which would make the next snapshot compare the entry, and so hide a bug."""
-    if isinstance(table, PlainTable):
-        return table
+    if isinstance(table, PlainTable | PlainList):
+        return table if isinstance(table, PlainTable) else dict(enumerate(table))
+    if isinstance(table, kv.List):
+        return dict(enumerate(map(_entries(table._table).get, table._order.numbers())))
     return {key: each.read(key) if type(each) is UnreadEntry else each for key, each in table._entries.items()}
 
 
@@ -72,7 +82,7 @@ class _Walk:
         return sorted(
             (number, repr(key), self._seen[id(entry)][0])
             for number, table in self._seen.values()
-            if isinstance(table, PlainTable | kv.Table)
+            if isinstance(table, TABLES)
             for key, entry in _entries(table).items()
             if id(entry) in self._seen
         )
@@ -92,14 +102,14 @@ class _Walk:
             if id(value) in self._seen:
                 return "alias of", self._seen[id(value)][0]
             self._seen[id(value)] = len(self._seen), value
-        name = "Table" if isinstance(value, PlainTable | kv.Table) else type(value).__name__
+        name = "Table" if isinstance(value, TABLES) else type(value).__name__
         return name, *self._parts(value)
 
     def _parts(self, value: Any) -> list[Any]:
         match value:
             case object(counter=list() as counter):  # a class of values.py, whatever its base class
                 return [self.visit(counter)]
-            case PlainTable() | kv.Table():  # which promises neither a dict's order nor aliases between entries
+            case _ if isinstance(value, TABLES):  # these promise neither a dict's order nor aliases between entries
                 entries = sorted((repr(key), fingerprint(each)) for key, each in _entries(value).items())
                 return entries if len(entries) < 100 else [len(entries), zlib.crc32(repr(entries).encode())]
             case set() | frozenset():

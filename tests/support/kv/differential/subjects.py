@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from raft_actors import kv
 from tests.support.kv.differential import classes, values
-from tests.support.kv.differential.fingerprint import PlainTable, state_of
+from tests.support.kv.differential.fingerprint import PlainList, PlainTable, state_of
 
 VALUES: Final[Mapping[str, list[Any]]] = {
     "key": ["a", "b", "c"],
@@ -62,6 +62,8 @@ class Subject:
     def constructor_arguments(self, *, is_durable: bool) -> tuple[Any, ...]:
         if "table" in inspect.signature(self.cls).parameters:
             return (kv.Table if is_durable else PlainTable, *self.arguments)
+        if "sequence" in inspect.signature(self.cls).parameters:
+            return (kv.List if is_durable else PlainList, *self.arguments)
         return self.arguments
 
     @cached_property
@@ -130,6 +132,7 @@ SUBJECTS: Final = {
         Subject(classes.Payments, once=("pay",)),
         Subject(classes.Registry),
         Subject(classes.TwoTables),
+        Subject(classes.Conversation),
         Subject(values.Board, (values.HASHABLE,), transient=("cache",)),
         Subject(classes.Window),
         Subject(classes.Blobs, is_large=True),

@@ -431,4 +431,4 @@ class TestNoCallScansATable:
         board, held = Board(), {key: [] for key in range(entries.SHARED_ENTRIES_WARNING)}
         board.run(lambda self: self.jobs.update(held))
         board.run(id)
-        assert caplog.text.count("entries of the table in Board.jobs") == 1
+        assert caplog.text.count("entries of the container in Board.jobs") == 1

@@ -1,0 +1,295 @@
+"""`kv.List`, a sequence in a durable actor whose items are saved one by one.
+
+Each item is an entry of a private table (table.py), under a number that stays the same when other items move. `append`
+takes the next higher number and `appendleft` the next lower one, so the numbers normally give the order:
+
+    ["a", "b"]  then appendleft("z"), pop()    is stored as    {-1: "z", 0: "a"}
+
+Only `insert`, `sort` and the like break that order. The next snapshot then writes one further entry, `ORDER`, with all
+numbers. Later changes at the ends, and all removals, leave that entry as it is: a load puts the lower numbers before
+the listed ones and the higher numbers after them, and skips the numbers that are gone.
+"""
+
+from __future__ import annotations
+
+import itertools
+import operator
+import reprlib
+import struct
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, MutableSequence, Sequence
+from copy import deepcopy
+from typing import Any, Final, Self, SupportsIndex, TypeVar, final, overload
+
+from raft_actors.kv.durable_actors.table import Table
+from raft_actors.kv.errors import InvalidArgument
+
+T = TypeVar("T")
+
+ORDER: Final = "order"
+"""The key of the entry that lists the items' numbers, as 8 bytes each."""
+
+
+class ItemOrder:
+    """The numbers of a list's items, by position."""
+
+    def __init__(self, table: Table[Any, Any]) -> None:
+        """Reads the order from a loaded table, or from an empty one."""
+        present = set(table) - {ORDER}
+        listed = [number for (number,) in struct.iter_unpack("<q", table.get(ORDER, b""))]
+        others, lowest = sorted(present.difference(listed)), min(listed, default=0)
+        before, after = [x for x in others if x < lowest], [x for x in others if x >= lowest]
+        self._numbers: list[int] = before + [x for x in listed if x in present] + after
+        self._gap = 0
+        """So many places at the front of `_numbers` are unused, so that a change at that end moves no number."""
+        self._unused_below, self._unused_from = min([0, *others, *listed]), max([-1, *others, *listed]) + 1
+        """A new item's number is outside all that `ORDER` lists, even if those items are gone."""
+        self._is_unsaved = False
+        self.lock: Final = threading.RLock()
+        """Makes each change atomic for threads, as those of a list are."""
+
+    def __len__(self) -> int:
+        return len(self._numbers) - self._gap
+
+    def __getitem__(self, index: SupportsIndex) -> int:
+        if not -len(self) <= (position := operator.index(index)) < len(self):
+            raise IndexError("list index out of range")
+        return self._numbers[position if position < 0 else self._gap + position]
+
+    def numbers(self) -> list[int]:
+        return self._numbers[self._gap :]
+
+    def replace(self, start: int, stop: int, count: int) -> tuple[list[int], range]:
+        """Replaces the numbers at these positions by `count` new ones. Returns the old and the new numbers."""
+        old, after = self._numbers[self._gap + start : self._gap + stop], len(self) - stop
+        if start or not after:
+            new = range(self._unused_from, self._unused_from + count)
+            self._numbers[self._gap + start : self._gap + stop], self._unused_from = new, new.stop
+            self._is_unsaved |= bool(count and after) or len(self) == count  # if nothing is left, nor is `ORDER`
+            return old, new
+        new = range(self._unused_below - count, self._unused_below)
+        self._gap, self._unused_below = self._gap + stop - count, new.start
+        if not 0 <= self._gap <= 2 * after:
+            self._numbers, self._gap = [0] * (after + count) + self._numbers[-after:], after
+        self._numbers[self._gap : self._gap + count] = new
+        return old, new
+
+    def rearrange(self, numbers: list[int]) -> None:
+        self._numbers, self._gap, self._is_unsaved = numbers, 0, True
+
+    def save(self, table: Table[Any, Any]) -> None:
+        """Brings the entry `ORDER` up to date. The caller holds the lock."""
+        if self._is_unsaved and (numbers := self.numbers()) != sorted(numbers):
+            table[ORDER] = struct.pack(f"<{len(numbers)}q", *numbers)
+        elif self._is_unsaved:
+            table.pop(ORDER, None)
+        self._is_unsaved = False
+
+
+@final
+class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
+    """A list or deque for a durable actor's long histories and buffers. Its items are saved one by one.
+
+    A call pays for the items that it takes or adds, whatever the length of the list. Changes at either end take
+    constant time. The items are live objects: `self.history[-1]["done"] = True` is saved.
+
+    It differs from a list in these ways:
+
+    - It is not a subclass of `list`. `list(history)` makes one, for example for `json.dumps`.
+    - A slice is a plain list, and so is the result of `+` and `*`. In a call's result or arguments, a `kv.List` arrives
+      as a plain list.
+    - Each item is pickled alone, so an object that is in two items is two objects after a restart. The actor logs a
+      warning. Another attribute may hold an item, or a part of one.
+
+    Example:
+        @kv.durable
+        class Chat:
+            def __init__(self):
+                self.history = kv.List()
+
+            def say(self, text):
+                self.history.append({"text": text})
+                return self.history[-10:]
+    """
+
+    __slots__ = ("_maxlen", "_order", "_table")
+
+    def __init__(self, iterable: Iterable[T] = (), maxlen: int | None = None) -> None:
+        """Creates a list.
+
+        Args:
+            iterable: The first items.
+            maxlen: The most items, as for a deque: adding at one end of a full list drops an item at the other end, and
+                `insert` or a slice assignment that would exceed it raises `IndexError`. None: no limit.
+
+        Raises:
+            InvalidArgument: `maxlen` is neither None nor an int of at least 0.
+        """
+        if maxlen is not None and not (hasattr(maxlen, "__index__") and maxlen >= 0):
+            raise InvalidArgument(f"maxlen of a kv.List cannot be {maxlen!r:.80}: pass None, or an int of at least 0")
+        self._use(Table(), None if maxlen is None else operator.index(maxlen))
+        self.extend(iterable)
+
+    def _use(self, table: Table[Any, Any], maxlen: int | None) -> Self:
+        self._table, self._maxlen = table, maxlen
+        self._order = table._order = ItemOrder(table)
+        return self
+
+    @property
+    def maxlen(self) -> int | None:
+        """The most items that the list keeps, or None for no limit."""
+        return self._maxlen
+
+    def _splice(self, start: int, stop: int, items: Sequence[T]) -> None:
+        """Replaces the items at these positions, without unpickling them. The caller holds the lock."""
+        old, new = self._order.replace(start, stop, len(items))
+        for number in old:
+            del self._table[number]
+        self._table.update(zip(new, items, strict=True))
+
+    def _excess(self, added: int) -> int:
+        return 0 if self._maxlen is None else max(0, len(self) + added - self._maxlen)
+
+    def __len__(self) -> int:
+        return len(self._order)
+
+    @overload
+    def __getitem__(self, index: int) -> T: ...
+    @overload
+    def __getitem__(self, index: slice) -> list[T]: ...
+    def __getitem__(self, index: int | slice) -> Any:
+        with self._order.lock:
+            if isinstance(index, slice):
+                return [self._table[self._order[position]] for position in range(len(self))[index]]
+            return self._table[self._order[index]]
+
+    def __iter__(self) -> Iterator[T]:
+        """Like a list's iterator, this one follows changes of the list."""
+        order, take = self._order, self._table.__getitem__
+        for position in itertools.count():
+            with order.lock:
+                if (place := order._gap + position) >= len(order._numbers):
+                    return
+                item = take(order._numbers[place])
+            yield item
+
+    def __setitem__(self, index: int | slice, value: Any) -> None:
+        items = list(value) if isinstance(index, slice) else []  # an iterator may block, so the lock is not held yet
+        with self._order.lock:
+            if not isinstance(index, slice):
+                self._table[self._order[index]] = value
+            elif (positions := range(len(self))[index]).step == 1:
+                if self._excess(len(items) - len(positions)):
+                    raise IndexError(f"the kv.List would exceed its maxlen of {self._maxlen}: remove an item first")
+                self._splice(positions.start, positions.start + len(positions), items)
+            elif len(items) == len(positions):
+                self._table.update(zip(map(self._order.__getitem__, positions), items, strict=True))
+            else:
+                raise ValueError(f"an extended slice of {len(positions)} items needs as many, not {len(items)}")
+
+    def __delitem__(self, index: int | slice) -> None:
+        with self._order.lock:
+            if not isinstance(index, slice):
+                self._order[index]  # raises as a list does
+                index = slice(index, operator.index(index) + 1 or None)
+            if (positions := range(len(self))[index]).step == 1:
+                self[index] = []
+            else:
+                for position in sorted(positions, reverse=True):
+                    self._splice(position, position + 1, [])
+
+    def insert(self, index: int, value: T) -> None:
+        """Inserts an item before this position. Raises `IndexError` if the list has `maxlen` items."""
+        self[index:index] = [value]
+
+    def append(self, value: T) -> None:
+        """Adds an item at the end. A full list drops its first item."""
+        self.extend([value])
+
+    def extend(self, values: Iterable[T]) -> None:
+        """Adds items at the end. A full list drops as many at the front."""
+        items = deque(values, self._maxlen)
+        with self._order.lock:
+            self._splice(len(self), len(self), items)
+            self._splice(0, self._excess(0), [])
+
+    def appendleft(self, value: T) -> None:
+        """Adds an item at the front. A full list drops its last item."""
+        with self._order.lock:
+            self._splice(0, 0, [value])
+            self._splice(len(self) - self._excess(0), len(self), [])
+
+    def pop(self, index: int = -1) -> T:
+        """Removes and returns an item, by default the last. Raises `IndexError` if there is none at this position."""
+        with self._order.lock:
+            return super().pop(index)
+
+    def popleft(self) -> T:
+        """Removes and returns the first item. Raises `IndexError` if there is none."""
+        return self.pop(0)
+
+    def remove(self, value: T) -> None:
+        """Removes the first item that equals the value. Raises `ValueError` if there is none."""
+        with self._order.lock:
+            super().remove(value)
+
+    def clear(self) -> None:
+        """Removes all items, without unpickling them."""
+        del self[:]
+
+    def reverse(self) -> None:
+        """Reverses the list in place, without unpickling its items."""
+        with self._order.lock:
+            self._order.rearrange(self._order.numbers()[::-1])
+
+    def sort(self, *, key: Callable[[T], Any] | None = None, reverse: bool = False) -> None:
+        """Sorts the list in place, as `list.sort` does. Only the new order is written, and no item."""
+        numbers = self._order.numbers()
+        keys: list[Any] = list(self if key is None else map(key, self))  # `key` may block, so the lock is not held
+        positions = sorted(range(len(keys)), key=keys.__getitem__, reverse=reverse)
+        with self._order.lock:
+            if numbers != self._order.numbers():
+                raise ValueError("the kv.List was changed during its sort: sort it again")
+            self._order.rearrange([numbers[each] for each in positions])
+
+    def copy(self) -> List[T]:
+        """Returns a new `kv.List` with the same `maxlen`, and the same objects as items."""
+        return List(self, self._maxlen)
+
+    __copy__ = copy
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> List[T]:
+        memo[id(self)] = copied = List[T](maxlen=self._maxlen)
+        copied.extend(deepcopy(each, memo) for each in self)
+        return copied
+
+    def __eq__(self, other: object) -> bool:
+        return len(self) == len(other) and self[:] == other[:] if isinstance(other, list | List) else NotImplemented
+
+    def __add__(self, other: Iterable[T]) -> list[T]:
+        return [*self, *other] if isinstance(other, list | List) else NotImplemented
+
+    def __radd__(self, other: Iterable[T]) -> list[T]:
+        return [*other, *self] if isinstance(other, list) else NotImplemented
+
+    def __mul__(self, count: int) -> list[T]:
+        return self[:] * count
+
+    __rmul__ = __mul__
+
+    def __imul__(self, count: int) -> Self:
+        self[:] = deque(self[:] * count, self._maxlen)
+        return self
+
+    @reprlib.recursive_repr("[...]")
+    def __repr__(self) -> str:
+        return repr(self[:])
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return list, (), None, iter(self[:])
+
+
+def inner_table(value: Any) -> Any:
+    """Returns the table behind a `kv.List`, and any other value as it is."""
+    return value._table if type(value) is List else value

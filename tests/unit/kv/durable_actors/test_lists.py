@@ -1,0 +1,388 @@
+"""A `kv.List` gives the results of a list or deque, and a call pays only for the items that it uses.
+
+Creating a second actor plays a restart: the new object loads what the first one has committed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import logging
+import operator
+import pickle
+import random
+import threading
+import weakref
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from raft_actors import kv
+from raft_actors.kv.durable_actors.errors import MigrationFailed
+from raft_actors.kv.durable_actors.state import entries, items
+from raft_actors.kv.durable_actors.state.pickling import StateCodec
+from raft_actors.kv.durable_actors.table import UnreadEntry
+from tests.support.kv.durable import DurableRig, call, live, on_a_loop, settle
+
+pytestmark = pytest.mark.usefixtures("rig")
+
+
+def release(make: Callable[[], Any] = kv.List, **settings: Any) -> Any:
+    @kv.durable(transient=("cache",), **settings)
+    class Chat:
+        def __init__(self) -> None:
+            self.items, self.other, self.cache = make(), None, None
+
+        def run(self, function: Callable[[Any], Any]) -> Any:
+            return function(self)
+
+    return Chat()
+
+
+def messages(count: int = 20) -> list[dict[str, Any]]:
+    return [{"number": number, "parts": []} for number in range(count)]
+
+
+def filled() -> Any:
+    """Returns a restarted actor with `messages()`."""
+    release().run(lambda self: self.items.extend(messages()))
+    return release()
+
+
+def saved() -> Any:
+    return kv.read_durable(kv.connect(), "it")["items"]
+
+
+def watched_count(actor: object) -> int:
+    """The number of items that the next call will compare, even if that call uses none."""
+    return sum(len(list(each.compared_values())) for each in live(actor)._snapshots.tables())
+
+
+def unpickled_count(actor: Any) -> int:
+    return sum(type(each) is not UnreadEntry for each in actor.items._table._entries.values())
+
+
+def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
+    texts = [each.getMessage() for each in caplog.records if each.levelno == logging.WARNING]
+    return [each for each in texts if "continues from" not in each and "each save" not in each]
+
+
+def outcome(function: Callable[[Any], Any], sequence: Any) -> Any:
+    try:
+        return function(sequence)
+    except (IndexError, ValueError, TypeError) as failure:
+        return type(failure)
+
+
+def random_change(rng: random.Random, *, of_a_deque: bool) -> Callable[[Any], Any]:
+    at, new, method = rng.randint(-7, 7), rng.random(), operator.methodcaller
+    span = slice(*(rng.choice([None, rng.randint(-7, 7)]) for _ in "ab"), rng.choice([None, None, 2, -1, -2]))
+    several = [rng.random() for _ in range(rng.randrange(4))]
+    changes = [method("append", new), method("extend", several), method("insert", at, new), method("pop")]
+    changes += [method("__getitem__", at), method("__setitem__", at, new), method("__delitem__", at), method("reverse")]
+    changes += [lambda x: x.remove(x[at]), lambda x: x.index(x[at]), lambda x: [*reversed(x)], lambda x: new in x]
+    if of_a_deque:
+        return rng.choice([*changes, *[method("appendleft", new), method("popleft")] * 3])
+    changes += [method("__getitem__", span), method("__setitem__", span, several), method("__delitem__", span)]
+    changes += [method("sort"), method("sort", key=round, reverse=True), method("pop", at), method("insert", 0, new)]
+    return rng.choice([*changes, lambda x: len(operator.imul(x, at % 3 if len(x) < 9 else 1)), method("pop", "a")])
+
+
+@pytest.mark.parametrize(("plain", "maxlen"), [([], None), *((deque(maxlen=x), x) for x in (None, 0, 5))])
+def test_random_changes_give_the_plain_results_across_restarts(plain: Any, maxlen: int | None) -> None:
+    rng, plain, start = random.Random(1), plain.copy(), partial(release, partial(kv.List, maxlen=maxlen))
+    actor = start()
+    for _ in range(40):
+        changes = [random_change(rng, of_a_deque=type(plain) is deque) for _ in range(rng.choice([1, 2, 12]))]
+        results = actor.run(lambda self, changes=changes: [outcome(each, self.items) for each in changes])
+        assert results == [outcome(each, plain) for each in changes]
+        assert saved() == list(plain)
+        actor = start() if rng.random() < 0.2 else actor
+
+
+def test_a_number_that_the_stored_order_lists_is_not_used_again() -> None:
+    for change in (
+        lambda x: (x.extend("abcd"), x.reverse()),
+        lambda x: (x.pop(), x.popleft()),
+        lambda x: x.append("z"),
+    ):
+        release().run(lambda self, change=change: change(self.items))
+    release().run(lambda self: self.items.appendleft("y"))
+    assert saved() == list("ycbz")
+
+
+def test_operators_and_copies() -> None:
+    ours = kv.List([[1], [2]], maxlen=3)
+    results = [ours + [3], [0] + ours, ours + ours, ours * 2, 2 * ours, ours[:1], pickle.loads(pickle.dumps(ours))]  # noqa: RUF005
+    assert results == [[[1], [2], 3], [0, [1], [2]], *[[[1], [2]] * 2] * 3, [[1]], [[1], [2]]]
+    assert set(map(type, results)) == {list}
+    assert (ours == [[1], [2]], operator.eq([[1], [2]], ours), ours == ([1], [2]), ours == [[1]]) == (1, 1, 0, 0)
+    copies = [ours.copy(), copy.copy(ours), copy.deepcopy(ours)]
+    assert [(x == ours, x.maxlen, x[0] is ours[0]) for x in copies] == [(1, 3, 1), (1, 3, 1), (1, 3, 0)]
+    with pytest.raises(IndexError, match="maxlen of 3"):
+        ours[:0] = "ab"
+    ours.append(ours)
+    assert repr(ours) == "[[1], [2], [...]]"
+    with pytest.raises(kv.errors.InvalidArgument, match="maxlen"):
+        kv.List(maxlen=-1)
+
+
+def test_a_loop_sees_what_is_appended_meanwhile() -> None:
+    pending = kv.List([3])
+    assert [pending.append(x - 1) or x if x else x for x in pending] == [3, 2, 1, 0]
+
+
+def test_threads_lose_no_item() -> None:
+    ours = kv.List[int]()
+    threads = [threading.Thread(target=lambda add=x: [*map(add, range(3000))]) for x in (ours.append, ours.appendleft)]
+    for method in ("start", "join"):
+        for thread in threads:
+            getattr(thread, method)()
+    assert ours == [*reversed(range(3000)), *range(3000)]
+
+
+@pytest.mark.parametrize("allow_pickle", [True, False])
+def test_a_result_is_a_plain_list_also_for_a_repeated_call(allow_pickle: bool) -> None:
+    for _ in range(2):
+        result = call("a", release(allow_pickle=allow_pickle).run, lambda x: x.items.append(1) or {"all": x.items})
+        assert (result, type(result["all"])) == ({"all": [1]}, list)
+    assert kv.read_durable(kv.connect(allow_pickle=False), "it")["items"] == [1]
+
+
+def test_a_list_of_the_class_is_rejected() -> None:
+    with pytest.raises(kv.errors.ConfigError, match="create it in __init__"):
+        kv.durable(type("Chat", (), {"history": kv.List()}))
+
+
+class TestCost:
+    def test_changes_at_the_ends_write_and_unpickle_only_their_items(self, store: kv.Client) -> None:
+        filled().run(lambda self: self.items.reverse())
+        actor, before = release(), dict(store.scan_iter(".durable/data/"))
+        actor.run(lambda x: (x.items.append({}), x.items.__delitem__(slice(2)), x.items.insert(0, {}), x.items.pop(1)))
+        after = dict(store.scan_iter(".durable/data/"))
+        assert sum(before.get(key) != after.get(key) for key in before | after if "/t/" in key) == 5
+        assert unpickled_count(actor) == 3  # the new items, and the order
+
+    @pytest.mark.parametrize("more", [None, np.zeros(1)])
+    def test_reading_all_items_compares_only_the_changed_one_in_full(self, more: Any, monkeypatch: Any) -> None:
+        actor, compared, encode = filled(), [], StateCodec.encode_pieces
+        actor.run(lambda self: [*self.items][0].update(more=copy.copy(more)))  # noqa: RUF015 - all items are read
+        monkeypatch.setattr(StateCodec, "encode_pieces", lambda *x, **y: compared.append(repr(x[1])) or encode(*x, **y))
+        actor.run(lambda self: [each["parts"].append(1) for each in self.items if each["number"] == 7] and None)
+        assert [each for each in compared if "parts" in each] == [repr(saved()[7])] == ["{'number': 7, 'parts': [1]}"]
+
+    def test_the_quick_comparison_sees_every_change(self) -> None:
+        actor = filled()
+        for value in (1, 1, 1.0, True, 1, 0.0, 0.0, -0.0, [1], [1], (1,), "a", "a", b"a", bytearray(b"a")):
+            actor.run(lambda self, value=value: [*self.items][3].update(number=copy.copy(value)))
+            assert repr(saved()[3]["number"]) == repr(value)
+
+    def test_a_sampled_buffer_whose_steps_share_arrays_is_not_watched(self, caplog: pytest.LogCaptureFixture) -> None:
+        def add(self: Any) -> None:
+            self.items.append((self.other, new := self.other + 1))
+            self.other = new
+            self.items[len(self.items) // 2]
+
+        actor = release(partial(kv.List, maxlen=8))
+        actor.run(lambda self: setattr(self, "other", np.zeros(2)))
+        for _ in range(20):
+            actor.run(add)
+        assert watched_count(actor) == 2  # the alias, and the previous one
+        assert ["separate copies" in each for each in warnings(caplog)] == [True]
+        actor = release()
+        assert unpickled_count(actor) == 1
+        assert actor.run(lambda self: self.items[-1][1] is self.other)
+
+    def test_common_options_get_a_warning_and_are_not_watched(self, caplog: pytest.LogCaptureFixture) -> None:
+        actor, options = release(), {"tools": []}
+        for _ in range(items.SHARERS_MAX + 1):
+            actor.run(lambda self: self.items.append({"options": options}))
+        assert watched_count(actor) == 0
+        assert ["an item of the list in Chat.items" in each for each in warnings(caplog)] == [True]
+
+    def test_many_held_items_get_a_warning(self, caplog: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(entries, "SHARED_ENTRIES_WARNING", 20)
+        (actor := filled()).run(lambda self: setattr(self, "cache", self.items[:]))
+        actor.run(id)
+        assert "many entries of the container in Chat.items (20)" in caplog.text
+        actor.run(lambda self: setattr(self, "cache", copy.deepcopy(self.cache)))
+        assert watched_count(actor) == 0
+
+
+class Message:
+    def __init__(self, parts: Any) -> None:
+        self.parts = parts
+
+
+SHAPES: dict[str, tuple[Callable[[], Any], Callable[[Any], Any], Callable[[Any], Any]]] = {
+    "the item": (list, lambda item: item, lambda held: held),
+    "a part": (lambda: {"parts": []}, lambda item: item["parts"], lambda held: held),
+    "a tuple in it": (lambda: {"pair": ([], 1)}, lambda item: item["pair"], lambda held: held[0]),
+    "an object's part": (lambda: Message([]), lambda item: item.parts, lambda held: held),
+    "its __dict__": (lambda: Message([]), vars, lambda held: held["parts"]),
+    "a weak reference": (lambda: Message([]), weakref.ref, lambda held: held().parts),
+}
+"""Makes an item; returns what a holder keeps of the item; returns the list in what is kept."""
+
+
+class TestLiveItems:
+    @pytest.mark.parametrize("shape", SHAPES)
+    def test_a_change_by_any_holder_is_saved(self, shape: str) -> None:
+        make, keep, inner = SHAPES[shape]
+        actor = release(lambda: kv.List(make() for _ in range(20)))
+        held = []
+        actor.run(lambda self: held.append([*map(keep, self.items)][3]))
+        actor.run(lambda self: len([*self.items]))
+        inner(held[0]).append("late")
+        actor.run(id)
+        items = saved()
+        assert (inner(keep(items[3])), watched_count(actor)) == (["late"], 1)
+        held.clear()
+        actor.run(id)
+        assert watched_count(actor) == 0
+
+    @on_a_loop
+    async def test_a_task_fills_in_a_message_after_its_call(self) -> None:
+        go = asyncio.Event()
+
+        async def fill(parts: list[str]) -> None:
+            await go.wait()
+            parts.append("late")
+
+        @kv.durable(transient=("task",))
+        class Chat:
+            def __init__(self) -> None:
+                self.items = kv.List(messages())
+
+            async def ask(self) -> None:
+                self.task = asyncio.create_task(fill(self.items[0]["parts"]))
+
+            async def count(self) -> int:
+                return len([*self.items])
+
+        await (actor := Chat()).ask()
+        await actor.count()
+        go.set()
+        await settle()
+        await actor.count()
+        assert (await asyncio.to_thread(saved))[0]["parts"] == ["late"]
+
+    @pytest.mark.parametrize("shape", ["the item", "a part", "an object's part"])
+    def test_an_attribute_shares_across_a_restart(self, shape: str, caplog: pytest.LogCaptureFixture) -> None:
+        make, keep, _ = SHAPES[shape]
+        start = partial(release, lambda: kv.List(make() for _ in range(20)))
+        start().run(lambda self: setattr(self, "other", [*map(keep, self.items)][3]))
+        actor = start()
+        assert unpickled_count(actor) == 1
+        actor.run(lambda self: self.other.append(1))
+        actor.run(lambda self: setattr(self, "other", None))
+        actor = start()
+        assert unpickled_count(actor) == 0
+        assert (actor.run(lambda self: keep(self.items[3])), warnings(caplog)) == ([1], [])
+
+    def test_an_attribute_shares_memory_with_a_row(self) -> None:
+        def fill(self: Any) -> None:
+            self.items.extend({"row": row} for row in np.zeros((20, 2)))
+
+        (actor := release()).run(fill)
+        actor.run(lambda self: setattr(self, "other", [each["row"] for each in self.items][3][:1]))
+        release().run(lambda self: self.other.fill(7))
+        assert saved()[3]["row"].tolist() == [7, 0]
+
+    @pytest.mark.parametrize("way", ["a holder", "one item", "a popped item"])
+    def test_a_change_of_a_shared_part_is_saved_in_each_item(self, way: str) -> None:
+        actor, held = release(), [list[int]()]
+        actor.run(lambda self: self.items.extend({"parts": held[0]} for _ in range(3)))
+        if way != "a holder":
+            held.clear()
+        actor.run(id)
+        if way == "a popped item":
+            actor.run(lambda self: held.append(self.items.pop()["parts"]))
+        actor.run(lambda self: (held[0] if held else self.items[0]["parts"]).append(1))
+        assert saved()[:2] == [{"parts": [1]}] * 2
+
+    @pytest.mark.parametrize(
+        "share",
+        [
+            lambda self: self.items.append(self.items[0]),
+            lambda self: self.items.append({"parent": self.items[0]}),
+            lambda self: [*self.items][0].update(parts=self.items[1]["parts"]),  # noqa: RUF015 - all items are read
+            lambda self: setattr(self, "other", kv.Table({"a": self.items[0]})),
+            lambda self: setattr(self, "other", self.items.copy()),
+        ],
+    )
+    def test_items_that_share_get_one_warning(self, share: Any, caplog: pytest.LogCaptureFixture) -> None:
+        actor = filled()
+        for _ in range(2):
+            actor.run(share)
+        assert ["separate copies" in each for each in warnings(caplog)] == [True]
+        assert unpickled_count(release()) == 0
+
+    def test_two_entries_of_a_table_still_may_not_be_one_item(self) -> None:
+        with pytest.raises(kv.errors.TypeMismatch, match="holds the same object"):
+            filled().run(lambda self: setattr(self, "other", kv.Table(dict.fromkeys("ab", self.items[0]))))
+
+    def test_the_error_for_an_item_names_its_attribute(self) -> None:
+        with pytest.raises(kv.errors.TypeMismatch, match=r"an item of the list in Chat\.items"):
+            filled().run(lambda self: self.items.appendleft(x for x in ()))
+
+
+class TestConversion:
+    @pytest.mark.parametrize("plain", [list, partial(deque, maxlen=30)])
+    def test_a_saved_list_or_deque_keeps_its_items_and_aliases(self, plain: Any) -> None:
+        release(plain).run(lambda x: (x.items.extend(messages()), setattr(x, "other", x.items[-1]["parts"])))
+        release(partial(kv.List, maxlen=25))
+        actor = release(partial(kv.List, maxlen=25))
+        assert actor.run(lambda x: (x.items.maxlen, x.other is x.items[-1]["parts"], x.items)) == (25, True, messages())
+
+    def test_a_smaller_maxlen_drops_nothing(self, caplog: pytest.LogCaptureFixture, rig: DurableRig) -> None:
+        release(messages)
+        actor = release(partial(kv.List, maxlen=5))
+        assert (saved(), "maxlen of Chat.items is 20" in caplog.text) == (messages(), True)
+        actor.run(lambda self: setattr(self, "items", kv.List(self.items, 5)))
+        rig.actor += 1
+        assert release(partial(kv.List, maxlen=2)).run(lambda self: self.items) == messages()[-5:]
+        assert "ignores the new values that __init__ gave to items" in caplog.text
+
+    def test_not_while_something_else_refers_to_the_list(self, rig: DurableRig) -> None:
+        release(list).run(lambda self: setattr(self, "other", [self.items]))
+        rig.actor += 1
+        with pytest.raises(MigrationFailed, match=r"the list items cannot become a kv\.List .* in other refers"):
+            release().run(id)
+
+
+@pytest.mark.parametrize(("container", "plain"), [(kv.List, list), (kv.List, deque), (kv.Table, dict)])
+class TestSlowDowns:
+    def test_one_inside_an_entry(self, container: Any, plain: Any, caplog: pytest.LogCaptureFixture) -> None:
+        (actor := release(kv.Table)).run(lambda self: setattr(self, "other", {"a": container()}))
+        actor.run(lambda self: self.items.update(a=plain()))
+        assert not warnings(caplog)
+        actor.run(lambda self: self.items.update(a={"inner": container()}))
+        assert ["Chat.items holds a further kv.Table or kv.List" in each for each in warnings(caplog)] == [True]
+        assert release(kv.Table).run(lambda self: type(self.items["a"]["inner"])) is container
+
+    def test_a_saved_plain_one_inside_an_object(self, container: Any, plain: Any, caplog: Any) -> None:
+        def migrate(state: dict[str, Any], _: int) -> dict[str, Any]:
+            state["items"].steps = container(state["items"].steps)
+            return state
+
+        release(lambda: SimpleNamespace(steps=plain()))
+        release(lambda: SimpleNamespace(steps=container()))
+        assert ["Chat.items.steps is a plain" in x and "migrate=" in x for x in warnings(caplog)] == [True]
+        actor = release(lambda: SimpleNamespace(steps=container()), version=2, migrate=migrate)
+        assert actor.run(lambda self: type(self.items.steps)) is container
+
+    @pytest.mark.parametrize("is_nested", [False, True])
+    def test_a_plain_one_assigned_over_it(self, container: Any, plain: Any, is_nested: bool, caplog: Any) -> None:
+        start = partial(release, lambda: SimpleNamespace(items=container()) if is_nested else container())
+        start().run(lambda self: setattr(self.items if is_nested else self, "items", container()))
+        assert not warnings(caplog)
+        start().run(lambda self: setattr(self.items if is_nested else self, "items", plain()))
+        assert [
+            f"items is a plain container in the place of a kv.{container.__name__}" in x for x in warnings(caplog)
+        ] == [1]
