@@ -5,12 +5,12 @@ no process of the actor can commit (layout.py). A copy reads the source at one m
 
 1. Write the target's *guard* key, and remove what an earlier copy has left.
 2. Write the source's keys under two new generations, in steps. The target's actor keeps running on the old ones.
-3. In one commit, the *switch*, write a manifest that names the new generations, mark the head, and replace the messages
-   that the target has sent to itself by the source's. The copy has now taken effect, and a running actor loads it,
-   because the actor's next comparison of the head fails.
+3. Mark the head, and wait for the actor's lease (commit/outside.py). In one commit, the *switch*, write a manifest that
+   names the new generations, release the head, and replace the messages that the target has sent to itself by the
+   source's. The copy has now taken effect, and a running actor loads it, because its next comparison of the head fails.
 4. Remove the old generations, and the guard.
 
-Every commit compares the guard and writes it again, and the commits of steps 1, 3 and 4 compare the manifest too.
+Every commit after the first compares the guard and the manifest, and from the mark on also the head.
 A start or a deletion that removes keys of the target removes the guard too. docs/internals/design/durable-actors.md has
 the safety argument.
 """
@@ -18,35 +18,37 @@ the safety argument.
 from __future__ import annotations
 
 import contextlib
-import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
 from raft_actors.errors import NotFound, OperationError
 from raft_actors.kv.client import Client
-from raft_actors.kv.durable_actors.commit.owner import add_changes
-from raft_actors.kv.durable_actors.commit.rounds import Expiring
+from raft_actors.kv.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
+from raft_actors.kv.durable_actors.commit.rounds import Expiring, add_changes
 from raft_actors.kv.durable_actors.commit.staging import in_steps
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.hosts import ray_host
 from raft_actors.kv.durable_actors.inspection import checked_key, read_manifest, read_state
 from raft_actors.kv.durable_actors.layout import (
-    FROM_OUTSIDE,
     KEYS_AT_ONCE,
     LARGE_CALLS,
+    RELEASED,
     RESULTS,
     UNNAMED,
     ActorHead,
     ActorKeys,
     ActorManifest,
     Changes,
+    head_from_outside,
+    is_marked,
     new_generation,
 )
-from raft_actors.kv.errors import Conflict, HistoryGone, InvalidArgument, SizeLimitExceeded, StoreFull, VersionMismatch
-from raft_actors.kv.protocol.conditions import MISSING, version_of
+from raft_actors.kv.errors import Conflict, HistoryGone, InvalidArgument, SizeLimitExceeded, StoreFull
+from raft_actors.kv.protocol.conditions import MISSING
 
-ATTEMPTS: Final = 3
+ATTEMPTS: Final = 5
+"""An actor that is still loading the previous copy can interrupt two attempts."""
 SWITCH_ATTEMPTS: Final = 10
 """How often the switch is tried while the target's messages keep changing."""
 _FINAL_REJECTIONS: Final = (StoreFull, NotFound, DurableActorError, SizeLimitExceeded, InvalidArgument)
@@ -84,7 +86,7 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
         raise InvalidArgument(f"the state {source!r:.80} cannot replace itself: give another target, or another store")
     manifest, stored, messages = _read_source(origin, source)
     for _ in range(ATTEMPTS):
-        with contextlib.suppress(Conflict, VersionMismatch):
+        with contextlib.suppress(*INTERFERENCE):
             copy = _Copy(store, target, manifest)
             copy.begin()  # a store's clock advances only with its writes, so this write precedes the expiries
             try:
@@ -136,9 +138,11 @@ def _with_expiries(store: Client, source: str, manifest: ActorManifest, stored: 
     Raises `NotFound` if the whole source has gone meanwhile, because the copy would lack the removed keys."""
     keys, records = ActorKeys(source), f"{manifest.records_generation}/"
     left_ms = _expiries_ms(store, keys.data + records, [keys.data + x for x in stored if x.startswith(records)])
-    # The deletion of an unnamed actor's state begins with the head, and any other deletion with the manifest.
-    has_lost_head = source.startswith(UNNAMED) and store.get(keys.head, None, consistency="linearizable") is None
-    present = None if has_lost_head else read_manifest(store, keys)
+    # The clean-up of an unnamed actor's state begins with the head, and any other deletion with the manifest.
+    is_cleaned_up = source.startswith(UNNAMED) and (
+        (head := store.get_versioned(keys.head, consistency="linearizable")) is None or is_marked(head)
+    )
+    present = None if is_cleaned_up else read_manifest(store, keys)
     if present is None or present.records_generation != manifest.records_generation:
         raise NotFound(
             f"the state {source!r:.80} is being deleted or replaced, so nothing was copied: copy from a backup"
@@ -165,34 +169,32 @@ def _expiries_ms(store: Client, prefix: str, keys: list[str]) -> dict[str, int]:
     return left_ms
 
 
-class _Copy:
-    """One attempt to write a copy. Raises `Conflict` or `VersionMismatch` if something has interfered."""
+class _Copy(OutsideWriter):
+    """One attempt to write a copy."""
 
     def __init__(self, store: Client, key: str, source: ActorManifest) -> None:
         """Checks that the target may be replaced, and changes nothing."""
-        self._store, self._key, self._keys, self._source = store, key, ActorKeys(key), source
-        _require_only_own(key, store.scan(self._keys.others_mail, limit=1, consistency="linearizable"))
-        # The manifest comes first. Each start rewrites it, so while it is unchanged, the head names the same instance.
-        manifest = store.get_versioned(self._keys.manifest, consistency="linearizable")
-        head = store.get_versioned(self._keys.head, consistency="linearizable")
-        self._stored = None if manifest is None else ActorManifest.decode(manifest.value)
+        _require_only_own(key, store.scan(ActorKeys(key).others_mail, limit=1, consistency="linearizable"))
+        super().__init__(store, key)
+        self._key, self._source = key, source
+        self._stored = stored = None if self.manifest is None else ActorManifest.decode(self.manifest.value)
         """The manifest that the target has now."""
-        self._head = None if head is None else ActorHead.decode(head)
-        self._versions = {self._keys.manifest: 0 if manifest is None else manifest.version}
-        """The versions that the next commit requires, by key."""
-        if self._stored is None:  # the first start of a state writes only the head
-            self._versions[self._keys.head] = 0 if head is None else head.version
-        elif source.version < self._stored.version and self._head and ray_host.is_running(self._head.actor):
+        holder = None if self.head is None else ActorHead.decode(self.head)
+        if stored and source.version < stored.version and holder and ray_host.is_running(holder.actor):
             raise DurableActorError(
                 f"the copy has version {source.version}, and the running actor of {key!r} would migrate it to version "
-                f"{self._stored.version} again, so nothing was replaced: ray.kill that actor, copy again, and create "
+                f"{stored.version} again, so nothing was replaced: ray.kill that actor, copy again, and create "
                 "the actor from the older class",
                 outcome="not_done",
             )
 
     def begin(self) -> None:
-        """Step 1. A first start may be writing generations that no manifest names yet, so the mark stops that start."""
-        self._commit(self._marked_head() if self._stored is None else {})
+        """Step 1. A first start may be writing generations that no manifest names yet, so a write of the head stops
+        that start."""
+        guard = self.keys.guard
+        self.versions[guard] = self.commit({guard: True} | (self._released_head() if self._stored is None else {}))[
+            guard
+        ]
         self._remove_unused()
 
     def complete(self, stored: Changes, messages: Changes) -> None:
@@ -200,67 +202,51 @@ class _Copy:
         source, fields, records = self._source, new_generation(), new_generation()
         prefixes = {source.fields_generation: fields, source.records_generation: records}
         parts = ((*name.partition("/"), value) for name, value in stored.items())
-        values = ((self._keys.prefix(prefixes[old]) + path, x) for old, _, path, x in parts if old in prefixes)
+        values = ((self.keys.prefix(prefixes[old]) + path, x) for old, _, path, x in parts if old in prefixes)
         new = replace(source, fields_generation=fields, records_generation=records, replaced=())
         if (old := self._stored) is not None:
             new = replace(new, replaced=old.replaced, cluster=old.cluster, job=old.job)
         for step in in_steps(values):
-            self._add(step)
+            self.commit(step)
+        if self._timing.wait_s:
+            self.mark()
         self._switch(new, messages)
         self._stored = new
 
     def clean_up(self) -> None:
         """Step 4. After a failure of step 2 or 3, it removes the unfinished copy instead."""
         with contextlib.suppress(OperationError):  # the target's next start, copy or deletion removes the rest
+            if self.mark_change:
+                self.commit(self._released_head())
             self._remove_unused()
-            self._commit({self._keys.guard: MISSING})
+            self.commit({self.keys.guard: MISSING})
 
     def _switch(self, manifest: ActorManifest, messages: Changes) -> None:
-        """Step 3. The target's actor may be setting timers, so the commit requires that its messages are unchanged."""
-        keys = self._keys
-        changes = {keys.guard: True, keys.manifest: manifest.encode(), keys.head: MISSING} | self._marked_head()
+        """Step 3. Messages may arrive for the target, so the commit requires that they are unchanged."""
+        keys = self.keys
+        changes = {keys.manifest: manifest.encode(), keys.head: MISSING} | self._released_head()
         changes |= {keys.own_mail + path: value for path, value in messages.items()}
         for attempts_left in reversed(range(SWITCH_ATTEMPTS)):
             try:
-                with self._store.transaction() as transaction:
+                with self.transaction() as transaction:
                     _require_only_own(self._key, present := transaction.scan(keys.mail))
-                    removals = {name: MISSING for name in present if name not in changes}
-                    add_changes(transaction, changes | removals, if_versions=self._versions)
+                    add_changes(transaction, changes | {name: MISSING for name in present if name not in changes})
                 break
             except Conflict:
                 if not attempts_left:
                     raise
-        self._note_versions(transaction.versions)
+        self.mark_change = {}
 
-    def _marked_head(self) -> Changes:
+    def _released_head(self) -> Changes:
         """The head still names the actor's instance, which has not lost. But the value is one that no instance writes,
         so an instance that looks for the outcome of its own commit cannot take this write for that commit."""
-        if self._head is None:
-            return {}
-        return {self._keys.head: f"{self._head._replace(committed_s=int(time.time())).encode()} {FROM_OUTSIDE}"}
+        return {} if self.head is None else {self.keys.head: head_from_outside(self.head, RELEASED)}
 
     def _remove_unused(self) -> None:
         """Removes the generations that the manifest does not name."""
-        keys, manifest = self._keys, self._stored
+        keys, manifest = self.keys, self._stored
         used = () if manifest is None else (manifest.fields_generation, manifest.records_generation)
         kept = (keys.guard, keys.notes, *map(keys.prefix, used))
         every = self._store.scan_iter(keys.data, limit=KEYS_AT_ONCE)
         for step in in_steps((key, MISSING) for key, _ in every if not key.startswith(kept)):
-            self._commit(step)
-
-    def _add(self, step: Changes) -> None:
-        """Writes keys of the new generations, through a transaction because each result has its own expiry."""
-        guard = self._keys.guard
-        with self._store.transaction() as transaction:
-            transaction.put(guard, True, if_version=self._versions[guard])
-            add_changes(transaction, step)
-        self._versions[guard] = transaction.versions[guard]
-
-    def _commit(self, changes: Changes) -> None:
-        conditions = [version_of(key) == version for key, version in self._versions.items()]
-        if not (committed := self._store.commit(compare=conditions, then={self._keys.guard: True, **changes})).held:
-            raise Conflict("the target has changed during the copy: copy again")
-        self._note_versions(committed.versions)
-
-    def _note_versions(self, written: Mapping[str, int]) -> None:
-        self._versions |= {key: x for key, x in written.items() if key in (*self._versions, self._keys.guard)}
+            self.commit(step)

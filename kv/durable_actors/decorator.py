@@ -73,7 +73,7 @@ def durable(
     timeout_s: float | None = 30.0,
     allow_pickle: bool = True,
     types: Sequence[TypeRule] = (),
-    consistency: ActorConsistency = "linearizable",
+    consistency: ActorConsistency = "lease",
     write_behind_s: float | None = None,
     keep_calls: int = 10_000,
     keep_large_calls: int = 100_000,
@@ -117,9 +117,10 @@ def durable(
             hold only built-in data and tables, and loading it imports and runs no code.
         types: A `TypeRule` for each class in the state that has moved, or whose own pickle loses something. The rules
             apply to the actor's whole process, as with `register_types`.
-        consistency: How a call that changes nothing confirms that no later actor has taken the state. "linearizable"
-            takes a round of the store's members. "lease" asks only the leader, and is as correct while the clocks of
-            the members run at nearly the same rate; see `kv.connect`. Calls that change something are not affected.
+        consistency: How a call that changes nothing confirms that no later actor has taken the state. With "lease" the
+            actor answers alone for 0.1 s after it has last asked the store, which is correct unless a machine's clock
+            is a third slow. "linearizable" asks the store for each call, and trusts no clock, as entities always do.
+            Calls that change something never depend on a clock.
         write_behind_s: If given, a call answers at once, and is committed about this many seconds later. **A crash then
             loses the latest answered calls**, while Ray retries the later ones. A caller that must be sure uses
             `committed`. Calls that use `once`, `enqueue` or `send` still wait for their commit.

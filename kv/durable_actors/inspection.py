@@ -2,12 +2,14 @@
 
 Both work on the store's keys (layout.py), and need neither the actor nor its class. The *manifest* is the key that
 names the prefix, or *generation*, under which the attributes are stored. A read fetches all keys of that prefix at one
-moment, and starts over if the manifest has changed meanwhile. A deletion first removes the manifest and the *head*, the
-key without which no running actor can commit, and then the data and the messages.
+moment, and starts over if the manifest has changed meanwhile. A deletion waits for the lease of a running actor
+(commit/outside.py). It then removes the manifest and the *head*, the key without which no running actor can commit, and
+last the data and the messages.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import time
 from itertools import chain, islice
@@ -16,16 +18,20 @@ from typing import Any, Final, NamedTuple
 from raft_actors.errors import NotFound
 from raft_actors.kv import discovery
 from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.commit.lease import timing_of
+from raft_actors.kv.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, apply_changes, in_steps
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorHead, ActorKeys, ActorManifest, StoredMessage
 from raft_actors.kv.durable_actors.lists import inner_table
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
 from raft_actors.kv.durable_actors.state.unpickling import readable_attributes
-from raft_actors.kv.errors import InvalidArgument
+from raft_actors.kv.errors import Conflict, InvalidArgument
 from raft_actors.kv.protocol.conditions import MISSING, version_of
 
 LOG: Final = logging.getLogger("raft_actors.kv")
+
+DELETION_ATTEMPTS: Final = 10
 
 
 def read_durable(store: Client, key: str) -> dict[str, Any]:
@@ -107,7 +113,7 @@ def delete_durable(store: Client, key: str) -> bool:
 
     If the actor is still running, it continues with the initial values of its attributes. Messages of other senders
     that wait for the actor are deleted too, and logged. If this call is interrupted, call it again to free the
-    remaining space.
+    remaining space. A deletion takes at least 0.15 s, in which the actor's lease ends.
 
     Args:
         store: A client of the store.
@@ -115,13 +121,16 @@ def delete_durable(store: Client, key: str) -> bool:
 
     Returns:
         Whether the store had a state with this key.
+
+    Raises:
+        Conflict: Starts of the actor, copies or other deletions have interrupted every attempt.
     """
     return delete_state(store, key)
 
 
 def delete_state(store: Client, key: str, *, unchanged_s: float = 0) -> bool:
-    """Does what `delete_durable` describes. With `unchanged_s`, a state that may have had a commit within so many
-    seconds is kept, and the result is False."""
+    """Does what `delete_durable` describes. `unchanged_s` is for entities: a state that may have had a commit within
+    so many seconds is kept, and the result is False."""
     keys, is_unchanged = ActorKeys(checked_key(key)), []
     if unchanged_s:
         head = store.get_versioned(keys.head, consistency="linearizable")
@@ -136,16 +145,34 @@ def delete_state(store: Client, key: str, *, unchanged_s: float = 0) -> bool:
         }
         names = iter(received)
         first = dict.fromkeys([keys.manifest, keys.head, *islice(names, KEYS_AT_ONCE)], MISSING)
-        if not (deletion := store.commit(compare=is_unchanged, then=first)).held:
+        if timing_of(store, key).wait_s:
+            removed = _commit_after_lease(reader, key, first)
+        elif (deletion := store.commit(compare=is_unchanged, then=first)).held:
+            removed = deletion.versions
+        else:
             return False
-        _log_lost(key, received, deletion.versions)
+        _log_lost(key, received, removed)
         is_unused = [version_of(keys.head) == 0, version_of(keys.manifest) == 0]
         own = (name for each in (keys.own_mail, keys.data) for name, _ in reader.scan_iter(each, limit=KEYS_AT_ONCE))
         for step in in_steps((name, MISSING) for name in chain(names, own)):
             if not (removal := store.commit(compare=is_unused, then=step | {keys.guard: MISSING})).held:
                 break  # an instance has started or a copy has taken effect, and removes the state's own keys itself
             _log_lost(key, received, removal.versions)
-    return bool(deletion.versions[keys.manifest])
+    return bool(removed[keys.manifest])
+
+
+def _commit_after_lease(store: Client, key: str, changes: dict[str, Any]) -> dict[str, int]:
+    """Marks the head, waits, and commits a deletion's first changes. Returns their versions."""
+    for _ in range(DELETION_ATTEMPTS):
+        with contextlib.suppress(*INTERFERENCE):
+            writer = OutsideWriter(store, key)
+            writer.mark()
+            return writer.commit(changes)
+    raise Conflict(
+        f"a start, a copy or another deletion has interrupted the deletion of {key!r:.80} {DELETION_ATTEMPTS} times, "
+        "so nothing was deleted: ray.kill the actor if it keeps restarting or runs a release 1.x, and delete again",
+        outcome="not_done",
+    )
 
 
 def _log_lost(key: str, received: dict[str, StoredMessage], removed: dict[str, int]) -> None:

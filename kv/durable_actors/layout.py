@@ -65,8 +65,10 @@ REPLACED_MAX: Final = 32
 """The number of replaced actors that a manifest lists."""
 _NO_ACTOR: Final = "-" * 32
 """Releases 1.x padded the manifest's list of replaced actors with this."""
-FROM_OUTSIDE: Final = "outside"
-"""The word that a copy adds to the head."""
+MARKED: Final = " h"
+"""Ends a head that a deletion or a copy holds (commit/outside.py)."""
+RELEASED: Final = " o"
+"""Ends a head that a copy has written, and does not hold."""
 SERIALS: Final = 2**32
 """The number of values that fit into 8 hex digits. The head's serial number and its time wrap around here."""
 RELEASE_TAG: Final = f"v{zlib.crc32(__version__.encode()) % 16**3:03x}"
@@ -190,6 +192,22 @@ class ActorHead(NamedTuple):
             return ActorHead(instance, actor, int(began, 16) or found.version, serial, committed_s)
         except (AttributeError, TypeError, ValueError):
             raise damaged("head") from None
+
+
+def head_from_outside(found: Versioned[Any], ending: str) -> str:
+    """Returns a value for the head that names the same instance as `found`, and that no instance writes.
+
+    `ending` is `MARKED` or `RELEASED`. `began` loses its leading zeros, so that even a full store accepts the value. A
+    damaged head has to be deleted too, and its new value names no instance."""
+    try:
+        instance, actor, began, serial, _ = ActorHead.decode(found)
+    except ValueUnreadable:
+        instance, actor, began, serial = "-", _NO_ACTOR, 1, 0
+    return f"{instance} {actor} {began:x} {int(time.time()) % SERIALS:08x}{serial:08x}{ending}"
+
+
+def is_marked(head: Versioned[Any] | None) -> bool:
+    return head is not None and isinstance(head.value, str) and head.value.endswith(MARKED)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -14,7 +14,8 @@ One commit is in flight at a time. A lone caller makes the commit in its own thr
 thread commits until the queue is empty, and before each commit waits briefly for further calls (`_gather`).
 
 Each commit checks the *head*, the key that names the one process which may write the state (owner.py). If no checkpoint
-of a commit writes anything, that check is the whole commit. A call's *ending* is its result or exception.
+of a commit writes anything, that check is the whole commit, and the process's lease stands in for the check (lease.py).
+A call's *ending* is its result or exception.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final
 
 from raft_actors.errors import OperationError, UnknownStore
@@ -107,6 +108,10 @@ class StateCheckpoint:
 
 ANSWER_NOW: Final = StateCheckpoint()
 """Stands for the checkpoint of a write-behind call, which does not wait for it."""
+
+
+def _are_reads(checkpoints: Iterable[StateCheckpoint]) -> bool:
+    return all(checkpoint.is_awaited_read for checkpoint in checkpoints)
 
 
 def _wake(checkpoints: Collection[StateCheckpoint]) -> None:
@@ -216,13 +221,14 @@ class Committer:
     def add(self, checkpoint: StateCheckpoint, *, is_stale: bool = False) -> None:
         """Puts the checkpoint into the queue, unless its outcome is known already.
 
-        `is_stale`: the call needs no check of the head, as with `kv.stale`. If neither this checkpoint nor a queued one
-        has anything to save, the checkpoint then counts as committed at once."""
+        `is_stale`: the call needs no check of the head, as with `kv.stale`. Neither does any call under the lease. If
+        neither this checkpoint nor a queued one has anything to save, the checkpoint then counts as committed at
+        once."""
         with self._lock:
             checkpoint.answered_s, self.answered_s = self.answered_s, None
             if self.is_closed:
                 checkpoint.is_committed = False
-            elif is_stale and all(each.is_awaited_read for each in (checkpoint, *self._queue)):
+            elif checkpoint.is_awaited_read and (is_stale or self.current.has_lease) and _are_reads(self._queue):
                 checkpoint.is_committed = True
             else:
                 self._queue.append(checkpoint)
@@ -364,7 +370,7 @@ class Committer:
             if any(checkpoint.writes for checkpoint in checkpoints):
                 update = self._write(checkpoints)
             else:
-                self.current.compare(is_for_a_call=True)
+                self.current.compare()
         except OUTAGES as outage:
             # Nothing was applied: `compare` only reads, and `write` waits out an outage once its commit may be sent.
             outage.outcome = "not_done"
@@ -377,6 +383,9 @@ class Committer:
             if update.endings:
                 self._is_store_full = update.is_for_full_store
             self._expected_callers = min(len(self._queue), CALLS_AT_ONCE)
+            if self.current.has_lease:  # the reads that have waited only for this commit need no check of their own
+                later = islice(self._queue, len(checkpoints), None)
+                checkpoints = [*checkpoints, *takewhile(lambda each: each.is_awaited_read, later)]
             for checkpoint in checkpoints:
                 self._queue.popleft().is_committed = True
                 for author in checkpoint.authors:
@@ -427,7 +436,7 @@ class Committer:
         """Fails every checkpoint in the queue, for a reason that none of them has caused."""
         with self._lock:
             checkpoints = list(self._queue)
-            only_reads = all(checkpoint.is_awaited_read for checkpoint in checkpoints)
+            only_reads = _are_reads(checkpoints)
             for checkpoint in checkpoints:
                 assert checkpoint.call is not None
                 for call in (checkpoint.call, *checkpoint.sharers):

@@ -26,6 +26,9 @@ be a deletion, a copy or a restore. Then A would take the head again (`take`).
 
 So a new instance replaces the running one, but a running instance never replaces a later one.
 
+Each request that finds the head unchanged gives the instance a short lease, and each take waits for the lease of the
+previous holder (lease.py).
+
 The calls block, and one thread at a time makes them: the one that loads, and afterwards the one that commits.
 """
 
@@ -45,7 +48,9 @@ from raft_actors.errors import (
     UnknownStore,
 )
 from raft_actors.kv import discovery
-from raft_actors.kv.durable_actors.commit.rounds import EncodedCommit, Expiring
+from raft_actors.kv.durable_actors.commit.lease import timing_of
+from raft_actors.kv.durable_actors.commit.outside import HeadReader
+from raft_actors.kv.durable_actors.commit.rounds import EncodedCommit, add_changes
 from raft_actors.kv.durable_actors.commit.shared_parts import SharedParts, StoreClients
 from raft_actors.kv.durable_actors.errors import ActorReplaced
 from raft_actors.kv.durable_actors.hosts.host import Host
@@ -53,13 +58,10 @@ from raft_actors.kv.durable_actors.layout import SERIALS, ActorHead, ActorKeys, 
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.errors import AnswerMalformed, VersionMismatch
-from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Encoded, Versioned
-from raft_actors.kv.protocol.requests import NOTHING
 from raft_actors.retry import Backoff
 
 if TYPE_CHECKING:
-    from raft_actors.kv.recipes import Transaction
     from raft_actors.kv.recipes.queue import AsyncQueue, Queue
 
 LOG: Final = logging.getLogger("raft_actors.kv")
@@ -105,17 +107,6 @@ Outgoing: TypeAlias = OutgoingItem | MailChange
 """What a commit writes outside the actor's own state. It is never staged: it joins the commit that takes effect."""
 
 
-def add_changes(transaction: Transaction, changes: Mapping[str, Any], if_versions: Mapping[str, int] = NOTHING) -> None:
-    """`if_versions`: the versions that some of the changed keys must have."""
-    for key, value in changes.items():
-        if value is MISSING:
-            transaction.delete(key, if_version=if_versions.get(key))
-        elif type(value) is Expiring:
-            transaction.put(key, value.value, ttl_s=value.ttl_s, if_version=if_versions.get(key))
-        else:
-            transaction.put(key, value, if_version=if_versions.get(key))
-
-
 class OutageWait:
     """Pauses between attempts that continue without a time limit, with a warning in the log once a minute."""
 
@@ -148,6 +139,13 @@ class CurrentInstance:
         self.store: Final = self._clients.store
         """The client for all reads and writes. It leaves pickles unopened: only the call that takes a value opens
         it."""
+        self.head_reader: Final = HeadReader(self.store, key)
+        self._timing = timing_of(self.store, key)
+        self._lease_s = self._timing.lease_s if settings.consistency == "lease" else 0
+        self._lease_end_s = 0.0
+        """When this instance's lease ends, by the clock of `_timing`."""
+        self._earlier_leases_end_s = 0.0
+        """When no earlier holder of the head can have a lease any more."""
         self.instance_id: Final = new_instance_id()
         self.committed_s = 0
         """The time of the last commit, in seconds since 1970. The next write of the head stores it."""
@@ -176,6 +174,12 @@ class CurrentInstance:
         """Whether this instance has ever taken the head."""
         return bool(self._last_sent.began)
 
+    @property
+    def has_lease(self) -> bool:
+        """Whether nobody else can have changed the state since this instance last found the head unchanged. Any thread
+        may ask."""
+        return self._timing.now_s() < self._lease_end_s
+
     def encode_item(self, item: Any) -> Encoded:
         """Encodes an item for a queue. Any thread may call this."""
         return self._clients.encoder.encode(item)
@@ -189,9 +193,9 @@ class CurrentInstance:
 
     # -- taking the head ----------------------------------------------------------------------------------------------
 
-    def require_latest(self) -> int | None:
-        """Checks, before a load, that the head names no later instance. Otherwise ends this instance, and raises
-        `ActorReplaced`.
+    def require_latest(self, found: Versioned[Any] | None) -> int | None:
+        """Checks, before a load, that the head, as just `found`, names no later instance. Otherwise ends this instance,
+        and raises `ActorReplaced`.
 
         Returns the `head_version` to pass to `take`. That is None if this instance has never held the head. Otherwise
         it is the head's present version, or 0 if the head is missing."""
@@ -199,7 +203,6 @@ class CurrentInstance:
         if not own_began and self._replaced_message is None:
             return None  # a new instance counts as the latest, whatever the head says
         if self._replaced_message is None:
-            found = self.store.get_versioned(self.keys.head)
             head = None if found is None else ActorHead.decode(found)
             if head is None or head.instance == self._last_sent.instance or head.began < own_began:
                 # The head is missing, or names this instance or an earlier one. So this instance may take the head.
@@ -289,8 +292,14 @@ class CurrentInstance:
                 version_after_head = (head_version or 0) + 1
                 self.note_attempt(_version(manifest) or version_after_head)
             raise
+        if manifest is not None or head_version:  # otherwise there was no head, and its remover has waited
+            self._earlier_leases_end_s = self._timing.now_s() + self._timing.wait_s
         # The first successful take sets `began`, and later ones keep it.
         self._last_sent = self._last_sent._replace(began=self._last_sent.began or self._last_applied.version)
+
+    def outwait_earlier_leases(self) -> None:
+        """Returns when no earlier holder of the head can answer a read alone. No change may be seen before that."""
+        self._timing.sleep_until(self._earlier_leases_end_s)
 
     def _next_head(self) -> str:
         """Returns the head's value for the next write. Its new serial number tells that write from all others."""
@@ -309,6 +318,7 @@ class CurrentInstance:
     ) -> None:
         """Commits if the keys have these `versions`. `may_share`: whether the commit may join a round (rounds.py)."""
         commit = EncodedCommit.of(self.store, versions, {self.keys.head: head, **changes})
+        began_s = self._timing.now_s()
         if may_share and not may_overdraw:
             committed = self._clients.rounds.commit(commit)
         else:
@@ -316,25 +326,24 @@ class CurrentInstance:
         if not committed.held:
             raise HeadChanged
         self._last_applied = Versioned(head, committed.versions[self.keys.head])
+        self._lease_end_s = began_s + self._lease_s
 
     # -- holding the head ---------------------------------------------------------------------------------------------
 
-    def compare(self, *, is_for_a_call: bool = False) -> None:
+    def compare(self) -> None:
         """Reads the head, and raises `HeadChanged` unless it is this instance's last write. Raises the errors of a
-        read.
-
-        `is_for_a_call`: the check is for a call that has changed nothing, and may use the class's `consistency`, such
-        as a lease read. Any other check is linearizable, so what is loaded or written never depends on clocks."""
-        consistency = self._settings.consistency if is_for_a_call else "linearizable"
+        read."""
         outage = None
         while True:
+            began_s = self._timing.now_s()
             try:
-                found = self.store.get_versioned(self.keys.head, consistency=consistency)
+                found = self.store.get_versioned(self.keys.head, consistency="linearizable")
                 break
             except OperationError as failure:
                 outage = self._pause_or_raise(failure, outage)
         if found != self._last_applied:
             raise HeadChanged
+        self._lease_end_s = began_s + self._lease_s
 
     def _pause_or_raise(self, failure: OperationError, outage: OutageWait | None) -> OutageWait:
         """Pauses before another attempt if answered calls depend on it. Otherwise raises the failure."""
@@ -352,6 +361,7 @@ class CurrentInstance:
 
         Once the commit may have been sent, this method waits through any outage to learn the outcome. Raises
         `HeadChanged`, or an `OperationError` after which the commit is known not to be applied."""
+        self.outwait_earlier_leases()
         items = [each for each in outgoing if isinstance(each, OutgoingItem)]
         changes, outage = {**changes, **_mail_by_key(outgoing)}, None
         while True:
@@ -379,6 +389,7 @@ class CurrentInstance:
         self, head: str, changes: Mapping[str, Any], items: Sequence[OutgoingItem], *, may_overdraw: bool
     ) -> None:
         """Commits through a transaction, because `store.commit` takes no queue items."""
+        began_s = self._timing.now_s()
         try:
             with self.store.transaction() as transaction:
                 transaction._may_overdraw = may_overdraw
@@ -390,6 +401,7 @@ class CurrentInstance:
         except VersionMismatch:
             raise HeadChanged from None
         self._last_applied = Versioned(head, transaction.versions[self.keys.head])
+        self._lease_end_s = began_s + self._lease_s
 
     def _settle_unknown_commit(self, sent: str) -> bool:
         """Returns whether a commit that got no answer was applied. `sent`: the head's value in that commit.

@@ -21,7 +21,7 @@ import threading
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raft_actors.client.operation_rows import LAST_OP_ID
 from raft_actors.errors import OperationError, RaftActorsError, ServiceUnavailable
@@ -33,6 +33,9 @@ from raft_actors.kv.protocol.encoded import Encoded
 from raft_actors.kv.protocol.requests import key_ttl_ms
 from raft_actors.kv.protocol.results import Committed
 
+if TYPE_CHECKING:
+    from raft_actors.kv.recipes import Transaction
+
 SHARED_BYTES_MAX: Final = 64 * 1024
 """A larger commit is sent alone."""
 ROUND_BYTES_MAX: Final = 1024 * 1024
@@ -43,6 +46,17 @@ class Expiring(NamedTuple):
 
     value: Any
     ttl_s: float
+
+
+def add_changes(transaction: Transaction, changes: Mapping[str, Any]) -> None:
+    """`changes` may hold `MISSING` and `Expiring`."""
+    for key, value in changes.items():
+        if value is MISSING:
+            transaction.delete(key)
+        elif type(value) is Expiring:
+            transaction.put(key, value.value, ttl_s=value.ttl_s)
+        else:
+            transaction.put(key, value)
 
 
 @dataclass(slots=True)

@@ -18,12 +18,15 @@ from typing import Final
 
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.commit.outside import OutsideWriter
 from raft_actors.kv.durable_actors.hosts.host import Host
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, UNNAMED, ActorKeys, ActorManifest
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, UNNAMED, ActorManifest
 from raft_actors.kv.protocol.conditions import MISSING
 
 ASKED_MAX: Final = 32
 """The most actors about which one round of `delete_abandoned` asks Ray."""
+_to_delete_at_exit: Final[dict[str, Client]] = {}
+"""The stores of the unnamed objects outside Ray, by key."""
 
 
 def in_background(job: Callable[[], None]) -> None:
@@ -38,39 +41,61 @@ def delete_abandoned(store: Client, host: Host) -> None:
     prefix, has_deleted = MANIFESTS + UNNAMED, True
     with contextlib.suppress(RaftActorsError):  # the next unnamed actor tries again
         while has_deleted:
-            has_deleted = False
             after = store.scan_iter(prefix, start_after=prefix + host.actor_id, limit=ASKED_MAX)
             every = chain(after, store.scan_iter(prefix, limit=ASKED_MAX))  # wraps around to the first ids
             # The key of an unnamed object outside Ray has the same prefix, but is no actor id.
             of_actors = (each for each in every if re.fullmatch("[0-9a-f]{32}", each[0].removeprefix(prefix)))
+            abandoned = {}
             for name, value in dict(islice(of_actors, ASKED_MAX)).items():
                 actor_id = name.removeprefix(prefix)
                 is_of_other_cluster = ActorManifest.decode(value).cluster != host.cluster
                 if host.is_dead(actor_id) or (is_of_other_cluster and host.is_unknown(actor_id)):
-                    _delete(store, ActorKeys(UNNAMED + actor_id))
-                    has_deleted = True
+                    abandoned[UNNAMED + actor_id] = store
+            has_deleted = _delete_all(abandoned)
 
 
 def delete_with(owner: object, store: Client, key: str) -> None:
     """Deletes the state when `owner` is garbage, or when the program ends."""
 
     def delete() -> None:
-        with contextlib.suppress(RaftActorsError):  # a test's store may end before its objects
-            if store.get_versioned(keys.manifest) is not None:
-                _delete(store, keys)
-        atexit.unregister(delete)
+        _delete_all({key: store})
+        _to_delete_at_exit.pop(key, None)
 
-    keys = ActorKeys(key)
-    atexit.register(delete)  # it runs before Ray's own handler, which is older
+    _to_delete_at_exit[key] = store
+    atexit.unregister(_delete_at_exit)
+    atexit.register(_delete_at_exit)  # it runs before Ray's own handler, which is older
     # Delete in a new thread: the garbage collector may run in the very thread that has to deliver the store's answer.
     weakref.finalize(owner, in_background, delete).atexit = False
 
 
-def _delete(store: Client, keys: ActorKeys) -> None:
-    """Unlike `kv.delete_durable`, removes the manifest last, so that an interrupted deletion is found again. Nothing
-    can load the half that is left."""
-    store.commit(then={keys.head: MISSING})  # no late commit applies after this
+def _delete_at_exit() -> None:
+    _delete_all(_to_delete_at_exit.copy())
+
+
+def _delete_all(stores: dict[str, Client]) -> bool:
+    """Deletes the states with these keys, and returns whether any is gone.
+
+    All heads are marked first, so that the waits for their leases overlap (commit/outside.py). A state is skipped if
+    someone else takes its head, or if its store fails: a test's store may end before its objects."""
+    marked, has_deleted = [], False
+    for key, store in stores.items():
+        with contextlib.suppress(RaftActorsError):
+            # A clean-up often dies with its actor and leaves marks, and the next one may not live to outwait them.
+            if (writer := OutsideWriter(store, key, waits_for_mark=False)).manifest is not None:
+                writer.mark()
+                marked.append((store, writer))
+    for store, writer in marked:
+        with contextlib.suppress(RaftActorsError):
+            _delete(store, writer)
+            has_deleted = True
+    return has_deleted
+
+
+def _delete(store: Client, writer: OutsideWriter) -> None:
+    """Unlike `kv.delete_durable`, removes the manifest last, so that an interrupted deletion is found again. The mark
+    stays until then, so that an actor which was only thought dead does not load half a state."""
+    keys = writer.keys
     for prefix in (keys.own_mail, keys.data):
         while page := [each for each, _ in islice(store.scan_iter(prefix, limit=KEYS_AT_ONCE), KEYS_AT_ONCE)]:
-            store.commit(then=dict.fromkeys(page, MISSING))
-    store.commit(then={keys.manifest: MISSING})
+            writer.commit(dict.fromkeys(page, MISSING) | writer.mark_change)
+    writer.commit({keys.head: MISSING, keys.manifest: MISSING})

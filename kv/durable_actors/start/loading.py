@@ -3,7 +3,8 @@
 Two keys decide this (layout.py). The *manifest* names the state's class, version and key prefixes, or *generations*.
 The *head* names the one process which may write the state. `Loader.load` takes these steps:
 
-1. Check that this actor may have the state: its class and its job fit, and no later actor has replaced it (`admit`).
+1. Wait while a deletion or a copy holds the head (commit/outside.py). Check that this actor may have the state: its
+   class and its job fit, and no later actor has replaced it (`admit`).
 2. If the state belongs to another Ray actor or class version, try whether it loads (a *trial*), and drop the result.
    So a broken class replaces no running actor.
 3. Write this process's id to the head. From now on, every commit of the previous process fails (`_take`).
@@ -86,12 +87,9 @@ class Loader:
     def admit(self) -> _Admission:
         """Checks that this actor may take the state, and changes nothing. Raises `ActorReplaced`, `DurableActorError`,
         and the store's errors."""
-        found = self.current.store.get_versioned(self.current.keys.manifest)
-        # The order matters. Suppose that another process takes the head just after `require_latest` has read it. That
-        # process also rewrites the manifest, so the version in `found` is outdated, and our own `take` fails.
-        head_version = self.current.require_latest()
+        head, found = self.current.head_reader.read(self.settings.timeout_s)
+        head_version = self.current.require_latest(head)
         manifest = None if found is None else ActorManifest.decode(found.value)
-        head = self.current.store.get_versioned(self.current.keys.head)
         if head_version is None and self.current.is_entity:
             # An entity's horizon relies on `committed_s`, so no commit may get between this read and `take`.
             head_version = 0 if head is None else head.version

@@ -6,7 +6,8 @@ The steps, in `ObjectBuilder._give_state`:
 2. If the state has another owner or version, try whether it loads, so that a broken release replaces no running actor.
 3. Take the *head*, the key that names the one process which may write the state, and read the state (loading.py).
 4. Give the object its saved attributes, if any (installing.py). Only now may `__setstate__` run: it can start threads.
-5. Commit what has changed, with the class's version.
+5. Wait for the rest of the previous process's lease (commit/lease.py). Commit what has changed, with the class's
+   version.
 
 An *instance* is one process of the actor. The *manifest* is the key that names the state's class, version and key
 prefixes (layout.py). A *snapshot* pickles the attributes, to find what differs from the stored bytes.
@@ -354,6 +355,8 @@ class ObjectBuilder:
     ) -> Changes:
         """Commits what the start has changed. Returns the changes that have to wait because the store is full."""
         assert self.current is not None
+        # Even if nothing is written here, because write-behind answers a change before it is written.
+        self.current.outwait_earlier_leases()
         keys, old = self.current.keys, stored.manifest
         records = calls.repairs
         writes = {keys.prefix(manifest.fields_generation) + path: value for path, value in changes.items()}

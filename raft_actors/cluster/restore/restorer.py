@@ -12,7 +12,7 @@ Every restore takes the same steps, and `Restorer` lists them in this order:
 2. Acquire ownership of the group's archive, if it has one (own_archive.py).
 3. `stage` the new directory under a temporary name (directory.py).
 4. `begin` the generation: write its *record*, which names the new cluster, to the archive.
-5. `settle`: rename the directory into place.
+5. `settle`: wait until the leases of durable actors on the old state have ended, and rename the directory into place.
 
 The restorer dies with its creator, which is the keeper or a caller. The next attempt removes or completes whatever the
 restorer left on disk.
@@ -32,6 +32,7 @@ from raft_actors.archive.bucket import Bucket
 from raft_actors.archive.reading import PointReader
 from raft_actors.archive.starting import Action, LocalData, Origin, StartPlan, Survivor
 from raft_actors.client.discovery import RunningOptions
+from raft_actors.clock import ACTOR_LEASE_WAIT_S
 from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.nodes import RayNode
 from raft_actors.cluster.options import GroupOptions, StartProgress
@@ -209,7 +210,10 @@ class Restorer:
             self._own.begin_generation(cluster_id)
 
     def settle(self) -> str | None:
-        """Renames the staged directory into place. Returns where the member's old directory is quarantined, if any."""
+        """Renames the staged directory into place. Returns where the member's old directory is quarantined, if any.
+
+        The old group has stopped or lost its quorum by now, so it renews no lease during the wait."""
+        self._ports.clock.sleep(ACTOR_LEASE_WAIT_S)
         return self._directory.rename_into_place()
 
     # -- calls that arrive while a step is running --------------------------------------------------------------------

@@ -1,8 +1,8 @@
 """The cases of the durable actor campaign, and their faults.
 
 The store and the callers are on the head node. The actors are on another node, which is killed and replaced. The case
-`leases` adds reading calls, and a threaded and an async counter whose calls share snapshots. The cases `large` and
-`write-behind` have files of their own.
+`leases` adds reading calls, and a threaded and an async counter whose calls share snapshots. The cases `large`,
+`write-behind`, and `take-overs` with `no-wait`, have files of their own.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from tests.campaigns.durable_actors.subjects import (
     make_calls,
     sharer_classes,
 )
+from tests.campaigns.durable_actors.take_overs import run_take_overs
 from tests.campaigns.durable_actors.write_behind import run_write_behind
 from tests.support.cluster.three_nodes import Nodes
 from tests.support.cluster.world import all_running, eventually, kill_process
@@ -49,6 +50,8 @@ CASES: Final[dict[str, dict[str, Any] | None]] = {
     "each-line": {},
     "large": {},
     "write-behind": {},
+    "take-overs": {},
+    "no-wait": {},
 }
 """The settings of `kv.durable` in each case."""
 
@@ -192,7 +195,7 @@ def at_each_line(stage: Stage, files: list[Path]) -> Answers:
     return answers
 
 
-def run_case(case: str, *, calls: int, every: int, kills: int, seed: int) -> Iterator[str]:
+def run_case(case: str, *, calls: int, every: int, kills: int, rounds: int, seed: int) -> Iterator[str]:
     """Plays one case on a new cluster, and yields the violated checks."""
     rng = random.Random(seed)
     os.environ.update(RAY_task_actor_unavailable_retry_max_delay_ms="100")  # else each of a call's kills costs 5 s
@@ -207,6 +210,8 @@ def run_case(case: str, *, calls: int, every: int, kills: int, seed: int) -> Ite
             yield from run_large(rng)
         elif case == "write-behind":
             yield from run_write_behind(root, kills, rng)
+        elif case in ("take-overs", "no-wait"):
+            yield from run_take_overs(rounds, waits=case == "take-overs")
         else:
             yield from count_calls(case, stage, root, rng, calls=calls, every=every)
 

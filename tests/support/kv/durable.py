@@ -16,9 +16,11 @@ from typing import Any, TypeAlias
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
+from raft_actors.clock import ACTOR_LEASE_S, ACTOR_LEASE_WAIT_S
 from raft_actors.kv.calls import Calls
 from raft_actors.kv.config import Limits
 from raft_actors.kv.durable_actors.calls.wrappers import instance_of
+from raft_actors.kv.durable_actors.commit.lease import LeaseTiming
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.hosts.host import LocalHost
 from raft_actors.kv.durable_actors.layout import UNNAMED
@@ -120,6 +122,22 @@ def queued(actor: object) -> int:
 def waiting(actor: object) -> int:
     """How many calls wait for the mutex."""
     return len(live(actor).scheduler.mutex._tickets) - 1
+
+
+class LeaseClock:
+    """A fake clock for the actors' leases, which moves only when someone sleeps or the test sets `now_s`."""
+
+    def __init__(self) -> None:
+        self.now_s = 1000.0
+        self.sleeps: deque[Callable[[], object]] = deque()
+        """What happens at the beginning of each of the next sleeps."""
+        self.timing = LeaseTiming(ACTOR_LEASE_S, ACTOR_LEASE_WAIT_S, lambda: self.now_s, self._sleep)
+
+    def _sleep(self, seconds: float) -> None:
+        until_s = self.now_s + seconds
+        if self.sleeps:
+            self.sleeps.popleft()()
+        self.now_s = max(self.now_s, until_s)
 
 
 class DurableRig:

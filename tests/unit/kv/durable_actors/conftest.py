@@ -11,9 +11,10 @@ from raft_actors.kv import stand_ins
 from raft_actors.kv.calls import Calls
 from raft_actors.kv.durable_actors import advice
 from raft_actors.kv.durable_actors.calls import crashes, lifecycle, wrappers
+from raft_actors.kv.durable_actors.commit import lease
 from raft_actors.kv.protocol import type_rules
 from raft_actors.kv.recipes import renewal
-from tests.support.kv.durable import DurableRig, PlayedHost
+from tests.support.kv.durable import DurableRig, LeaseClock, PlayedHost
 from tests.support.kv.watched import WatchedServers
 
 
@@ -46,6 +47,13 @@ def as_on_ray(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(crashes, "PAUSE_S_MIN", 0.001)
     monkeypatch.setattr(crashes, "PAUSE_S_MAX", 0.005)
     monkeypatch.setattr(lifecycle, "EXIT_AFTER_S", 0)
+
+
+@pytest.fixture
+def leases(monkeypatch: pytest.MonkeyPatch) -> LeaseClock:
+    """Objects take leases and wait for them as on Ray, but by a fake clock."""
+    monkeypatch.setattr(lease, "IN_MEMORY", (clock := LeaseClock()).timing)
+    return clock
 
 
 @pytest.fixture

@@ -130,7 +130,7 @@ def test_stored_results_keep_their_expiry() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.usefixtures("small_steps")
+@pytest.mark.usefixtures("small_steps", "leases")
 @pytest.mark.parametrize("old", [None, ["old"]])
 def test_a_crash_before_any_request_leaves_all_or_nothing(old: Any, store: kv.Client) -> None:
     call("a", shop("source").add, "new")
@@ -162,7 +162,7 @@ def test_busy_actors_neither_delay_nor_tear_a_copy(store: kv.Client, monkeypatch
 
 
 @pytest.mark.long
-@pytest.mark.usefixtures("small_steps")
+@pytest.mark.usefixtures("small_steps", "leases")
 @pytest.mark.parametrize("exists", [False, True])
 @pytest.mark.parametrize("rival", ["start", "deletion", "copy"])
 def test_a_rival_before_any_request_leaves_one_whole_state(rival: str, exists: bool, store: kv.Client) -> None:
@@ -196,7 +196,7 @@ def test_a_copy_within_a_rival_loses_no_key(
             copy()
 
     if dies:
-        monkeypatch.setattr(copying._Copy, "_add", mock.Mock(side_effect=Exited))
+        monkeypatch.setattr(copying._Copy, "complete", mock.Mock(side_effect=Exited))
     monkeypatch.setattr(staging, "COMMIT_KEYS_MAX", 4)  # the first start is staged
     shop("source").add("new")
     for position in itertools.count(rival == "deletion"):  # a deletion's first read precedes its first commit
@@ -220,7 +220,7 @@ def test_a_rival_that_began_first_and_removes_one_page_of_the_copy_ends_it(
     def begin_a_copy() -> None:
         copies.append(copying._Copy(store, "it", manifest))
         copies[0].begin()
-        copies[0]._add({TARGET.prefix("0" * 12) + name: b"" for name in "abcdefgh"})
+        copies[0].commit({TARGET.prefix("0" * 12) + name: b"" for name in "abcdefgh"})
 
     def complete_it() -> None:
         with pytest.raises(kv.errors.VersionMismatch):
@@ -253,7 +253,7 @@ def test_a_first_start_cannot_commit_the_staged_keys_that_a_copy_has_removed(
 def test_an_actor_does_not_take_the_copy_for_its_unanswered_commit(rig: DurableRig, store: kv.Client) -> None:
     shop("source").add("new")
     target = shop()
-    with mock.patch.object(copying.time, "time", return_value=1e9):  # the head's time does not tell the two apart
+    with mock.patch("time.time", return_value=1e9):  # the head's time does not tell the two apart
         rig.writes.append(lambda send: answer_lost(lambda: (send(), copy())))
         call("a", target.add, "a")
     assert (call("b", target.add, "b"), orders(store)) == (3, ["new", "a", "b"])
@@ -308,7 +308,7 @@ def test_a_lower_version_waits_for_the_end_of_the_actor_and_a_higher_one_ends_it
     assert rig.hosts[-1].has_ended
 
 
-@pytest.mark.usefixtures("small_steps")
+@pytest.mark.usefixtures("small_steps", "leases")
 def test_a_full_store_rejects_the_copy_and_keeps_none_of_it(store: kv.Client) -> None:
     call("a", shop("source").add, bytes(range(256)) * 100)
     shop().add("old")

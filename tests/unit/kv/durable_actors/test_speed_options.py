@@ -1,4 +1,4 @@
-"""The choices that make an actor faster: reads by the leader's lease, and the hint to let calls overlap."""
+"""The choices that make an actor faster: stale reads, and the hint to let calls overlap."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from raft_actors import ConfigError, kv
 from raft_actors.kv.durable_actors.calls import hints
-from tests.support.kv.durable import DurableRig, PlayedHost
+from tests.support.kv.durable import PlayedHost
 
 pytestmark = pytest.mark.usefixtures("rig")
 
@@ -27,24 +27,6 @@ def counter(**settings: Any) -> Any:
             return self.count
 
     return Counter()
-
-
-@pytest.mark.parametrize(("settings", "read"), [({}, "linearizable"), ({"consistency": "lease"}, "lease")])
-def test_only_a_reading_call_uses_the_chosen_consistency(rig: DurableRig, settings: dict[str, Any], read: str) -> None:
-    counter(**settings).add()
-    actor = counter(**settings)
-    assert {request.read for request in rig.sent} == {None, "linearizable"}
-    rig.sent.clear()
-    assert (actor.get(), [request.read for request in rig.sent]) == (1, [read])
-
-
-def test_a_replaced_actor_answers_no_lease_read(rig: DurableRig) -> None:
-    old = counter(consistency="lease")
-    assert old.get() == 0
-    rig.actor = 2
-    counter(consistency="lease").add()
-    with pytest.raises(kv.errors.ActorReplaced):
-        old.get()
 
 
 def test_stale_reads_are_a_mark_of_a_method_and_no_setting() -> None:

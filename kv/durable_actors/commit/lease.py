@@ -1,0 +1,57 @@
+"""The times that let a durable actor answer a call that changes nothing without asking the store.
+
+A successor can take the *head*, the key that names the one process which may write the state (owner.py), without
+reaching the old process. So the old process trusts its memory only for a short *lease*, and the successor waits longer:
+
+    0 ms     A sends a commit or a comparison, which finds the head unchanged. A's lease counts from here.
+    5 ms     B takes the head. The store cannot answer B before it has seen A's request.
+    100 ms   A's lease ends. A's next call asks the store, and finds B.
+    155 ms   B's wait ends. Only now does B change anything.
+
+Each process measures a duration on its own clock. Everyone who takes a head waits in full, because the last holder may
+have ended within its own wait, while the holder before it still has a lease. A deletion or a copy waits behind a mark
+(outside.py), and a restore waits too (raft_actors/cluster/restore/restorer.py).
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from raft_actors.clock import ACTOR_LEASE_S, ACTOR_LEASE_WAIT_S, COUNTS_SLEEP
+from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.layout import ENTITIES
+from raft_actors.kv.recipes.renewal import clock_s
+
+
+@dataclass(frozen=True, slots=True)
+class LeaseTiming:
+    """The lengths of a lease and of the wait for its end, and the clock that measures both."""
+
+    lease_s: float
+    wait_s: float
+    now_s: Callable[[], float] = clock_s
+    sleep: Callable[[float], object] = time.sleep
+
+    def sleep_until(self, time_s: float) -> None:
+        while (left_s := time_s - self.now_s()) > 0:
+            self.sleep(left_s)
+
+
+NO_LEASE: Final = LeaseTiming(0, 0)
+ON_RAY = LeaseTiming(ACTOR_LEASE_S if COUNTS_SLEEP else 0, ACTOR_LEASE_WAIT_S)
+"""A process whose clock stops while its machine sleeps takes no lease, but waits for the leases of others."""
+IN_MEMORY = NO_LEASE
+"""The waits would slow down every test that restarts an object. The tests of the lease replace this."""
+
+
+def timing_of(store: Client, key: str) -> LeaseTiming:
+    """Returns the timing for the state with this key.
+
+    Entities wake up too often to wait, and so take no lease. The key decides that, and not the kind of object, so that
+    the holder of a head and its successor always agree."""
+    if key.startswith(ENTITIES):
+        return NO_LEASE
+    return ON_RAY if store._scope is None or store._scope.stand_in is None else IN_MEMORY

@@ -1,0 +1,129 @@
+"""Lets a deletion, a copy or a clean-up replace a state whose actor may be answering reads under its lease (lease.py).
+
+Such a writer is *outside* the actor: it must stop the running process (*instance*) for a moment, but not end it.
+
+1. It *marks* the head. The instance can now neither commit nor renew its lease. The marked head still names the
+   instance, which has therefore not lost.
+2. It waits until that lease has ended.
+3. It commits its change, on the condition that the head still has the mark. Its last commit removes the mark.
+
+Whoever finds a mark waits until the mark is gone. If the writer has died, the mark stays, and is overwritten after
+`ABANDONED_S`. Safety does not depend on that patience: step 3 then fails, and whoever has overwritten the mark waits
+for the lease too.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raft_actors.errors import Timeout
+from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.commit.lease import timing_of
+from raft_actors.kv.durable_actors.commit.rounds import add_changes
+from raft_actors.kv.durable_actors.layout import MARKED, ActorKeys, head_from_outside, is_marked
+from raft_actors.kv.errors import Conflict, VersionMismatch
+from raft_actors.kv.protocol.encoded import Versioned
+from raft_actors.kv.protocol.values import decode_listed
+
+if TYPE_CHECKING:
+    from raft_actors.kv.recipes import Transaction
+
+ABANDONED_S: Final = 5.0
+"""Seconds after which an unchanged mark is taken for that of a dead writer."""
+POLL_S: Final = 0.02
+INTERFERENCE: Final = (Conflict, VersionMismatch)
+"""The errors of an `OutsideWriter` whose commit was not applied, because someone else has written first."""
+
+
+class HeadAndManifest(NamedTuple):
+    """None: the key is missing."""
+
+    head: Versioned[Any] | None
+    manifest: Versioned[Any] | None
+
+
+class HeadReader:
+    """Reads a state's head and manifest at one moment, for someone who is about to take or to mark the head."""
+
+    def __init__(self, store: Client, key: str) -> None:
+        self._store, self._key, self._keys, self._timing = store, key, ActorKeys(key), timing_of(store, key)
+        self._mark: Versioned[Any] | None = None
+        """The last mark that was found."""
+        self._abandoned_at_s = 0.0
+
+    def read(self, timeout_s: float = math.inf) -> HeadAndManifest:
+        """Waits until the head has no mark, or an abandoned one. Raises `Timeout`, and the errors of a read."""
+        until_s = self._timing.now_s() + timeout_s
+        while True:
+            head, _ = found = self.read_at_once()
+            now_s = self._timing.now_s()
+            if is_marked(head) and head != self._mark:
+                self._mark, self._abandoned_at_s = head, now_s + ABANDONED_S
+            if not is_marked(head) or now_s >= self._abandoned_at_s:
+                return found
+            if now_s >= until_s:
+                raise Timeout(
+                    f"the durable state {self._key!r:.80} is being deleted or replaced by a copy, so the call was not "
+                    f"run: call again. If the deletion or the copy was interrupted, it blocks for {ABANDONED_S:g} s",
+                    outcome="not_done",
+                )
+            self._timing.sleep(POLL_S)
+
+    def read_at_once(self) -> HeadAndManifest:
+        """Does not wait for a mark. Opens no pickle, because a state with damaged keys has to be deleted too."""
+        found = self._store._calls.wait(self._store._requests.get_encoded([self._keys.head, self._keys.manifest]))
+        return HeadAndManifest(*(x and Versioned(decode_listed(x.value, False), x.version) for x in found.values()))
+
+
+class OutsideWriter:
+    """One attempt to change a state from outside its actor. Raises one of `INTERFERENCE`, and the store's errors.
+
+    Every commit requires that the keys in `versions` are as this writer has last read or written them."""
+
+    def __init__(self, store: Client, key: str, *, waits_for_mark: bool = True) -> None:
+        """Changes nothing. `waits_for_mark`: False if this writer may overwrite another writer's mark at once."""
+        self.keys: Final = ActorKeys(key)
+        self._store, self._timing = store, timing_of(store, key)
+        reader = HeadReader(store, key)
+        self.head, self.manifest = reader.read() if waits_for_mark else reader.read_at_once()
+        self.versions = {self.keys.manifest: 0 if self.manifest is None else self.manifest.version}
+        # A busy instance changes the head with each commit, so the head is not compared. Each start and each mark
+        # rewrites the manifest, so while that is unchanged, the head names the same instance. Only the first start of
+        # a state writes the head alone.
+        if self.manifest is None:
+            self.versions[self.keys.head] = 0 if self.head is None else self.head.version
+        self.mark_change: dict[str, Any] = {}
+        """The head with this writer's mark, once that is written. Writing it again keeps it from being abandoned."""
+        self._lease_end_s = 0.0
+
+    def mark(self) -> None:
+        """Step 1. A missing head needs no mark, because its remover has waited for the last lease."""
+        if self.head is None:
+            return
+        mark = {self.keys.head: head_from_outside(self.head, MARKED)}
+        with self.transaction() as transaction:
+            transaction._may_overdraw = True  # a head of release 1.0.0, or a damaged one, is shorter than its mark
+            add_changes(
+                transaction, mark if self.manifest is None else {**mark, self.keys.manifest: self.manifest.value}
+            )
+        self.versions[self.keys.head], self.mark_change = transaction.versions[self.keys.head], mark
+        self._lease_end_s = self._timing.now_s() + self._timing.wait_s
+
+    def commit(self, changes: Mapping[str, Any]) -> dict[str, int]:
+        """Returns the new versions of the changed keys. After `mark`, this takes steps 2 and 3."""
+        with self.transaction() as transaction:
+            add_changes(transaction, changes)
+        return transaction.versions
+
+    @contextmanager
+    def transaction(self) -> Iterator[Transaction]:
+        """Like `commit`, for changes that depend on reads."""
+        self._timing.sleep_until(self._lease_end_s)
+        with self._store.transaction() as transaction:
+            for key, version in self.versions.items():
+                transaction._count_written_key(key, version)
+            yield transaction
+        self.versions |= {key: x for key, x in transaction.versions.items() if key in self.versions}

@@ -1,0 +1,331 @@
+"""Reads under the actor's own lease, and everyone who has to wait for its end. The clock is fake (`leases`).
+
+A living predecessor answers from its old state for as long as its lease lasts. So each test of a wait makes the
+predecessor's lease as fresh as possible, and reads from that predecessor directly after the change.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextvars import Context
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.kv.durable_actors import inspection
+from raft_actors.kv.durable_actors.commit import lease, outside
+from raft_actors.kv.durable_actors.layout import ENTITIES, UNNAMED, ActorKeys, is_marked
+from raft_actors.kv.durable_actors.start import cleanup
+from tests.support.kv.durable import (
+    DurableRig,
+    Exited,
+    Gate,
+    LeaseClock,
+    PlayedHost,
+    after,
+    begin,
+    die,
+    down,
+    live,
+    on_a_loop,
+    settle,
+)
+
+pytestmark = pytest.mark.usefixtures("rig", "leases")
+
+KEYS = ActorKeys("it")
+
+
+class Counter:
+    def __init__(self) -> None:
+        self.count = 0
+
+    def add(self) -> int:
+        self.count += 1
+        return self.count
+
+    def add_with_job(self) -> None:
+        self.count += 1
+        kv.enqueue(self, "jobs", self.count)
+
+    def get(self) -> int:
+        return self.count
+
+
+def counter(count: int = 0, **settings: Any) -> Any:
+    actor = kv.durable(**settings)(type("Counter", (Counter,), {}))()
+    for _ in range(count):
+        actor.add()
+    return actor
+
+
+def requests_of(rig: DurableRig, method: Callable[[], object]) -> int:
+    rig.sent.clear()
+    method()
+    return len(rig.sent)
+
+
+def interrupted_deletion(store: kv.Client, leases: LeaseClock) -> None:
+    """Leaves the mark of a deletion that has died in its wait."""
+    leases.sleeps.append(lambda: die(bool))
+    with pytest.raises(Exited):
+        kv.delete_durable(store, "it")
+
+
+# -- the holder -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("renewal", ["add", "add_with_job", "get"])
+def test_a_lease_counts_from_the_beginning_of_a_request(renewal: str, rig: DurableRig, leases: LeaseClock) -> None:
+    actor = counter()
+    leases.now_s = 2000
+    (rig.reads if renewal == "get" else rig.writes).append(after(lambda: setattr(leases, "now_s", 2000.08)))
+    getattr(actor, renewal)()
+    leases.now_s = 2000.099
+    assert requests_of(rig, actor.get) == 0
+    leases.now_s = 2000.101
+    assert requests_of(rig, actor.get) == 1
+
+
+def test_a_failed_comparison_gives_no_lease(rig: DurableRig, leases: LeaseClock) -> None:
+    actor = counter(1)
+    leases.now_s += 1
+    for _ in range(2):
+        rig.reads.append(down)
+        with pytest.raises(kv.NoQuorum):
+            actor.get()
+
+
+def test_a_linearizable_actor_always_asks(rig: DurableRig) -> None:
+    actor = counter(1, consistency="linearizable")
+    assert (requests_of(rig, actor.get), rig.sent[0].read) == (1, "linearizable")
+
+
+def test_the_end_of_a_committed_block_always_asks(rig: DurableRig) -> None:
+    with kv.committed(counter(write_behind_s=60)):
+        rig.sent.clear()
+    assert len(rig.sent) == 1
+
+
+@on_a_loop
+async def test_a_read_waits_for_the_commit_that_it_has_seen_and_for_nothing_else(rig: DurableRig) -> None:
+    @kv.durable
+    class AsyncCounter:
+        count = 0
+
+        async def add(self, amount: int) -> int:
+            self.count += amount
+            return self.count
+
+    await (actor := AsyncCounter()).add(1)
+    rig.sent.clear()
+    rig.writes.append(gate := Gate())
+    write = begin("write", actor.add, 1)
+    await gate.reached()
+    read = begin("read", actor.add, 0)
+    await settle()
+    assert not read.done()
+    gate.open()
+    assert (await asyncio.gather(write, read), len(rig.sent)) == ([2, 2], 1)
+
+
+def test_a_key_of_an_entity_has_no_lease_and_no_wait(
+    rig: DurableRig, store: kv.Client, leases: LeaseClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An ordinary actor gets such a key from its name."""
+    monkeypatch.setattr(PlayedHost, "default_key", lambda _: ENTITIES + "users/ann")
+    began_s, _, actor = leases.now_s, counter(1), counter(1)
+    assert requests_of(rig, actor.get) == 1
+    kv.delete_durable(store, ENTITIES + "users/ann")
+    assert (actor.get(), leases.now_s) == (0, began_s)
+
+
+def test_a_store_in_memory_has_no_lease_and_no_wait(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.undo()
+    assert lease.timing_of(store, "it") is lease.NO_LEASE
+
+
+# -- successors -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("settings", [{}, {"consistency": "linearizable"}, {"write_behind_s": 60}], ids=str)
+def test_a_successor_changes_nothing_within_the_lease(settings: dict[str, Any], rig: DurableRig) -> None:
+    old = counter(1)
+    rig.actor = 2
+    with kv.committed(new := counter(**settings)):
+        assert new.add() == 2
+        with pytest.raises(kv.errors.ActorReplaced):
+            old.get()
+
+
+def test_the_wait_counts_from_the_answer_and_overlaps_the_load(rig: DurableRig, leases: LeaseClock) -> None:
+    def begin_the_load() -> None:
+        leases.now_s = 2000
+        rig.reads.append(after(lambda: setattr(leases, "now_s", 2000.1)))
+
+    counter(1)
+    assert leases.now_s == 1000  # the first start has found no head
+    rig.writes.append(lambda send: (send(), begin_the_load())[0])
+    counter()
+    assert leases.now_s == pytest.approx(2000.15)
+
+
+def test_a_successor_waits_although_the_last_holder_has_died_in_its_wait(rig: DurableRig, leases: LeaseClock) -> None:
+    old = counter(1)
+    rig.actor = 2
+    leases.sleeps.append(lambda: die(bool))
+    with pytest.raises(Exited):
+        counter()
+    counter(1)
+    with pytest.raises(kv.errors.ActorReplaced):
+        old.get()
+
+
+# -- deletions, copies and clean-ups ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("change", ["deletion", "copy", "clean-up"])
+def test_a_change_from_outside_waits_behind_its_mark(
+    change: str, rig: DurableRig, store: kv.Client, leases: LeaseClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def in_the_wait() -> None:
+        assert is_marked(store.get_versioned(ActorKeys(key).head))
+        assert kv.read_durable(store, key)["count"] == actor.get() == 1
+
+    counter(5, key="source")
+    monkeypatch.setattr(PlayedHost, "default_key", lambda _: key)
+    key = UNNAMED + "a" * 32
+    actor = counter(1)
+    leases.sleeps.append(in_the_wait)
+    if change == "deletion":
+        assert kv.delete_durable(store, key)
+    elif change == "copy":
+        kv.admin.copy_durable(store, "source", key)
+    else:
+        cleanup.delete_abandoned(store, mock.Mock(actor_id="0", is_dead=lambda _: True))
+    ended_s = leases.now_s
+    assert actor.get() == (5 if change == "copy" else 0)
+    assert (list(leases.sleeps), rig.hosts[-1].has_ended) == ([], False)
+    assert leases.now_s < ended_s + 1  # no mark is left
+
+
+def test_a_busy_actor_cannot_starve_a_deletion(rig: DurableRig, store: kv.Client) -> None:
+    actor = counter(1)
+    rig.writes.append(after(lambda: Context().run(actor.add)))  # in another process, outside the mark's transaction
+    with mock.patch.object(inspection, "DELETION_ATTEMPTS", 1):
+        assert kv.delete_durable(store, "it")
+
+
+def test_a_copy_does_not_mark_for_an_actor_that_was_replaced_meanwhile(
+    rig: DurableRig, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def replace_then_mark(writer: outside.OutsideWriter) -> None:
+        if rig.actor == 1:
+            rig.actor = 2
+            counter()
+        mark(writer)
+
+    counter(5, key="source")
+    old, mark = counter(1), outside.OutsideWriter.mark
+    monkeypatch.setattr(outside.OutsideWriter, "mark", replace_then_mark)
+    kv.admin.copy_durable(store, "source", "it")
+    with pytest.raises(kv.errors.ActorReplaced):
+        old.get()
+
+
+def test_clean_ups_wait_together_and_stop_at_a_living_actor(
+    store: kv.Client, leases: LeaseClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keys = [UNNAMED + letter * 32 for letter in "abc"]
+    monkeypatch.setattr(PlayedHost, "default_key", mock.Mock(side_effect=keys))
+    actors, began_s = [counter(1) for _ in keys], leases.now_s
+    outside.OutsideWriter(store, keys[0]).mark()  # by a clean-up that has died
+    assert cleanup._delete_all(dict.fromkeys(keys[:2], store))
+    assert leases.now_s - began_s == pytest.approx(0.15)
+    leases.sleeps.append(actors[2].add)
+    assert not cleanup._delete_all({keys[2]: store})
+    assert kv.read_durable(store, keys[2]) == {"count": 2}
+
+
+@pytest.mark.parametrize("finder", ["the running actor", "a new actor"])
+def test_an_actor_that_finds_a_mark_waits_for_the_change(
+    finder: str, rig: DurableRig, store: kv.Client, leases: LeaseClock
+) -> None:
+    actor = counter(1)
+    (writer := outside.OutsideWriter(store, "it")).mark()
+    leases.sleeps.extend([bool, bool, lambda: writer.commit({KEYS.head: kv.MISSING, KEYS.manifest: kv.MISSING})])
+    if finder == "a new actor":
+        rig.actor = 2
+        actor = counter()
+    assert actor.add() == 1
+
+
+def test_a_start_that_has_not_seen_the_mark_does_not_overwrite_it(
+    rig: DurableRig, store: kv.Client, leases: LeaseClock
+) -> None:
+    counter(1)
+    writer = outside.OutsideWriter(store, "it")
+    rig.writes.append(after(writer.mark))
+    leases.sleeps.append(lambda: writer.commit({KEYS.head: kv.MISSING, KEYS.manifest: kv.MISSING}))
+    assert counter().get() == 0
+
+
+@pytest.mark.parametrize("finder", ["the running actor", "a deletion"])
+def test_an_abandoned_mark_is_taken_over_after_five_seconds(finder: str, store: kv.Client, leases: LeaseClock) -> None:
+    actor = counter(1)
+    interrupted_deletion(store, leases)
+    began_s = leases.now_s
+    assert actor.add() == 2 if finder == "the running actor" else kv.delete_durable(store, "it")
+    assert 5.15 <= leases.now_s - began_s < 5.2
+
+
+def test_a_call_waits_for_a_mark_no_longer_than_its_timeout(store: kv.Client, leases: LeaseClock) -> None:
+    actor = counter(1, timeout_s=3)
+    interrupted_deletion(store, leases)
+    with pytest.raises(kv.Timeout, match="call again") as raised:
+        actor.add()
+    assert (raised.value.outcome, actor.add()) == ("not_done", 2)
+
+
+def test_a_stalled_deletion_waits_again_for_the_actor_that_has_taken_its_mark(
+    store: kv.Client, leases: LeaseClock
+) -> None:
+    actor = counter(1)
+    leases.sleeps.append(actor.add)
+    assert kv.delete_durable(store, "it")
+    assert actor.get() == 0
+
+
+def test_a_deletion_gives_up_if_its_marks_are_taken(store: kv.Client, leases: LeaseClock) -> None:
+    def take_the_mark() -> None:
+        store.put(KEYS.head, head)
+
+    counter(1)
+    head = store.get(KEYS.head)
+    leases.sleeps.extend([take_the_mark] * inspection.DELETION_ATTEMPTS)
+    with pytest.raises(kv.Conflict, match="nothing was deleted"):
+        kv.delete_durable(store, "it")
+    assert kv.delete_durable(store, "it")
+
+
+def test_a_rejected_switch_releases_its_mark(store: kv.Client, leases: LeaseClock) -> None:
+    counter(5, key="source")
+    actor = counter(1)
+    leases.sleeps.append(lambda: (store.put(KEYS.others_mail + "1", 0), store.set_quota(1)))
+    with pytest.raises(kv.errors.DurableActorError, match="another sender"):
+        kv.admin.copy_durable(store, "source", "it")
+    assert (is_marked(store.get_versioned(KEYS.head)), actor.get()) == (False, 1)
+
+
+@pytest.mark.parametrize("damaged", [None, KEYS.head, KEYS.manifest])
+def test_a_full_store_or_a_damaged_key_stops_no_deletion(damaged: str | None, store: kv.Client) -> None:
+    live(counter(1)).discard()
+    if damaged is None:
+        store.set_quota(1)
+    else:
+        store.put(damaged, Counter())
+    assert kv.delete_durable(store, "it")
+    assert store.scan(".durable/") == {}
