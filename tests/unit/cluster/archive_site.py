@@ -75,6 +75,7 @@ class Site(RestorerPorts):
         return options_of(**{"members": 3, **place, "application": Application, "archive": archive, **others})
 
     def create(self, node: RayNode, options: GroupOptions) -> Restorer:
+        vars(self.clock)["sleep"] = bool  # no durable actor has a lease to wait for
         created = Restorer(options, self)
         created._other.bucket, created.probe = self.source.bucket, self.probe
         return created

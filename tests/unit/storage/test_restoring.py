@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import random
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -309,10 +309,11 @@ def holds(storage: FileStorage) -> list[Any]:
     return [covered, read_snapshot(storage, covered), commands]
 
 
-def recover(target: RestoreTarget) -> Genesis:
+def recover(target: RestoreTarget, sleep: Callable[[float], object] = bool) -> Genesis:
     """Takes the steps of `kv.admin.recover`, in this process."""
     root = str(Path(target.path).parents[1])
     restorer = Restorer(replace(options_of(1, data_dir=root, allow_unsafe_data_dir=True), group=GROUP))
+    vars(restorer._ports.clock)["sleep"] = sleep
     try:
         restorer.open_member(target.member_id)
         return restorer.restore()
@@ -322,6 +323,12 @@ def recover(target: RestoreTarget) -> Genesis:
 
 
 class TestRecoveryInPlace:
+    def test_the_leases_of_durable_actors_end_before_the_new_directory_is_in_place(self, tmp_path: Path) -> None:
+        old_directory(target := target_at(tmp_path))
+        waits = []
+        recover(target, lambda seconds: waits.append((seconds, Path(target.path + QUARANTINE_SUFFIX).exists())))
+        assert waits == [(0.15, False)]
+
     def test_the_new_directory_holds_all_data_of_the_old_one(self, tmp_path: Path) -> None:
         target = target_at(tmp_path)
         before = old_directory(target)

@@ -31,6 +31,7 @@ LONG_RUN = int(os.environ.get("DIFFERENTIAL_SCRIPTS", "0"))
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("leases")
 @pytest.mark.parametrize("subject", SUBJECTS.values(), ids=repr)
 def test_the_plain_class_explains_every_history(subject: Subject) -> None:
     count = (LONG_RUN or 6) * (3 if subject.is_async else 1)
