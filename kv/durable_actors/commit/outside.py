@@ -7,9 +7,9 @@ Such a writer is *outside* the actor: it must stop the running process (*instanc
 2. It waits until that lease has ended.
 3. It commits its change, on the condition that the head still has the mark. Its last commit removes the mark.
 
-Whoever finds a mark waits until the mark is gone. If the writer has died, the mark stays, and is overwritten after
-`ABANDONED_S`. Safety does not depend on that patience: step 3 then fails, and whoever has overwritten the mark waits
-for the lease too.
+A start or another writer that finds a mark waits until the mark is gone. If the mark's writer has died, the mark is
+overwritten after `ABANDONED_S`. Safety does not depend on that patience: step 3 then fails, and the process that has
+overwritten the mark waits for the lease too.
 """
 
 from __future__ import annotations

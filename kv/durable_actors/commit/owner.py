@@ -176,8 +176,7 @@ class CurrentInstance:
 
     @property
     def has_lease(self) -> bool:
-        """Whether nobody else can have changed the state since this instance last found the head unchanged. Any thread
-        may ask."""
+        """Whether the head was unchanged so recently that no successor can have changed the state. Thread-safe."""
         return self._timing.now_s() < self._lease_end_s
 
     def encode_item(self, item: Any) -> Encoded:

@@ -173,6 +173,15 @@ def test_the_wait_counts_from_the_answer_and_overlaps_the_load(rig: DurableRig, 
     assert leases.now_s == pytest.approx(2000.15)
 
 
+def test_a_successor_removes_leftovers_only_after_its_wait(store: kv.Client, leases: LeaseClock) -> None:
+    counter(1)
+    store.put(leftover := KEYS.prefix("unused") + "x", 0)
+    found = []
+    leases.sleeps.append(lambda: found.append(leftover in store))
+    counter()
+    assert (found, leftover in store) == ([True], False)
+
+
 def test_a_successor_waits_although_the_last_holder_has_died_in_its_wait(rig: DurableRig, leases: LeaseClock) -> None:
     old = counter(1)
     rig.actor = 2

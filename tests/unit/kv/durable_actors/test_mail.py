@@ -684,7 +684,7 @@ def test_a_copy_raises_while_another_senders_message_waits(
     diary().note("target")
     sender, before = diary(key="ann"), store.count(ActorKeys("it").data)
     if "during" in receiver:
-        monkeypatch.setattr(copying._Copy, "_marked_head", lambda _: send() or {})  # type: ignore[func-returns-value]
+        monkeypatch.setattr(copying._Copy, "_released_head", lambda _: send() or {})  # type: ignore[func-returns-value]
     else:
         send()
     with pytest.raises(kv.errors.DurableActorError, match="a message of another sender waits") as raised:

@@ -332,7 +332,7 @@ def test_ctrl_c_in_a_commit_leaves_memory_and_store_alike(rig: DurableRig) -> No
 
 def test_a_restart_waits_through_an_outage(rig: DurableRig) -> None:
     call("a", Counter().add)
-    rig.reads.extend([down, passes, passes, request_lost])
+    rig.reads.extend([down, passes, request_lost])
     rig.writes.append(answer_lost)
     counter = Counter()
     assert (counter.runs, call("a", counter.add), rig.reads, rig.writes) == (0, 1, type(rig.reads)(), type(rig.reads)())
@@ -476,7 +476,7 @@ def test_a_start_that_has_lost_its_answer_does_not_supersede_a_later_actor(
 
 def test_a_load_that_a_successor_has_overtaken_is_not_used(rig: DurableRig) -> None:
     Counter().add()
-    rig.reads.extend([*[passes] * 4, after(lambda: Counter().add())])  # before the scan
+    rig.reads.extend([passes, passes, after(lambda: Counter().add())])  # before the scan
     with pytest.raises(Exited):
         Counter()
 

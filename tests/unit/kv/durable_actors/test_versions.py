@@ -374,7 +374,7 @@ def test_the_trial_of_a_migration_gets_no_state_that_is_being_removed(rig: Durab
 
     given = list[Any]()
     First().add("x")
-    rig.reads.extend([passes, passes, lambda send: (send(), kv.delete_durable(store, "it"))[0]])  # the manifest's read
+    rig.reads.extend([passes, lambda send: (send(), kv.delete_durable(store, "it"))[0]])  # the manifest's read
     assert (second(migrate).add("y"), given) == (1, [])
 
 
@@ -415,7 +415,7 @@ def test_a_deletion_spares_the_state_of_an_instance_that_starts_meanwhile(
     assert (kv.read_durable(store, "it"), store.count(".durable/data/")) == ({"names": ["z"]}, 3)
 
 
-@pytest.mark.parametrize("reads", range(5))
+@pytest.mark.parametrize("reads", range(3))
 def test_a_class_whose_trial_has_failed_does_not_supersede_one_that_starts_beside_its_next_try(
     reads: int, rig: DurableRig
 ) -> None:
