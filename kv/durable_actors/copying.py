@@ -191,10 +191,8 @@ class _Copy(OutsideWriter):
     def begin(self) -> None:
         """Step 1. A first start may be writing generations that no manifest names yet, so a write of the head stops
         that start."""
-        guard = self.keys.guard
-        self.versions[guard] = self.commit({guard: True} | (self._released_head() if self._stored is None else {}))[
-            guard
-        ]
+        written = self.commit({self.keys.guard: True} | (self._released_head() if self._stored is None else {}))
+        self.versions[self.keys.guard] = written[self.keys.guard]
         self._remove_unused()
 
     def complete(self, stored: Changes, messages: Changes) -> None:

@@ -14,7 +14,7 @@ One commit is in flight at a time. A lone caller makes the commit in its own thr
 thread commits until the queue is empty, and before each commit waits briefly for further calls (`_gather`).
 
 Each commit checks the *head*, the key that names the one process which may write the state (owner.py). If no checkpoint
-of a commit writes anything, that check is the whole commit, and the process's lease stands in for the check (lease.py).
+of a commit writes anything, that check is the whole commit. Under a lease, a read needs no check (lease.py).
 A call's *ending* is its result or exception.
 """
 
