@@ -83,11 +83,12 @@ def coordination(record: Path | None) -> None:
 
 
 @main.command("lone-round", cls=Question)
+@click.option("--durable", is_flag=True, help="Call a durable counter instead.")
 @_record_option
-def lone_round(record: Path | None) -> None:
-    """Measure the CPU time and thread wake-ups per put in the peers and servers. Takes about 20 seconds."""
+def lone_round(durable: bool, record: Path | None) -> None:
+    """Measure the CPU time and wake-ups of a put by process, and with perf also by library; about 30 seconds."""
     with _store() as store:
-        _report("lone round", run_lone_round(store), record)
+        _report("lone round", run_lone_round(store, is_durable=durable), record)
 
 
 @main.command("recording-cost", cls=Question)
