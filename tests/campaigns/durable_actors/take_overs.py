@@ -19,7 +19,7 @@ from ray.exceptions import RayActorError
 from raft_actors import kv
 from raft_actors.clock import ACTOR_LEASE_WAIT_S
 from raft_actors.kv.durable_actors.commit import lease
-from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
+from raft_actors.kv.durable_actors.commit.live import live_object_of
 from tests.campaigns.durable_actors.subjects import STORE, TIMEOUT_S
 
 KEY: Final = "register"
@@ -42,7 +42,7 @@ class Register:
 
     def get(self) -> tuple[str, bool]:
         """Also returns whether the actor has a lease."""
-        return self.value, (live := running_object()) is not None and live.current.has_lease
+        return self.value, (live := live_object_of(self)) is not None and live.current.has_lease
 
 
 def get(actor: Any) -> tuple[str, bool]:
