@@ -200,28 +200,49 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
                     self._splice(position, position + 1, [])
 
     def insert(self, index: int, value: T) -> None:
-        """Inserts an item before this position. Raises `IndexError` if the list has `maxlen` items."""
+        """Inserts an item. Raises `IndexError` if the list has `maxlen` items.
+
+        Args:
+            index: The position that the item gets.
+            value: The item.
+        """
         self[index:index] = [value]
 
     def append(self, value: T) -> None:
-        """Adds an item at the end. A full list drops its first item."""
+        """Adds an item at the end. A full list drops its first item.
+
+        Args:
+            value: The item.
+        """
         self.extend([value])
 
     def extend(self, values: Iterable[T]) -> None:
-        """Adds items at the end. A full list drops as many at the front."""
+        """Adds items at the end. A full list drops as many at the front.
+
+        Args:
+            values: The items.
+        """
         items = deque(values, self._maxlen)
         with self._order.lock:
             self._splice(len(self), len(self), items)
             self._splice(0, self._excess(0), [])
 
     def appendleft(self, value: T) -> None:
-        """Adds an item at the front. A full list drops its last item."""
+        """Adds an item at the front. A full list drops its last item.
+
+        Args:
+            value: The item.
+        """
         with self._order.lock:
             self._splice(0, 0, [value])
             self._splice(len(self) - self._excess(0), len(self), [])
 
     def pop(self, index: int = -1) -> T:
-        """Removes and returns an item, by default the last. Raises `IndexError` if there is none at this position."""
+        """Removes and returns an item. Raises `IndexError` if there is none at this position.
+
+        Args:
+            index: The item's position. Defaults to the last.
+        """
         with self._order.lock:
             return super().pop(index)
 
@@ -230,7 +251,11 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
         return self.pop(0)
 
     def remove(self, value: T) -> None:
-        """Removes the first item that equals the value. Raises `ValueError` if there is none."""
+        """Removes the first item that equals the value. Raises `ValueError` if there is none.
+
+        Args:
+            value: What the item has to equal.
+        """
         with self._order.lock:
             super().remove(value)
 
@@ -244,7 +269,12 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
             self._order.rearrange(self._order.numbers()[::-1])
 
     def sort(self, *, key: Callable[[T], Any] | None = None, reverse: bool = False) -> None:
-        """Sorts the list in place, as `list.sort` does. Only the new order is written, and no item."""
+        """Sorts the list in place, as `list.sort` does. Only the new order is written, and no item.
+
+        Args:
+            key: Returns the value by which an item is sorted. None: the item itself.
+            reverse: Whether the largest comes first.
+        """
         numbers = self._order.numbers()
         keys: list[Any] = list(self if key is None else map(key, self))  # `key` may block, so the lock is not held
         positions = sorted(range(len(keys)), key=keys.__getitem__, reverse=reverse)

@@ -31,7 +31,7 @@ from raft_actors.kv.protocol.encoded import Encoded
 A_TABLE: Final = "table"
 """Takes the place of the fingerprint if `__init__` creates a table."""
 A_LIST: Final = "list"
-"""The same for a `kv.List`. Its `maxlen` follows, so that a new one counts as another value."""
+"""Begins the text that does so for a `kv.List`. The `maxlen` follows, so that a start logs a changed one."""
 
 
 def has_to_migrate(manifest: ActorManifest, settings: DurableSettings) -> bool:

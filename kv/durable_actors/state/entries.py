@@ -27,7 +27,7 @@ from __future__ import annotations
 import contextlib
 import json
 import weakref
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import filterfalse, islice
 from typing import Any, Final
@@ -241,9 +241,10 @@ class TableEntries:
     def _compare_items(self) -> Comparison:
         """Skips the items that a quick check finds unchanged, and adds those that share with a changed one."""
         self._uses.touched |= dict.fromkeys(self._items.sharers(self._uses.removed) - self._uses.removed)
-        old = ((keys := self._compared_keys()).keys() & self._saved.keys()) - self._uses.removed
-        old -= old & self._references.keys()  # an `ObjectRef` needs the bookkeeping of the full comparison
-        same = self._items.unchanged(self.table._entries, old, lambda key: self._saved[key].pieces) if old else old
+        old: Iterable[Any] = filter(self._saved.__contains__, keys := self._compared_keys())
+        for others in filter(None, (self._uses.removed, self._references)):  # these need the full comparison
+            old = filterfalse(others.__contains__, old)
+        same = self._items.unchanged(self.table._entries, old, self._saved)
         keys = self._examined = dict.fromkeys(filterfalse(same.__contains__, keys))
         comparison = self._compare_each()
         if not (sharers := self._items.sharers(comparison.changed).difference(keys, self._uses.removed)):

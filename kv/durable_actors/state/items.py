@@ -9,26 +9,24 @@
 from __future__ import annotations
 
 import contextlib
-import marshal
-import operator
+import pickle
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
-from itertools import compress, repeat
+from collections.abc import Iterable, Mapping
+from itertools import compress, filterfalse, repeat
 from typing import Any, Final
 
 from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, is_constant, kind_of
 from raft_actors.kv.durable_actors.state.parts import NO_STATE, saved_parts
-from raft_actors.kv.durable_actors.state.pickling import StateCodec
-from raft_actors.kv.durable_actors.state.pieces import Pieces, same_bytes
+from raft_actors.kv.durable_actors.state.pickling import OPAQUE, StateCodec
+from raft_actors.kv.durable_actors.state.pieces import same_bytes
 
 SHARERS_MAX: Final = 16
 """A part of more items than this, such as common options, is not followed: every call would compare all those items."""
-MARSHALLED_BYTES_MAX: Final = 1024
 _NOT_ENTERED: Final = (*NO_STATE, TypeKind.FUNCTION)
 _DATA: Final = SCALARS | {dict, list, tuple}
-"""For these classes, version 2 of `marshal` tells the same values apart as a pickle, in a fraction of the time."""
+"""These classes need none of the codec's rules, so `pickle.dumps` gives the same bytes in a fraction of the time."""
 
 
 class ListItems:
@@ -43,8 +41,6 @@ class ListItems:
         """The last result of `count` for each item, unless it was empty. The item keeps those ids in use."""
         self._sharers: dict[int, set[Any]] = {}
         """The reverse: the keys of the items that have each of those parts."""
-        self._marshalled: dict[Any, bytes] = {}
-        """The saved values of the small items of built-in data that `unchanged` has seen."""
 
     def count(self, item: Any) -> dict[int, int]:
         """Returns the number of references from outside the item to each of its mutable parts that has any, by id."""
@@ -57,7 +53,6 @@ class ListItems:
 
     def update(self, key: Any, counts: Mapping[int, int]) -> None:
         """Notes the result of `count` for an item that was compared in full. An empty one stands for a removal too."""
-        self._marshalled.pop(key, None)
         for part in self._counts.pop(key, ()):
             self._sharers[part].remove(key)
             if not self._sharers[part]:
@@ -75,24 +70,18 @@ class ListItems:
         groups = (self._sharers[part] for key in keys for part in self._counts.get(key, ()))
         return set().union(*(group for group in groups if len(group) <= SHARERS_MAX))
 
-    def unchanged(self, items: Mapping[Any, Any], keys: set[Any], saved: Callable[[Any], Pieces]) -> set[Any]:
-        """Returns those of the keys whose items still have their `saved` bytes, and to which nothing else refers, at
+    def unchanged(self, items: Mapping[Any, Any], keys: Iterable[Any], saved: Mapping[Any, Any]) -> set[Any]:
+        """Returns those of the keys whose items still have their `saved` pieces, and to which nothing else refers, at
         any depth. Such an item is no alias, and cannot change until code takes it again. Any doubt leaves items out."""
         with contextlib.suppress(Exception):  # a thread may have removed an item, and pickling may raise anything
             # Look for holders first, or a thread could change an item after its pickling and then drop its reference.
-            alone = cpython.keys_without_references(items, keys - (keys & self._counts.keys()))
-            if (classes := _private_classes(values := list(map(items.__getitem__, alone)))) is None:
-                return set()
-            forms = list(map(marshal.dumps, values, repeat(2)) if classes <= _DATA else repeat(b"", len(values)))
-            is_unknown = map(operator.ne, forms, map(self._marshalled.get, alone))
-            unknown, same = list(compress(zip(alone, values, forms, strict=True), is_unknown)), set(alone)
-            pickles = self._codec.encode_each([value for _, value, _ in unknown], [saved(key) for key, *_ in unknown])
-            for (key, _, form), pieces in zip(unknown, pickles, strict=True):
-                if not same_bytes(pieces, saved(key)):
-                    same.remove(key)
-                elif 0 < len(form) <= MARSHALLED_BYTES_MAX:
-                    self._marshalled[key] = form
-            return same
+            alone = cpython.keys_without_references(items, list(filterfalse(self._counts.__contains__, keys)))
+            values, earlier = list(map(items.__getitem__, alone)), [saved[key].pieces for key in alone]
+            if (classes := _private_classes(values)) and classes <= _DATA:
+                pickles = map(OPAQUE.__add__, map(pickle.dumps, values, repeat(pickle.HIGHEST_PROTOCOL)))
+                return set(compress(alone, map(bytes.__eq__, pickles, map(b"".join, earlier))))
+            if classes:
+                return set(compress(alone, map(same_bytes, self._codec.encode_each(values, earlier), earlier)))
         return set()
 
 

@@ -20,7 +20,7 @@ def main() -> int:
     parser.add_argument("--case", action="append", choices=CASES, help="only this one; may be repeated")
     parser.add_argument("--calls", type=int, default=10_000, help="of each case with random faults")
     parser.add_argument("--every", type=int, default=1, help="each-line kills at only one of so many lines")
-    parser.add_argument("--kills", type=int, default=200, help="of the case write-behind")
+    parser.add_argument("--kills", type=int, default=200, help="of the cases list and write-behind")
     parser.add_argument("--rounds", type=int, default=100, help="of each change in the cases take-overs and no-wait")
     parser.add_argument("--seed", type=int, default=1)
     Options.add_to(parser)

@@ -1,7 +1,7 @@
 """The cases of the durable actor campaign, and their faults.
 
 The store and the callers are on the head node. The actors are on another node, which is killed and replaced. The case
-`leases` adds reading calls, and a threaded and an async counter whose calls share snapshots. The cases `large`,
+`leases` adds reading calls, and a threaded and an async counter whose calls share snapshots. The cases `large`, `list`,
 `write-behind`, and `take-overs` with `no-wait`, have files of their own.
 """
 
@@ -24,6 +24,7 @@ import ray
 
 from raft_actors import kv
 from tests.campaigns.durable_actors.large import run_large
+from tests.campaigns.durable_actors.lists import run_list
 from tests.campaigns.durable_actors.subjects import (
     STORE,
     TIMEOUT_S,
@@ -49,6 +50,7 @@ CASES: Final[dict[str, dict[str, Any] | None]] = {
     "undecorated": None,
     "each-line": {},
     "large": {},
+    "list": {},
     "write-behind": {},
     "take-overs": {},
     "no-wait": {},
@@ -208,6 +210,8 @@ def run_case(case: str, *, calls: int, every: int, kills: int, rounds: int, seed
         stage = Stage(nodes, rng)
         if case == "large":
             yield from run_large(rng)
+        elif case == "list":
+            yield from run_list(kills, rng)
         elif case == "write-behind":
             yield from run_write_behind(root, kills, rng)
         elif case in ("take-overs", "no-wait"):

@@ -114,6 +114,8 @@ def test_a_call_that_is_retried_after_a_crash_takes_effect_once(store: kv.Client
     get(successor.__ray_call__.remote(lambda self: self.things.clear()))
     assert kv.read_durable(store, "app/counter")["things"] == {}
     assert get(successor.add.remote()) == 6
+    history = get(successor.__ray_call__.remote(lambda _, given: (type(given), kv.List(given)), kv.List([1])))
+    assert (history, type(history[1])) == ((list, [1]), list)
     get(counter.__ray_call__.remote(lambda _: setattr(ray_host, "END_AFTER_S", 10 * PATIENCE_S)))
     with pytest.raises(kv.errors.ActorReplaced):
         get(counter.add.remote())

@@ -109,11 +109,11 @@ def test_a_number_that_the_stored_order_lists_is_not_used_again() -> None:
     for change in (
         lambda x: (x.extend("abcd"), x.reverse()),
         lambda x: (x.pop(), x.popleft()),
-        lambda x: x.append("z"),
+        lambda x: x.extend("zw"),
     ):
         release().run(lambda self, change=change: change(self.items))
     release().run(lambda self: self.items.appendleft("y"))
-    assert saved() == list("ycbz")
+    assert saved() == list("ycbzw")
 
 
 def test_operators_and_copies() -> None:
@@ -152,6 +152,13 @@ def test_a_result_is_a_plain_list_also_for_a_repeated_call(allow_pickle: bool) -
         result = call("a", release(allow_pickle=allow_pickle).run, lambda x: x.items.append(1) or {"all": x.items})
         assert (result, type(result["all"])) == ({"all": [1]}, list)
     assert kv.read_durable(kv.connect(allow_pickle=False), "it")["items"] == [1]
+
+
+@pytest.mark.parametrize("allow_pickle", [True, False])
+def test_the_argument_of_a_message_is_a_plain_list(allow_pickle: bool) -> None:
+    codec = live(release(allow_pickle=allow_pickle)).codec
+    [argument] = codec.decode(codec.encode([kv.List([1])], is_state=False))
+    assert (type(argument), argument) == (list, [1])
 
 
 def test_a_list_of_the_class_is_rejected() -> None:
