@@ -86,6 +86,7 @@ nav:
       - operations/backup.md
       - operations/restore-drill.md
       - operations/upgrade.md
+      - operations/upgrade-to-2.md
       - operations/membership.md
       - operations/shell.md
       - operations/replace-a-member.md

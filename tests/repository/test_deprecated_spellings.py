@@ -15,7 +15,7 @@ from tests.support.repository.sources import FOLDERS, ROOT
 ABOUT_THE_PAST = (
     "raft_actors/cluster/caller/old_arguments.py",
     "docs/internals/adr/",
-    "docs/operations/upgrade.md",
+    "docs/operations/upgrade-to-2.md",
     "tests/unit/kv/test_deprecations.py",
 )
 OLD_NAME = re.compile(rf"\bkv\.(?:{'|'.join(' '.join(kv._MOVED.values()).split())})\b")
