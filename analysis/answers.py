@@ -11,11 +11,12 @@ from typing import Final, Literal, NamedTuple
 
 import pandas as pd
 
+from raft_actors.analysis.actor_processes import actor_processes
 from raft_actors.analysis.checker.search import Judgement
 from raft_actors.analysis.checker.verdict import RunVerdict
 from raft_actors.analysis.frames import is_of_actors
-from raft_actors.analysis.run import Run, trimmed_until_ns
-from raft_actors.analysis.stats.actors import actor_crashes, by_collection, call_times
+from raft_actors.analysis.run import Run, processes_with_gaps, trimmed_until_ns
+from raft_actors.analysis.stats.actors import actor_crashes, by_collection, call_times, unconfirmed_calls
 from raft_actors.analysis.stats.outages import longest_gap, unavailability
 from raft_actors.analysis.stats.read_back import HEADS, loads, read_back
 from raft_actors.analysis.wording import actor_name, counted, duration, fault_name, left_out, main_phase
@@ -40,7 +41,7 @@ class Finding(NamedTuple):
 
 def was_anything_lost(run: Run, verdict: RunVerdict) -> list[Finding]:
     """Returns the headline, and then the facts."""
-    writes, crashes = read_back(run), actor_crashes(run)
+    writes = read_back(run)
     loaded = loads(run, writes)
     commits = writes[writes["key"].str.startswith(HEADS) & (writes["version"] > 0)]
     last_writes = writes[~writes["key"].str.startswith(DURABLE_KEYS)].drop_duplicates("key", keep="last")
@@ -48,13 +49,16 @@ def was_anything_lost(run: Run, verdict: RunVerdict) -> list[Finding]:
     losses = [*_lost_commits(loaded)]
     if losses or verdict.judgement is Judgement.ILLEGAL:
         headline = Finding("bad", "Yes. The store lost or mixed up acknowledged writes.")
-    elif count := int(crashes["unconfirmed"].sum()):
-        calls = counted(count, "write-behind call")
-        headline = Finding("open", f"Possibly. An actor crashed after {calls} without a recorded commit.")
+    elif count := int(unconfirmed_calls(run).sum()):
+        headline = Finding(
+            "open", f"Possibly. No commit is recorded for {counted(count, 'answered write-behind call')}."
+        )
+    elif name := _interrupted_write_behind(run):
+        headline = Finding("open", f"Possibly. {name} uses write-behind, and its last rows are missing.")
     elif "found" not in {*commits["fate"], *last_writes["fate"]}:
         headline = Finding("open", "The run cannot tell: nothing that was written was read again.")
     elif verdict.judgement is Judgement.UNKNOWN or (loaded["fate"] != "found").any():
-        headline = Finding("open", "No loss was found, but the check is incomplete.")
+        headline = Finding("open", "The run cannot tell: the check is incomplete.")
     else:
         headline = Finding("good", "No loss was found in what was read again.")
     facts = [headline, *losses]
@@ -72,6 +76,13 @@ def was_anything_lost(run: Run, verdict: RunVerdict) -> list[Finding]:
         facts.append(Finding("open", left_out(verdict.actors_left_out)))
     doubts = dict.fromkeys([*verdict.reasons, *run.gaps])
     return [*facts, *(Finding("open", f"{doubt[:1].upper()}{doubt[1:]}.") for doubt in doubts)]
+
+
+def _interrupted_write_behind(run: Run) -> str | None:
+    """Names a write-behind actor that may have answered calls of which the run has neither a row nor a commit."""
+    answered_early = set(run.calls.loc[run.calls["write_behind"].fillna(False), "process"])
+    processes = (each for of_actor in processes_with_gaps(run).values() for each in of_actor)
+    return next((actor_name(each.key, each.class_name) for each in processes if each.process in answered_early), None)
 
 
 def _lost_commits(loaded: pd.DataFrame) -> Iterator[Finding]:
@@ -92,7 +103,8 @@ def _failures(run: Run) -> Iterator[Finding]:
 
 def was_anything_slow(run: Run) -> list[Finding]:
     """Returns the longest wait as the headline, then the longest of each other kind, and what the run cannot show."""
-    waits, doubts = [*_longest_crash(run), *_slowest_call(run), *_slowest_operation(run)], [*_unmeasured(run)]
+    waits = [*_longest_crash(run), *_slowest_load(run), *_slowest_call(run), *_slowest_operation(run)]
+    doubts = [*_unmeasured(run)]
     if _lacks_operations(run):
         doubts.append(Finding("open", "The longest gap in the store's answers is not known: rows are missing."))
     else:
@@ -113,6 +125,13 @@ def _longest_crash(run: Run) -> Iterator[tuple[float, str]]:
         text = f"{actor_name(row['key'], row['class_name'])} was down for up to {duration(row['gap_ms'])}"
         among = f"the longest of {len(crashes):,} crashes" if len(crashes) > 1 else "a crash"
         yield row["gap_ms"], f"{text} after {among}, at {row['t_last_seen'] / 1e9:,.1f} s."
+
+
+def _slowest_load(run: Run) -> Iterator[tuple[float, str]]:
+    if processes := [each for each in actor_processes(run.events, run.calls, run.commits) if each.load_ms]:
+        slowest = max(processes, key=lambda each: each.load_ms or 0)
+        name, load_ms = actor_name(slowest.key, slowest.class_name), slowest.load_ms or 0
+        yield load_ms, f"The slowest start took {duration(load_ms)}: {name}, at {slowest.t_start / 1e9:,.1f} s."
 
 
 def _slowest_call(run: Run) -> Iterator[tuple[float, str]]:

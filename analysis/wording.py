@@ -68,7 +68,7 @@ def byte_size(size_bytes: float) -> str:
 
 def actor_name(key: str, class_name: str, part: str = "") -> str:
     """Names a durable actor, or one of its methods or attributes: "Cart (shop/7)", "Cart.add (shop/7)"."""
-    key = key.removeprefix(".entities/")
+    key = re.sub(r"^\.unnamed/(.{6}).*", r"unnamed \1", key.removeprefix(".entities/"))
     name = f"{class_name}{' ' if part.startswith('(') else '.'}{part}" if part else class_name
     return _shortened(name) if key == class_name else f"{_shortened(name)} ({_shortened(key)})"
 

@@ -99,6 +99,18 @@ def by_collection(frame: pd.DataFrame) -> pd.DataFrame:
     return frame.assign(key=frame["key"].astype("string").str.replace(_ENTITY_KEY, r"\1", regex=True))
 
 
+def unconfirmed_calls(run: Run) -> pd.Series[int]:
+    """Counts, by process, the recorded write-behind calls after the process's last recorded commit."""
+    calls = run.calls
+    # A process numbers its sets of changes (*checkpoints*). A call is unconfirmed if its checkpoint is higher than the
+    # last one that the process is known to have committed.
+    last_committed = run.commits.groupby("process", observed=True)["last_checkpoint"].max().dropna().to_dict()
+    write_behind = calls[calls["write_behind"].fillna(False)].astype({"process": object})
+    return write_behind.loc[
+        write_behind["checkpoint"] > write_behind["process"].map(last_committed).fillna(0), "process"
+    ].value_counts()
+
+
 def actor_crashes(run: Run) -> pd.DataFrame:
     """Says what each crash of a durable actor cost, in the order of time.
 
@@ -119,13 +131,7 @@ def actor_crashes(run: Run) -> pd.DataFrame:
     """
     calls = require_run(run).calls
     outcome_counts = calls.groupby(["process", "outcome"], observed=True).size().to_dict()
-    # A process numbers its sets of changes (*checkpoints*). A call is unconfirmed if its checkpoint is higher than the
-    # last one that the process is known to have committed.
-    last_committed = run.commits.groupby("process", observed=True)["last_checkpoint"].max().dropna().to_dict()
-    write_behind = calls[calls["write_behind"].fillna(False)].astype({"process": object})
-    unconfirmed = write_behind.loc[
-        write_behind["checkpoint"] > write_behind["process"].map(last_committed).fillna(0), "process"
-    ].value_counts()
+    unconfirmed = unconfirmed_calls(run)
     unfinished = calls[calls["outcome"] == "unfinished"].groupby("process", observed=True)["method"]
     unfinished_methods = {process: ", ".join(names.unique()) for process, names in unfinished}
     rows = []

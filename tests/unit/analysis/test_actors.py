@@ -74,8 +74,9 @@ def test_the_report_answers_three_questions(run: analysis.Run, tmp_path: Path) -
     assert re.findall("<h2.*?>(.*?)</h2>", page) == [
         *("Was anything lost?", "Was anything slow?", "Durable actors", "The store", "Conditions")
     ]
-    assert "Possibly. An actor crashed after 1 write-behind call without a recorded commit." in page
+    assert "Possibly. No commit is recorded for 1 answered write-behind call." in page
     assert "Yes. Cart (&lt;b&gt;$a$) was down for up to 3 s after the longest of 2 crashes, at 6.0 s." in page
+    assert "The slowest start took 950 ms" in page
     assert len(analysis.overview(run).axes) == 2, "the only member's leadership says nothing"
     section = page.partition("Durable actors</h2>")[2].partition("<h2>")[0]
     assert section.count("<img") == 4

@@ -18,7 +18,7 @@ HEAD = ".durable/heads/cart"
 X = "str:1:" + 32 * "0"
 """The fingerprint of every value."""
 CART = {"key": "cart", "class_name": "Cart", "process": "1"}
-NO_LOSS, NO_READS, INCOMPLETE = "No loss was found in", "The run cannot tell", "No loss was found, but"
+NO_LOSS, NO_READS, INCOMPLETE = "No loss was found in", "The run cannot tell: nothing", "The run cannot tell: the check"
 
 
 def op(at_s: float, name: str, took_s: float = 0.01, **columns: Any) -> dict[str, Any]:
@@ -85,7 +85,7 @@ def test_missing_rows_or_uncertain_clocks_give_no_good_answer(meta: dict[str, An
 
 
 @pytest.mark.parametrize("is_entity", [False, True])
-@pytest.mark.parametrize(("loaded", "headline"), [(2, "No loss"), (7, "No loss"), (1, "Yes."), (0, INCOMPLETE)])
+@pytest.mark.parametrize(("loaded", "headline"), [(2, NO_LOSS), (7, NO_LOSS), (1, "Yes."), (0, INCOMPLETE)])
 def test_a_restart_must_find_the_last_recorded_commit(loaded: int, headline: str, is_entity: bool) -> None:
     """The linearizability check cannot tell, because the killed process has lost rows, such as that of version 7."""
     starts = [(0, "actor_start"), (5 * S, "actor_restart")]
@@ -98,9 +98,27 @@ def test_a_restart_must_find_the_last_recorded_commit(loaded: int, headline: str
     run = run_of(ops, {"clients_cut_off": 1}, **frames)
     assert analysis.check_run(run).judgement is not analysis.Judgement.ILLEGAL
     said = lost(run)
-    assert said[0].startswith(headline)
+    # The check leaves a killed actor's keys out. For a killed host of entities, it cannot decide.
+    assert said[0].startswith(INCOMPLETE if is_entity and loaded == 7 else headline)
     assert ("1 of 1 restarts and wakings found the last recorded commit." in said) == (loaded >= 2)
     assert ("At 5.0 s, Cart (cart) loaded a state from before its last acknowledged commit." in said) == (loaded == 1)
+
+
+@pytest.mark.parametrize(
+    ("checkpoint", "has_unsent_rows", "headline"),
+    [(1, False, NO_LOSS), (2, False, "Possibly. No commit is recorded for 1"), (1, True, "Possibly. Cart (cart) uses")],
+)
+def test_write_behind_may_lose_calls_without_a_restart(checkpoint: int, has_unsent_rows: bool, headline: str) -> None:
+    """The actor is killed permanently, as at the end of its script."""
+    details = CART | {"sender": "s", "has_unsent_rows": has_unsent_rows}
+    call = {"method": "add", "t_start": S, "outcome": "returned", "write_behind": True, "checkpoint": checkpoint}
+    run = run_of(
+        [put(1, "a", 1), get(2, "a", 1)],
+        events=[{"time": 0, "kind": kind, "details": details} for kind in ("actor_start", "actor_last_seen")],
+        calls=[CART | call],
+        commits=[CART | {"t_start": S, "bytes": 1, "first_checkpoint": 1, "last_checkpoint": 1}],
+    )
+    assert lost(run)[0].startswith(headline)
 
 
 def test_the_longest_wait_is_the_headline_and_a_call_without_an_answer_is_a_doubt() -> None:
