@@ -112,11 +112,12 @@ def test_write_behind_may_lose_calls_without_a_restart(checkpoint: int, has_unse
     """The actor is killed permanently, as at the end of its script."""
     details = CART | {"sender": "s", "has_unsent_rows": has_unsent_rows}
     call = {"method": "add", "t_start": S, "outcome": "returned", "write_behind": True, "checkpoint": checkpoint}
+    sizes = {"bytes": 1, "attributes": {}, "result_bytes": 0}
     run = run_of(
         [put(1, "a", 1), get(2, "a", 1)],
         events=[{"time": 0, "kind": kind, "details": details} for kind in ("actor_start", "actor_last_seen")],
         calls=[CART | call],
-        commits=[CART | {"t_start": S, "bytes": 1, "first_checkpoint": 1, "last_checkpoint": 1}],
+        commits=[CART | {"t_start": S, "first_checkpoint": 1, "last_checkpoint": 1} | sizes],
     )
     assert lost(run)[0].startswith(headline)
 
