@@ -26,7 +26,9 @@ from raft_actors.kv.protocol.conditions import MISSING
 ASKED_MAX: Final = 32
 """The most actors about which one round of `delete_abandoned` asks Ray."""
 _to_delete_at_exit: Final[dict[str, Client]] = {}
-"""The stores of the unnamed objects outside Ray, by key."""
+"""The stores of the unnamed objects outside Ray, by key. Whoever pops a key deletes its state."""
+_deleting_threads: Final[set[threading.Thread]] = set()
+"""The threads that delete the state of such an object now."""
 
 
 def in_background(job: Callable[[], None]) -> None:
@@ -58,8 +60,11 @@ def delete_with(owner: object, store: Client, key: str) -> None:
     """Deletes the state when `owner` is garbage, or when the program ends."""
 
     def delete() -> None:
-        _delete_all({key: store})
-        _to_delete_at_exit.pop(key, None)
+        _deleting_threads.add(threading.current_thread())
+        try:
+            _delete_objects([key])
+        finally:
+            _deleting_threads.remove(threading.current_thread())
 
     _to_delete_at_exit[key] = store
     atexit.unregister(_delete_at_exit)
@@ -69,7 +74,13 @@ def delete_with(owner: object, store: Client, key: str) -> None:
 
 
 def _delete_at_exit() -> None:
-    _delete_all(_to_delete_at_exit.copy())
+    _delete_objects(list(_to_delete_at_exit))
+    for thread in _deleting_threads.copy():  # the exit would end these daemon threads in their wait for a lease
+        thread.join()
+
+
+def _delete_objects(keys: list[str]) -> None:
+    _delete_all({key: store for key in keys if (store := _to_delete_at_exit.pop(key, None)) is not None})
 
 
 def _delete_all(stores: dict[str, Client]) -> bool:
