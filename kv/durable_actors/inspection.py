@@ -146,7 +146,7 @@ def delete_state(store: Client, key: str, *, unchanged_s: float = 0) -> bool:
         names = iter(received)
         first = dict.fromkeys([keys.manifest, keys.head, *islice(names, KEYS_AT_ONCE)], MISSING)
         if timing_of(store, key).wait_s:
-            removed = _commit_after_lease(reader, key, first)
+            removed = _commit_after_lease(store, key, first)
         elif (deletion := store.commit(compare=is_unchanged, then=first)).held:
             removed = deletion.versions
         else:

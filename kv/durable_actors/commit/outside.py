@@ -8,13 +8,12 @@ Such a writer is *outside* the actor: it must stop the running process (*instanc
 3. It commits its change, on the condition that the head still has the mark. Its last commit removes the mark.
 
 A start or another writer that finds a mark waits until the mark is gone. If the mark's writer has died, the mark is
-overwritten after `ABANDONED_S`. Safety does not depend on that patience: step 3 then fails, and the process that has
-overwritten the mark waits for the lease too.
+overwritten after at most `ABANDONED_S`. Safety does not depend on that patience: step 3 then fails, and the process
+that has overwritten the mark waits for the lease too.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -48,20 +47,21 @@ class HeadAndManifest(NamedTuple):
 class HeadReader:
     """Reads a state's head and manifest at one moment, for someone who is about to take or to mark the head."""
 
-    def __init__(self, store: Client, key: str) -> None:
+    def __init__(self, store: Client, key: str, abandoned_s: float = ABANDONED_S) -> None:
+        self._abandoned_s = abandoned_s
         self._store, self._key, self._keys, self._timing = store, key, ActorKeys(key), timing_of(store, key)
         self._mark: Versioned[Any] | None = None
         """The last mark that was found."""
         self._abandoned_at_s = 0.0
 
-    def read(self, timeout_s: float = math.inf) -> HeadAndManifest:
+    def read(self, timeout_s: float) -> HeadAndManifest:
         """Waits until the head has no mark, or an abandoned one. Raises `Timeout`, and the errors of a read."""
         until_s = self._timing.now_s() + timeout_s
         while True:
-            head, _ = found = self.read_at_once()
+            head, _ = found = self._read_once()
             now_s = self._timing.now_s()
             if is_marked(head) and head != self._mark:
-                self._mark, self._abandoned_at_s = head, now_s + ABANDONED_S
+                self._mark, self._abandoned_at_s = head, now_s + self._abandoned_s
             if not is_marked(head) or now_s >= self._abandoned_at_s:
                 return found
             if now_s >= until_s:
@@ -72,8 +72,8 @@ class HeadReader:
                 )
             self._timing.sleep(POLL_S)
 
-    def read_at_once(self) -> HeadAndManifest:
-        """Does not wait for a mark. Opens no pickle, because a state with damaged keys has to be deleted too."""
+    def _read_once(self) -> HeadAndManifest:
+        """Opens no pickle, because a state with damaged keys has to be deleted too."""
         found = self._store._calls.wait(self._store._requests.get_encoded([self._keys.head, self._keys.manifest]))
         return HeadAndManifest(*(x and Versioned(decode_listed(x.value, False), x.version) for x in found.values()))
 
@@ -87,8 +87,10 @@ class OutsideWriter:
         """Changes nothing. `waits_for_mark`: False if this writer may overwrite another writer's mark at once."""
         self.keys: Final = ActorKeys(key)
         self._store, self._timing = store, timing_of(store, key)
-        reader = HeadReader(store, key)
-        self.head, self.manifest = reader.read() if waits_for_mark else reader.read_at_once()
+        # A later call does not remember how long this one has watched a mark, so each must be able to outwait it.
+        timeout_s = store._calls.timeout_s
+        abandoned_s = min(ABANDONED_S, timeout_s / 2) if waits_for_mark else 0
+        self.head, self.manifest = HeadReader(store, key, abandoned_s).read(timeout_s)
         self.versions = {self.keys.manifest: 0 if self.manifest is None else self.manifest.version}
         # A busy instance changes the head with each commit, so the head is not compared. Each start and each mark
         # rewrites the manifest, so while that is unchanged, the head names the same instance. Only the first start of

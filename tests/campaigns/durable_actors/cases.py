@@ -46,7 +46,7 @@ PAUSE_S: Final = (0.5, 4.0)
 CASES: Final[dict[str, dict[str, Any] | None]] = {
     "durable": {},
     "100-records": {"keep_calls": 100},
-    "leases": {"consistency": "lease"},
+    "leases": {},
     "undecorated": None,
     "each-line": {},
     "large": {},

@@ -7,6 +7,7 @@ predecessor's lease as fresh as possible, and reads from that predecessor direct
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable
 from contextvars import Context
 from typing import Any
@@ -37,6 +38,7 @@ from tests.support.kv.durable import (
 pytestmark = pytest.mark.usefixtures("rig", "leases")
 
 KEYS = ActorKeys("it")
+PATIENCE_S = 30
 
 
 class Counter:
@@ -259,6 +261,34 @@ def test_clean_ups_wait_together_and_stop_at_a_living_actor(
     assert kv.read_durable(store, keys[2]) == {"count": 2}
 
 
+def test_the_exit_leaves_no_state_of_an_object_that_has_just_become_garbage(
+    store: kv.Client, leases: LeaseClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The last object of `main()`: its deletion in the background waits for the lease when the program ends."""
+
+    def wait_for_the_exit() -> None:
+        has_marked.set()
+        assert may_go_on.wait(PATIENCE_S)
+
+    def join(thread: threading.Thread) -> None:
+        may_go_on.set()
+        real_join(thread)
+
+    has_marked, may_go_on, real_join = threading.Event(), threading.Event(), threading.Thread.join
+    monkeypatch.setattr(cleanup, "_to_delete_at_exit", {})
+    live(counter(1)).discard()
+    leases.sleeps.append(wait_for_the_exit)
+    cleanup.delete_with(Counter(), store, "it")
+    assert has_marked.wait(PATIENCE_S)
+    # A second deletion could lose the race for the mark, so the exit has to wait for the first.
+    with mock.patch.object(threading.Thread, "join", join), mock.patch.object(cleanup, "OutsideWriter") as second:
+        second.side_effect = kv.Conflict("another writer")
+        cleanup._delete_at_exit()
+    left = store.scan(".durable/")
+    may_go_on.set()
+    assert left == {}
+
+
 @pytest.mark.parametrize("finder", ["the running actor", "a new actor"])
 def test_an_actor_that_finds_a_mark_waits_for_the_change(
     finder: str, rig: DurableRig, store: kv.Client, leases: LeaseClock
@@ -282,13 +312,28 @@ def test_a_start_that_has_not_seen_the_mark_does_not_overwrite_it(
     assert counter().get() == 0
 
 
-@pytest.mark.parametrize("finder", ["the running actor", "a deletion"])
-def test_an_abandoned_mark_is_taken_over_after_five_seconds(finder: str, store: kv.Client, leases: LeaseClock) -> None:
+def test_an_abandoned_mark_is_taken_over_after_five_seconds(store: kv.Client, leases: LeaseClock) -> None:
     actor = counter(1)
     interrupted_deletion(store, leases)
     began_s = leases.now_s
-    assert actor.add() == 2 if finder == "the running actor" else kv.delete_durable(store, "it")
+    assert actor.add() == 2
     assert 5.15 <= leases.now_s - began_s < 5.2
+
+
+@pytest.mark.parametrize("is_abandoned", [True, False])
+def test_a_deletion_waits_for_a_mark_no_longer_than_its_timeout(
+    is_abandoned: bool, store: kv.Client, leases: LeaseClock
+) -> None:
+    counter(1)
+    interrupted_deletion(store, leases)
+    began_s, hasty = leases.now_s, kv.connect(timeout_s=2)
+    if is_abandoned:
+        assert kv.delete_durable(hasty, "it")
+    else:
+        leases.sleeps.extend([lambda: store.put(KEYS.head, store.get(KEYS.head))] * 200)
+        with pytest.raises(kv.Timeout, match="call again"):
+            kv.delete_durable(hasty, "it")
+    assert 1 <= leases.now_s - began_s < 2.1
 
 
 def test_a_call_waits_for_a_mark_no_longer_than_its_timeout(store: kv.Client, leases: LeaseClock) -> None:
