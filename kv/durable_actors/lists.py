@@ -98,7 +98,7 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
 
     - It is not a subclass of `list`. `list(history)` makes one, for example for `json.dumps`.
     - A slice is a plain list, and so is the result of `+` and `*`. In a call's result or arguments, a `kv.List` arrives
-      as a plain list.
+      as a plain list. `plain += history` makes a new list too; `plain.extend(history)` changes the old one.
     - Each item is pickled alone, so an object that is in two items is two objects after a restart. The actor logs a
       warning. Another attribute may hold an item, or a part of one.
 
@@ -129,7 +129,7 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
         if maxlen is not None and not (hasattr(maxlen, "__index__") and maxlen >= 0):
             raise InvalidArgument(f"maxlen of a kv.List cannot be {maxlen!r:.80}: pass None, or an int of at least 0")
         self._use(Table(), None if maxlen is None else operator.index(maxlen))
-        self.extend(iterable)
+        self.extend(deque(iterable, self._maxlen))
 
     def _use(self, table: Table[Any, Any], maxlen: int | None) -> Self:
         self._table, self._maxlen = table, maxlen
@@ -222,10 +222,11 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
         Args:
             values: The items.
         """
-        items = deque(values, self._maxlen)
-        with self._order.lock:
-            self._splice(len(self), len(self), items)
-            self._splice(0, self._excess(0), [])
+        # A generator sees the items that it has yielded, and they stay if it raises. It may block, so it gets no lock.
+        for items in ([each] for each in values) if isinstance(values, Iterator) else [deque(values, self._maxlen)]:
+            with self._order.lock:
+                self._splice(len(self), len(self), items)
+                self._splice(0, self._excess(0), [])
 
     def appendleft(self, value: T) -> None:
         """Adds an item at the front. A full list drops its last item.

@@ -36,7 +36,7 @@ from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.layout import Changes
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues
-from raft_actors.kv.durable_actors.state.items import ListItems
+from raft_actors.kv.durable_actors.state.items import Counts, ListItems
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, is_constant, kind_of
 from raft_actors.kv.durable_actors.state.load_hooks import is_built_by_user
 from raft_actors.kv.durable_actors.state.losses import ENTRIES_MAX, LossCheck, warn_of_losses
@@ -85,7 +85,7 @@ class Comparison:
     """The `ObjectRef`s in each compared entry that has any, or had any."""
     parts: list[Any] = field(default_factory=list)
     """The objects in the pickles of the compared entries, once for each entry. Scalars are left out."""
-    held_parts: dict[Any, dict[int, int]] = field(default_factory=dict)
+    held_parts: dict[Any, Counts] = field(default_factory=dict)
     """For each compared item of a list, the result of `ListItems.count`."""
 
 
@@ -247,7 +247,8 @@ class TableEntries:
         same = self._items.unchanged(self.table._entries, old, self._saved)
         keys = self._examined = dict.fromkeys(filterfalse(same.__contains__, keys))
         comparison = self._compare_each()
-        if not (sharers := self._items.sharers(comparison.changed).difference(keys, self._uses.removed)):
+        changed = self._items.with_other_parts(comparison.held_parts).union(comparison.changed)
+        if not (sharers := self._items.sharers(changed).difference(keys, self._uses.removed)):
             return comparison
         keys |= dict.fromkeys(sharers)
         del comparison  # its parts would count as outside references
@@ -257,8 +258,8 @@ class TableEntries:
         # Find the shared entries first. Otherwise a thread could change an entry that is already pickled, and then drop
         # its reference, so that no later snapshot would compare the entry.
         comparison = Comparison({}, {key for key in self._compared_keys() if self._is_shared(key)})
-        if self.is_list:
-            comparison.held_parts = {key: self._items.count(value) for key, value in self.compared_values()}
+        for key, value in self.compared_values() if self.is_list else ():
+            comparison.held_parts[key] = self._items.count(value, self._has_weak_holder)
         met = self._codec.references.met  # grows by each `ObjectRef` that is pickled
         for key, value in self.compared_values():
             saved = None if key in self._uses.removed else self._saved.get(key)

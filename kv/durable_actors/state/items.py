@@ -11,10 +11,12 @@ from __future__ import annotations
 import contextlib
 import pickle
 import weakref
-from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import reduce
 from itertools import compress, filterfalse, repeat
-from typing import Any, Final
+from types import FunctionType
+from typing import Any, Final, TypeAlias
 
 from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, is_constant, kind_of
@@ -24,51 +26,60 @@ from raft_actors.kv.durable_actors.state.pieces import same_bytes
 
 SHARERS_MAX: Final = 16
 """A part of more items than this, such as common options, is not followed: every call would compare all those items."""
-_NOT_ENTERED: Final = (*NO_STATE, TypeKind.FUNCTION)
 _DATA: Final = SCALARS | {dict, list, tuple}
 """These classes need none of the codec's rules, so `pickle.dumps` gives the same bytes in a fraction of the time."""
+Counts: TypeAlias = dict[int, tuple[int, Counter[int]]]
+"""For the id of a part: the number of all references to the part, and of those from each object in the item, by id."""
 
 
 class ListItems:
     """Knows which items of one list share a part, in order to tell them from other holders of the part.
 
-    For example, each step of a replay buffer shares an array with the next step. One outside reference to that array is
-    expected. A second one belongs to a task, a thread or an attribute, which may change the array."""
+    For example, each step of a replay buffer shares an array with the next step, so the steps explain two references to
+    that array. A third one belongs to a task, a thread or an attribute, which may change the array. If two items share
+    a dict, then the dict's reference to a list inside is one reference, although both items explain it."""
 
     def __init__(self, codec: StateCodec) -> None:
         self._codec = codec
-        self._counts: dict[Any, Mapping[int, int]] = {}
+        self._counts: dict[Any, Counts] = {}
         """The last result of `count` for each item, unless it was empty. The item keeps those ids in use."""
-        self._sharers: dict[int, set[Any]] = {}
-        """The reverse: the keys of the items that have each of those parts."""
+        self._sharers: dict[int, dict[Any, Counter[int]]] = {}
+        """The reverse: for each of those parts, the keys of its items, with the references that each item explains."""
 
-    def count(self, item: Any) -> dict[int, int]:
-        """Returns the number of references from outside the item to each of its mutable parts that has any, by id."""
-        with contextlib.suppress(Exception):  # the item's own methods may raise anything, which its pickling reports
-            if _private_classes([item]) is None:
-                parts, explained = _visible_parts(item, self._codec.actor)
-                counts = {key: cpython.outside_references(parts, key) - explained[key] for key in parts}
-                return {key: count for key, count in counts.items() if count > 0 and not is_constant(parts[key])}
-        return {}
+    def count(self, item: Any, has_weak_holder: Callable[[Any], bool]) -> Counts:
+        """Counts the references to those mutable parts of the item to which something outside the item refers."""
+        try:
+            parts, explained = ({}, {}) if _private_classes([item]) else _visible_parts(item, self._codec.actor)
+            totals = {key: cpython.outside_references(parts, key) + has_weak_holder(parts[key]) for key in parts}
+            shared = (key for key in parts if totals[key] > explained[key].total() and not is_constant(parts[key]))
+            return {key: (totals[key], explained[key]) for key in shared}
+        except Exception:  # a thread may have changed a dict during the search, so the item counts as held
+            return {id(item): (1, Counter())}
 
-    def update(self, key: Any, counts: Mapping[int, int]) -> None:
+    def update(self, key: Any, counts: Counts) -> None:
         """Notes the result of `count` for an item that was compared in full. An empty one stands for a removal too."""
         for part in self._counts.pop(key, ()):
-            self._sharers[part].remove(key)
+            del self._sharers[part][key]
             if not self._sharers[part]:
                 del self._sharers[part]
-        for part in counts:
+        for part, (_, explained) in counts.items():
             self._counts[key] = counts
-            self._sharers.setdefault(part, set()).add(key)
+            self._sharers.setdefault(part, {})[key] = explained
 
     def is_held(self, key: Any) -> bool:
         """Whether something other than the list's items referred to a part of this item when it was last counted."""
-        return any(len(self._sharers[part]) <= min(n, SHARERS_MAX) for part, n in self._counts.get(key, {}).items())
+        groups = ((total, self._sharers[part].values()) for part, (total, _) in self._counts.get(key, {}).items())
+        return any(len(each) <= SHARERS_MAX and total > reduce(Counter.__or__, each).total() for total, each in groups)
 
-    def sharers(self, keys: Iterable[Any]) -> set[Any]:
-        """Returns the items that share a part with one of these, and so may have changed with it."""
-        groups = (self._sharers[part] for key in keys for part in self._counts.get(key, ()))
-        return set().union(*(group for group in groups if len(group) <= SHARERS_MAX))
+    def with_other_parts(self, counted: Mapping[Any, Counts]) -> set[Any]:
+        """Returns the items that share other parts than before. Their bytes may be the same, as those of a copy are."""
+        return {key for key, counts in counted.items() if counts.keys() != self._counts.get(key, {}).keys()}
+
+    def sharers(self, keys: Collection[Any]) -> set[Any]:
+        """Returns the items that share a part with one of these. They may have changed with it, or have a new holder.
+        These keys do not count towards `SHARERS_MAX`, because their items may have left the part."""
+        groups = map(self._sharers.__getitem__, {part for key in keys for part in self._counts.get(key, ())})
+        return set().union(*(group for group in groups if len(group) <= SHARERS_MAX + len(keys)))
 
     def unchanged(self, items: Mapping[Any, Any], keys: Iterable[Any], saved: Mapping[Any, Any]) -> set[Any]:
         """Returns those of the keys whose items still have their `saved` pieces, and to which nothing else refers, at
@@ -110,13 +121,16 @@ def _shows_all_references(value: Any) -> bool:
     return (is_known or is_of_python) and not weakref.getweakrefcount(value)
 
 
-def _visible_parts(item: Any, actor: object) -> tuple[dict[int, Any], Counter[int]]:
-    """Returns the item's saved parts by id, and how often the item refers to each. A reference that the garbage
-    collector cannot see, as from a view to its base, would look like an outside one, and is not followed."""
-    saved = {key for key, x in saved_parts([item], skipped=[actor]).items() if kind_of(x) not in _NOT_ENTERED}
-    parts, explained, level = dict[int, Any](), Counter[int](), [item]
-    while level:  # a pickle may hold only a copy of a `__dict__`
-        found = [x for x in cpython.referents(*level) if (id(x) in saved or type(x) is dict) and x is not item]
-        explained.update(map(id, found))
-        level = [parts.setdefault(id(each), each) for each in found if id(each) not in parts]
+def _visible_parts(item: Any, actor: object) -> tuple[dict[int, Any], dict[int, Counter[int]]]:
+    """Returns the item's saved parts, and how often each object in the item refers to each part, all by id. A reference
+    that the garbage collector cannot see, as from a view to its base, is not followed."""
+    saved = saved_parts([item], skipped=[actor])
+    entered = {key for key, x in saved.items() if kind_of(x) not in NO_STATE and type(x) is not FunctionType}
+    parts, explained, holders = dict[int, Any](), defaultdict[int, Counter[int]](Counter), [item]
+    for holder in holders:  # the list grows
+        for each in cpython.referents(holder):  # a pickle may hold only a copy of a container, such as a `__dict__`
+            if (id(each) in entered or kind_of(each) is TypeKind.CONTAINER) and each is not item:
+                explained[id(each)][id(holder)] += 1
+                if id(each) not in parts:
+                    holders.append(parts.setdefault(id(each), each))
     return parts, explained

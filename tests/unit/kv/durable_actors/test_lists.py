@@ -137,6 +137,13 @@ def test_a_loop_sees_what_is_appended_meanwhile() -> None:
     assert [pending.append(x - 1) or x if x else x for x in pending] == [3, 2, 1, 0]
 
 
+def test_a_generator_sees_what_it_has_added_and_its_failure_keeps_that() -> None:
+    ours = kv.List([1])
+    with pytest.raises(ValueError, match="invalid literal"):
+        ours.extend(x for x in map(int, "1223?") if x not in ours)
+    assert ours == [1, 2, 3]
+
+
 def test_threads_lose_no_item() -> None:
     ours = kv.List[int]()
     threads = [threading.Thread(target=lambda add=x: [*map(add, range(3000))]) for x in (ours.append, ours.appendleft)]
@@ -226,6 +233,11 @@ class Message:
         self.parts = parts
 
 
+class Copied(Message):
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Copied, (list(self.parts),)
+
+
 SHAPES: dict[str, tuple[Callable[[], Any], Callable[[Any], Any], Callable[[Any], Any]]] = {
     "the item": (list, lambda item: item, lambda held: held),
     "a part": (lambda: {"parts": []}, lambda item: item["parts"], lambda held: held),
@@ -233,6 +245,9 @@ SHAPES: dict[str, tuple[Callable[[], Any], Callable[[Any], Any], Callable[[Any],
     "an object's part": (lambda: Message([]), lambda item: item.parts, lambda held: held),
     "its __dict__": (lambda: Message([]), vars, lambda held: held["parts"]),
     "a weak reference": (lambda: Message([]), weakref.ref, lambda held: held().parts),
+    "a weak reference to a part": (lambda: [Message([])], lambda item: weakref.ref(item[0]), lambda held: held().parts),
+    "a part that its pickle copies": (lambda: Copied([]), lambda item: item.parts, lambda held: held),
+    "the object of its method": (lambda: [list[str]().append], lambda item: item[0].__self__, lambda held: held),
 }
 """Makes an item; returns what a holder keeps of the item; returns the list in what is kept."""
 
@@ -312,6 +327,46 @@ class TestLiveItems:
             actor.run(lambda self: held.append(self.items.pop()["parts"]))
         actor.run(lambda self: (held[0] if held else self.items[0]["parts"]).append(1))
         assert saved()[:2] == [{"parts": [1]}] * 2
+
+    def test_a_holder_of_what_is_inside_a_shared_part(self) -> None:
+        actor, held = release(), [list[int]()]
+        actor.run(lambda self: self.items.extend([options] for options in [{"parts": held[0]}] * 2))
+        held.pop().append(1)
+        actor.run(id)
+        assert (saved(), watched_count(actor)) == ([[{"parts": [1]}]] * 2, 0)
+
+    def test_a_change_through_a_third_item_reaches_both_that_share_a_dict(self) -> None:
+        (actor := release()).run(lambda self: self.items.extend([options] for options in [{"parts": list[int]()}] * 2))
+        actor.run(lambda self: self.items.append(Message(self.items[0][0]["parts"])))
+        actor.run(lambda self: self.items[2].parts.append(1))
+        assert saved()[:2] == [[{"parts": [1]}]] * 2
+
+    def test_a_part_is_followed_again_when_few_items_are_left(self) -> None:
+        actor, held = release(), list[int]()
+        actor.run(lambda self: self.items.extend([held] for _ in range(items.SHARERS_MAX + 1)))
+        actor.run(lambda self: self.items.__delitem__(slice(2, None)))
+        actor.run(lambda _: held.append(1))
+        assert saved() == [[[1]]] * 2
+
+    def test_an_item_that_is_replaced_by_its_copy_has_changed_a_shared_part(self) -> None:
+        def replace(self: Any) -> None:
+            self.items[0] = copy.deepcopy(old := self.items[0])
+            old[0].append(1)
+
+        (actor := release()).run(lambda self: self.items.extend([parts] for parts in [list[int]()] * 2))
+        actor.run(replace)
+        assert saved() == [[[]], [[1]]]
+
+    def test_a_thread_that_disturbs_the_search_stays_a_holder(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        def disturbed(*_: Any, **__: Any) -> None:
+            raise RuntimeError("dictionary changed size during iteration")
+
+        actor, held = release(), list[int]()
+        with monkeypatch.context() as patch:
+            patch.setattr(items, "saved_parts", disturbed)
+            actor.run(lambda self: self.items.append([held]))
+        actor.run(lambda _: held.append(1))
+        assert saved() == [[[1]]]
 
     @pytest.mark.parametrize(
         "share",
