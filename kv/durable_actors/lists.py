@@ -60,6 +60,9 @@ class ItemOrder:
     def numbers(self) -> list[int]:
         return self._numbers[self._gap :]
 
+    def numbers_at(self, positions: slice) -> Iterable[int]:
+        return map(self._numbers.__getitem__, range(self._gap, len(self._numbers))[positions])
+
     def replace(self, start: int, stop: int, count: int) -> tuple[list[int], range]:
         """Replaces the numbers at these positions by `count` new ones. Returns the old and the new numbers."""
         old, after = self._numbers[self._gap + start : self._gap + stop], len(self) - stop
@@ -146,7 +149,8 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
         old, new = self._order.replace(start, stop, len(items))
         for number in old:
             del self._table[number]
-        self._table.update(zip(new, items, strict=True))
+        for number, item in zip(new, items, strict=True):
+            self._table[number] = item
 
     def _excess(self, added: int) -> int:
         return 0 if self._maxlen is None else max(0, len(self) + added - self._maxlen)
@@ -161,7 +165,7 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
     def __getitem__(self, index: int | slice) -> Any:
         with self._order.lock:
             if isinstance(index, slice):
-                return [self._table[self._order[position]] for position in range(len(self))[index]]
+                return list(map(self._table.__getitem__, self._order.numbers_at(index)))
             return self._table[self._order[index]]
 
     def __iter__(self) -> Iterator[T]:
@@ -184,7 +188,7 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
                     raise IndexError(f"the kv.List would exceed its maxlen of {self._maxlen}: remove an item first")
                 self._splice(positions.start, positions.start + len(positions), items)
             elif len(items) == len(positions):
-                self._table.update(zip(map(self._order.__getitem__, positions), items, strict=True))
+                self._table.update(zip(self._order.numbers_at(index), items, strict=True))
             else:
                 raise ValueError(f"an extended slice of {len(positions)} items needs as many, not {len(items)}")
 

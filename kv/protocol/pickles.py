@@ -83,7 +83,7 @@ def pickler(file: IO[bytes], reducer: Reducer = _no_reduction, *, is_state: bool
 
     `is_state`: whether the rules for the state of a durable actor apply too."""
     made = _pickler_class(classes.library(), reducer, is_state)(file)
-    made.ordinary_classes = set()
+    made.ordinary_classes, made.reduced_code = set(), {}
     return cast("pickle.Pickler", made)
 
 
@@ -95,19 +95,26 @@ def _pickler_class(library: Any, reducer: Reducer, is_state: bool) -> Any:
     class Pickler(library.Pickler):  # type: ignore[misc]
         ordinary_classes: set[type]
         """The classes that need no rule and no reduction of ours. A state may hold thousands of objects of each."""
+        reduced_code: dict[int, tuple[Any, Any]]
+        """Each class and function with its reduction, by id. They are met again after each `clear_memo`."""
 
         def reducer_override(self, obj: Any) -> Any:
             if (reduction := reducer(obj)) is not NotImplemented or (kind := type(obj)) in self.ordinary_classes:
                 return reduction
             if reducers_of(kind) and (reduction := reduce_by_rule(obj, is_state=is_state)) is not NotImplemented:
                 return reduction
-            if kind is FunctionType:
-                return super().reducer_override(obj)
-            if not issubclass(kind, type):  # the object is no class
+            if kind is not FunctionType and not issubclass(kind, type):
                 reduce = None if kind in copyreg.dispatch_table else _own_reducer_for(kind)
                 if reduce is None and not reducers_of(kind):
                     self.ordinary_classes.add(kind)
                 return NotImplemented if reduce is None else reduce(obj)
+            if id(obj) not in self.reduced_code:
+                self.reduced_code[id(obj)] = obj, self._reduce_code(obj)
+            return self.reduced_code[id(obj)][1]
+
+        def _reduce_code(self, obj: Any) -> Any:
+            if type(obj) is FunctionType:
+                return super().reducer_override(obj)
             if classes.is_importable(obj):
                 return NotImplemented
             return super().reducer_override(obj) if obj.__module__ == "builtins" else _reduce_class(obj, reducer)

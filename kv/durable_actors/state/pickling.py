@@ -163,7 +163,7 @@ class StateCodec:
         `earlier`: the last pickles of the objects; what has not changed in their large arrays is not copied again.
         `initial_memo`: containers that are stored apart, and get only a reference (diffs/tracking.py).
         `roots`: a first dump has found objects that share memory, and this is the second (views.py).
-        `is_each_alone`: no pickle refers to an earlier one."""
+        `is_each_alone`: no pickle refers to an earlier one, and `classes_by_value` does not tell the values apart."""
         file = PieceFile()
         file.earlier = earlier
         views = after.views if after else ViewReducer(saves_bases=number_of is not None)
@@ -181,10 +181,11 @@ class StateCodec:
                 pickled.file.clear()
                 pickled.classes |= writing.classes
                 pickled.classes_by_value.append(writing.classes)
-                writing.classes, writing.reducers = set(), {}
                 dumped.append(each)
                 if is_each_alone:
                     pickled.pickler.clear_memo()
+                else:
+                    writing.classes, writing.reducers = set(), {}
         except Exception as failure:  # an object's own methods may raise anything
             raise Unsaveable(len(pickled.values), failure) from failure
         finally:
