@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import contextlib
+import operator
 import pickle
 import weakref
 from collections import Counter, defaultdict
@@ -28,6 +29,7 @@ SHARERS_MAX: Final = 16
 """A part of more items than this, such as common options, is not followed: every call would compare all those items."""
 _DATA: Final = SCALARS | {dict, list, tuple}
 """These classes need none of the codec's rules, so `pickle.dumps` gives the same bytes in a fraction of the time."""
+_TRANSPARENT: Final = (TypeKind.CONTAINER, TypeKind.SCALAR, TypeKind.CONSTANT, TypeKind.TUPLE, TypeKind.RECORD)
 Counts: TypeAlias = dict[int, tuple[int, Counter[int]]]
 """For the id of a part: the number of all references to the part, and of those from each object in the item, by id."""
 
@@ -90,7 +92,7 @@ class ListItems:
             values, earlier = list(map(items.__getitem__, alone)), [saved[key].pieces for key in alone]
             if (classes := _private_classes(values)) and classes <= _DATA:
                 pickles = map(OPAQUE.__add__, map(pickle.dumps, values, repeat(pickle.HIGHEST_PROTOCOL)))
-                return set(compress(alone, map(bytes.__eq__, pickles, map(b"".join, earlier))))
+                return set(compress(alone, map(operator.eq, pickles, map(b"".join, earlier))))
             if classes:
                 return set(compress(alone, map(same_bytes, self._codec.encode_each(values, earlier), earlier)))
         return set()
@@ -104,6 +106,8 @@ def _private_classes(values: list[Any]) -> set[type] | None:
         classes.update(map(type, level.values()))
         if not (classes <= _DATA or all(map(_shows_all_references, level.values()))):
             return None
+        if SCALARS.issuperset(map(type, cpython.referents(*level.values()))):  # flat items need no loop in Python
+            break
         level = dict(enumerate([each for each in cpython.referents(*level.values()) if type(each) not in SCALARS]))
         for key in level.keys() - cpython.keys_without_references(level, level, beyond=1):
             if not is_constant(level.pop(key)):
@@ -116,9 +120,8 @@ def _shows_all_references(value: Any) -> bool:
     """Whether all sharing shows in reference counts. That is not so for a view, a tensor or a frame."""
     if (kind := kind_of(value)) is TypeKind.ARRAY:
         return value.base is None and not (value.dtype.hasobject or weakref.getweakrefcount(value))
-    is_known = kind in (TypeKind.SCALAR, TypeKind.CONSTANT, TypeKind.CONTAINER, TypeKind.TUPLE, TypeKind.RECORD)
     is_of_python = kind is TypeKind.MUTABLE and type(value).__new__ is object.__new__  # type: ignore[comparison-overlap]
-    return (is_known or is_of_python) and not weakref.getweakrefcount(value)
+    return (kind in _TRANSPARENT or is_of_python) and not weakref.getweakrefcount(value)
 
 
 def _visible_parts(item: Any, actor: object) -> tuple[dict[int, Any], dict[int, Counter[int]]]:
