@@ -101,18 +101,19 @@ class ListItems:
 def _private_classes(values: list[Any]) -> set[type] | None:
     """Returns the classes in the values, or None unless each mutable part evidently has only one reference. A shared
     constant is not entered, and counts as of the class `object`."""
-    level, classes = dict(enumerate(values)), set[type]()
+    level, classes = values, set[type]()
     while level:
-        classes.update(map(type, level.values()))
-        if not (classes <= _DATA or all(map(_shows_all_references, level.values()))):
+        classes.update(map(type, level))
+        if not (classes <= _DATA or all(map(_shows_all_references, level))):
             return None
-        if SCALARS.issuperset(map(type, cpython.referents(*level.values()))):  # flat items need no loop in Python
+        if SCALARS.issuperset(map(type, cpython.referents(*level))):  # flat items need no loop in Python
             break
-        level = dict(enumerate([each for each in cpython.referents(*level.values()) if type(each) not in SCALARS]))
-        for key in level.keys() - cpython.keys_without_references(level, level, beyond=1):
-            if not is_constant(level.pop(key)):
+        parts = dict(enumerate([each for each in cpython.referents(*level) if type(each) not in SCALARS]))
+        for key in parts.keys() - cpython.keys_without_references(parts, parts, beyond=1):
+            if not is_constant(parts.pop(key)):
                 return None
             classes.add(object)
+        level = list(parts.values())
     return classes
 
 

@@ -27,6 +27,7 @@ from raft_actors.kv.durable_actors.errors import MigrationFailed
 from raft_actors.kv.durable_actors.state import entries, items
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
 from raft_actors.kv.durable_actors.table import UnreadEntry
+from raft_actors.kv.protocol import classes
 from tests.support.kv.durable import DurableRig, call, live, on_a_loop, settle
 
 pytestmark = pytest.mark.usefixtures("rig")
@@ -189,6 +190,17 @@ class TestCost:
         monkeypatch.setattr(StateCodec, "encode_pieces", lambda *x, **y: compared.append(repr(x[1])) or encode(*x, **y))
         actor.run(lambda self: [each["parts"].append(1) for each in self.items if each["number"] == 7] and None)
         assert [each for each in compared if "parts" in each] == [repr(saved()[7])] == ["{'number': 7, 'parts': [1]}"]
+
+    def test_reading_all_items_looks_up_their_class_once(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        class Message:  # like a script's class, it cannot be imported
+            number = 0
+
+        actor, found, look_up = release(lambda: kv.List(Message() for _ in range(20))), [], classes.is_ambiguous
+        actor.run(lambda self: setattr(self.items[0], "number", 1))
+        monkeypatch.setattr(classes, "is_ambiguous", lambda *x: found.append(x[0]) or look_up(*x))
+        assert (actor.run(lambda self: sum(each.number for each in self.items)), found) == (1, [Message])
+        actor.run(lambda self: setattr([*self.items][7], "number", 2))
+        assert sum(each.number for each in saved()) == 3
 
     def test_the_quick_comparison_sees_every_change(self) -> None:
         actor = filled()
