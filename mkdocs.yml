@@ -49,6 +49,12 @@ plugins:
 nav:
   - Start:
       - index.md
+      - Complete programs:
+          - programs/batch-job.md
+          - programs/parameter-server.md
+          - programs/deduplicate.md
+          - programs/chat.md
+          - programs/transfers.md
       - quickstart.md
       - tutorial.md
       - concepts.md

@@ -20,6 +20,8 @@ GENERATED = ROOT / "build" / "generated"
 LINK = re.compile(r"(?<=\]\()(?![a-z]+:|#)([^)#\s]+)(?=[^)\s]*\))")
 CODE = re.compile(r"`[^`\n]*`")
 """Code in a table: the usual hosts need its bars escaped, and MkDocs would show the backslash."""
+PROGRAM = re.compile(r"^\[(\w+\.py)\]\(\S+\)$", re.MULTILINE)
+"""A line that is only a link to a program of docs/examples. The site shows the program below the link."""
 SERVED = {".md", ".png", ".svg", ".csv", ".json", ".ipynb"}
 """Files of these kinds in docs/ are linked as they are."""
 SEARCH_FROM_DISK = """if (location.protocol === "file:") {{
@@ -49,12 +51,16 @@ def title_of(path: Path) -> str:
     return path.read_text().partition("\n")[0].removeprefix("# ") if path.suffix == ".md" else path.name
 
 
+def listing_of(path: Path) -> str:
+    return f"````{path.suffix[1:]}\n{path.read_text()}\n````\n"
+
+
 def markdown_of(path: Path) -> str:
     title = f"# {path.relative_to(ROOT)}\n\n"
     if path.is_dir():
         files = sorted(each for each in path.iterdir() if each.is_file())
         return title + "".join(f"- [{title_of(each)}]({each.name})\n" for each in files)
-    return path.read_text() if path.suffix == ".md" else f"{title}````{path.suffix[1:]}\n{path.read_text()}\n````\n"
+    return path.read_text() if path.suffix == ".md" else title + listing_of(path)
 
 
 def has_links(path: Path) -> bool:
@@ -87,6 +93,7 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
         markdown = LINK.sub(
             lambda link: os.path.relpath(uri_of(target_of(link[0], source)), Path(uri).parent), markdown
         )
+        markdown = PROGRAM.sub(lambda link: f"{link[0]}\n\n{listing_of(DOCS / 'examples' / link[1])}", markdown)
     return re.sub(
         r"^<!-- generated: (\S+) -->$", lambda name: (GENERATED / f"{name[1]}.md").read_text(), markdown, flags=re.M
     )

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.benchmarks import publish
-from tests.support.repository.blocks import GUIDE
+from tests.support.repository.blocks import GUIDE, PROGRAM_PAGES
 from tests.support.repository.documents import (
     DOCUMENTS,
     ROOT,
@@ -83,6 +83,13 @@ def test_the_product_names_only_pages_that_exist_and_cites_no_record_by_number()
 @pytest.mark.parametrize("page", GUIDE, ids=ids)
 def test_a_guide_page_has_only_the_kinds_of_code_block_that_the_tests_run(page: Path) -> None:
     assert set(re.findall(r"^```(\w+)", page.read_text(), re.MULTILINE)) <= {"python", "text"}
+
+
+def test_each_complete_program_has_under_80_lines_and_is_shown_by_its_page() -> None:
+    assert len(PROGRAM_PAGES) == 5
+    for program, page in PROGRAM_PAGES.items():
+        assert len(program.read_text().splitlines()) < 80, program.name
+        assert f"\n[{program.name}](../examples/{program.name})\n" in page.read_text()
 
 
 @pytest.mark.parametrize("document", publish.DOCUMENTS, ids=ids)

@@ -5,22 +5,21 @@ Each program runs in its own process, which joins the tests' Ray cluster.
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-import ray
 
-from tests.integration.libraries.guests import SERVE_CAP, SERVE_DURABLE
+from tests.integration.libraries.guests import SERVE_CAP
+from tests.support.cluster.programs import joining_environment
 from tests.support.cluster.world import PATIENCE_S, REPOSITORY
-from tests.support.repository.blocks import PAGES_ON_RAY, blocks
+from tests.support.repository.blocks import PAGES_ON_RAY, PROGRAM_PAGES, blocks
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
-EXAMPLES = sorted(set((REPOSITORY / "docs" / "examples").glob("*.py")) - {SERVE_CAP, SERVE_DURABLE})
-"""Without the examples for Ray Serve, which tests/integration/libraries runs."""
+EXAMPLES = sorted(set((REPOSITORY / "docs" / "examples").glob("*.py")) - {SERVE_CAP, *PROGRAM_PAGES})
+"""Without the example for Ray Serve, which tests/integration/libraries runs, and the programs of test_programs.py."""
 PRINTS = {
     "configuration.py": "v1 [True, True, True]\nv2 [True, True, True]\n",
     "counter.py": "counted 6\n",
@@ -31,7 +30,6 @@ PRINTS = {
     "ports.py": "[8000, 8001, 8002]\n8001\n",
     "quota.py": "[True, True, True, False]\n1 free\n",
     "registry.py": "[True, True, True] ['workers/a', 'workers/b', 'workers/c']\n['workers/a', 'workers/c']\n",
-    "replay_training.py": "the same weights: True\nrestarted: True\n",
     "singleton.py": "a, then b: True\n",
     "store.py": "{'state': 'done'}\n",
     "supervisor.py": "total: 70210 expected: 70210\nrestarted: True\n",
@@ -42,10 +40,7 @@ PRINTS = {
 @pytest.fixture(scope="module")
 def environment(ray_cluster: None, a_real_disk: None) -> dict[str, str]:
     """The environment of an example's process, which makes it join the tests' Ray cluster."""
-    joins = {"RAY_ADDRESS": ray.get_runtime_context().gcs_address}
-    return (
-        dict(os.environ) | joins | {"RAY_AUTH_MODE": "token"}
-    )  # an explicit address needs the auth mode: docs/reference/security.md
+    return joining_environment()
 
 
 def printed_by(program: Path, environment: dict[str, str]) -> str:

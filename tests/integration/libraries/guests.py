@@ -14,12 +14,12 @@ from typing import Final
 import ray
 
 from raft_actors import kv
+from tests.support.cluster.programs import joining_environment
 from tests.support.cluster.world import FAST, all_running, eventually, keeper_of, kill_process, shutting_down
 
 PROGRAMS: Final = Path(__file__).with_name("programs")
 SERVE_CAP: Final = Path(__file__).parents[3] / "docs" / "examples" / "serve_cap.py"
-SERVE_DURABLE: Final = SERVE_CAP.with_name("serve_durable.py")
-"""The examples that need Ray Serve."""
+"""The example that needs Ray Serve."""
 CONFIG: Final = kv.Config(raft=FAST)
 PROGRAM_S: Final = 200.0
 """Ray Serve and Ray Tune take ten seconds to begin, on a busy machine many times that."""
@@ -40,13 +40,7 @@ def check_program(command: str, starts: tuple[str, ...], folder: Path) -> None:
     """
     shutil.copytree(PROGRAMS, folder)
     shutil.copy(SERVE_CAP, folder)
-    shutil.copy(SERVE_DURABLE, folder)
-    environment = {
-        **os.environ,
-        "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
-        "RAY_ADDRESS": ray.get_runtime_context().gcs_address,
-        "RAY_AUTH_MODE": "token",
-    }
+    environment = joining_environment() | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
     with contextlib.ExitStack() as stores:
         for name in starts:
             stores.enter_context(shutting_down(name))

@@ -30,7 +30,6 @@ pytestmark = pytest.mark.cluster
         pytest.param("python with_data.py", ("data-function", "data-class"), id="data"),
         pytest.param("python with_serve.py", ("serve",), id="serve"),
         pytest.param("python serve_cap.py", (), id="an example for serve"),
-        pytest.param("python serve_durable.py", (), id="a durable actor for serve"),
         pytest.param("python with_tune.py", ("tune",), id="tune"),
         pytest.param("python with_optuna.py", (), id="optuna under tune"),
         pytest.param("python with_train.py", ("train",), id="train"),

@@ -1,13 +1,10 @@
-"""Durable classes inside Ray Serve and Ray Data: what is rejected, whose job it is, and the guide's recipes."""
+"""Durable classes inside Ray Serve and Ray Data: what is rejected, and whose job it is."""
 
 from __future__ import annotations
 
-import runpy
 import subprocess
 import sys
-import threading
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -20,8 +17,7 @@ from ray import serve
 from ray.serve.config import DeploymentActorConfig
 
 from raft_actors import kv
-from tests.integration.libraries.guests import CONFIG, PROGRAM_S, SERVE_DURABLE
-from tests.support.cluster.world import eventually, shutting_down
+from tests.integration.libraries.guests import PROGRAM_S
 
 pytestmark = [
     pytest.mark.cluster,
@@ -30,7 +26,6 @@ pytestmark = [
 ]
 
 NO_CPU = {"num_cpus": 0}
-CALLERS = 4
 
 
 @pytest.fixture(scope="module")
@@ -115,70 +110,6 @@ def test_a_replica_counts_as_the_job_that_started_serve() -> None:
     subprocess.run([sys.executable, "-c", OTHER_JOB, address], check=True, timeout=PROGRAM_S)
 
 
-@pytest.mark.usefixtures("serving")
-def test_the_recipe_fails_no_request_during_updates_and_a_crash(tmp_path: Any) -> None:
-    example = runpy.run_path(str(SERVE_DURABLE))
-    answers: list[tuple[str, int]] = []
-    stop = threading.Event()
-
-    def deploy(greeting: str) -> Any:
-        return serve.run(example["Desk"].bind(greeting), name="desk", route_prefix=None)
-
-    def ask() -> None:
-        while not stop.is_set():
-            answers.append(desk.remote().result(timeout_s=PROGRAM_S))
-
-    def under_load(change: Callable[[], object]) -> None:
-        change()
-        enough = len(answers) + 10 * CALLERS
-        eventually(lambda: len(answers) > enough or any(caller.done() for caller in callers), PROGRAM_S)
-
-    with shutting_down("shop"), ThreadPoolExecutor(CALLERS) as pool:
-        kv.start("shop", members=1, data_dir=str(tmp_path), config=CONFIG).close()
-        example["deploy_tickets"]()
-        desk = deploy("old")
-        callers = [pool.submit(ask) for _ in range(CALLERS)]
-        try:
-            under_load(lambda: None)
-            under_load(lambda: deploy("new"))
-            under_load(lambda: ray.kill(ray.get_actor("tickets", namespace="shop"), no_restart=False))
-            under_load(example["deploy_tickets"])
-        finally:
-            stop.set()
-        for caller in callers:
-            caller.result()
-        serve.delete("desk")
-        ray.kill(ray.get_actor("tickets", namespace="shop"))
-    print(len(answers), "requests")
-    assert (answers[0][0], answers[-1][0]) == ("old", "new")
-    assert sorted(ticket for _, ticket in answers) == list(range(1, len(answers) + 1))
-
-
 def test_a_durable_class_of_map_batches_is_rejected() -> None:
     with pytest.raises(Exception, match="Counter inside a Ray task or actor needs a key"):
         ray.data.range(4).map_batches(counter_class(), compute=ray.data.ActorPoolStrategy(size=2)).take_all()
-
-
-def test_the_workers_of_map_batches_share_a_durable_actor() -> None:
-    @ray.remote(**NO_CPU)
-    @kv.durable(store="running", across_jobs=False)
-    class Seen:
-        def __init__(self) -> None:
-            self.rows: set[int] = set()
-
-        def add(self, rows: list[int]) -> int:
-            self.rows.update(rows)
-            return len(self.rows)
-
-    class Mark:
-        def __init__(self, seen: Any) -> None:
-            self.seen = seen
-
-        def __call__(self, batch: Any) -> Any:
-            ray.get(self.seen.add.remote(batch["id"].tolist()))
-            return batch
-
-    seen = Seen.options(name="seen").remote()  # type: ignore[attr-defined]
-    rows = ray.data.range(40, override_num_blocks=4)
-    rows.map_batches(Mark, fn_constructor_args=(seen,), compute=ray.data.ActorPoolStrategy(size=2)).take_all()
-    assert ray.get(seen.add.remote([])) == 40

@@ -68,7 +68,7 @@ class BareCluster:
         inherited = {
             name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "RAFT_", "PYTHON"))
         }
-        self._environment = inherited | {
+        self.environment = inherited | {
             "RAY_TMPDIR": ray_folder,
             "RAY_AUTH_MODE": "token",
             "RAY_AUTH_TOKEN": secrets.token_hex(32),
@@ -94,7 +94,7 @@ class BareCluster:
             *("--include-log-monitor=false", "--min-worker-port=0", "--max-worker-port=0"),
             *(f"--{name}-port={free_port()}" for name in AGENT_PORTS),
             # Nodes that shared Ray's folder would use, and delete, each other's runtime environments.
-            f"--temp-dir={self._environment['RAY_TMPDIR']}/{rack}",
+            f"--temp-dir={self.environment['RAY_TMPDIR']}/{rack}",
             *([f"--address={self.address}"] if self._nodes else as_head),
         ]
         own = {"RAFT_ACTORS_HOME": str(self.root / rack), "PATH": f"{Path(python).parent}:{os.environ['PATH']}"}
@@ -109,7 +109,7 @@ class BareCluster:
                     stderr=output,
                     cwd=self.root,
                     start_new_session=True,  # like a machine of its own: Linux shares the CPU among sessions
-                    env=self._environment | own | {"PYTHONUNBUFFERED": "1"},
+                    env=self.environment | own | {"PYTHONUNBUFFERED": "1"},
                 )
             eventually(lambda node=node: "--block" in log.read_text() or node.poll() is not None)
             if node.poll() is None:
@@ -122,7 +122,7 @@ class BareCluster:
             done = subprocess.run(
                 words,
                 cwd=folder,
-                env=self._environment,
+                env=self.environment,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 text=True,

@@ -16,8 +16,16 @@ PAGES_ON_RAY = [
     DOCS / "concepts.md",
     *(page for page in GUIDE if page.name not in RUN_ELSEWHERE),
 ]
+PROGRAM_PAGES = {
+    DOCS / "examples" / f"{page.stem.replace('-', '_')}.py": page for page in sorted((DOCS / "programs").glob("*.md"))
+}
+"""The page of each complete program."""
+
+
+def each_block(page: Path, language: str) -> list[str]:
+    return re.findall(rf"```{language}\n(.*?)```", page.read_text(), re.DOTALL)
 
 
 def blocks(page: Path, language: str) -> str:
     """All blocks of this language, joined: "python" is a page's program, and "text" is what that prints."""
-    return "".join(re.findall(rf"```{language}\n(.*?)```", page.read_text(), re.DOTALL))
+    return "".join(each_block(page, language))

@@ -1,0 +1,69 @@
+"""Moves money between accounts. No crash makes a transfer twice, or only half of one.
+
+python transfers.py
+"""
+
+import os
+import random
+import time
+
+import ray
+
+from raft_actors import kv
+
+NAMES = ["ann", "bob", "eve", "joe"]
+
+
+@kv.durable(store="bank")
+class Account:
+    def __init__(self, name):
+        self.balance = 1000
+        self.sent = kv.Table()  # by the transfer's id
+        self.received = 0
+
+    def transfer(self, transfer_id, receiver, amount):
+        if transfer_id in self.sent:
+            return "skipped"
+        if amount > self.balance:
+            raise ValueError(f"{transfer_id}: the balance is only {self.balance}")
+        self.balance -= amount
+        self.sent[transfer_id] = receiver, amount
+        kv.send(kv.entities(Account, "accounts")[receiver].credit, amount)  # in the same commit
+        return "made"
+
+    def credit(self, amount):
+        self.balance += amount
+        self.received += 1
+
+    def read(self):
+        return {"balance": self.balance, "open": len(self.sent) - self.received}
+
+
+def orders():
+    """Stands for your file of orders: each run must give a transfer the same id."""
+    draw = random.Random(7)
+    for number in range(1, 61):
+        time.sleep(0.05)
+        yield f"order-{number}", *draw.sample(NAMES, 2), draw.randint(1, 50)
+
+
+ray.init()
+kv.start("bank", storage_path=os.environ.get("STORAGE_PATH"))
+accounts = kv.entities(Account, "accounts")
+
+outcomes = []
+for transfer_id, sender, receiver, amount in orders():
+    outcomes.append(ray.get(accounts[sender].transfer.remote(transfer_id, receiver, amount)))
+    if len(outcomes) % 10 == 0:
+        print(outcomes.count("made"), "made,", outcomes.count("skipped"), "skipped")
+
+while True:  # a credit arrives a moment after its transfer has returned
+    states = ray.get([accounts[name].read.remote() for name in NAMES])
+    if sum(state["open"] for state in states) == 0:
+        break
+    time.sleep(0.1)
+
+balances = [state["balance"] for state in states]
+print("balances", balances, "sum", sum(balances))
+accounts.stop()
+kv.shutdown("bank")
