@@ -2,22 +2,37 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 
 from raft_actors.kv.durable_actors.calls import watchdog
 from raft_actors.kv.durable_actors.commit import live
+from raft_actors.network import disconnecting
 from raft_actors.serve import blocking
 from tests.support.kv.waiters import until
+
+
+def end_loop(loop: asyncio.AbstractEventLoop) -> None:
+    """Ends a loop that runs forever in another thread, with its tasks and its executor."""
+
+    async def end_the_work() -> None:
+        tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await loop.shutdown_default_executor()
+
+    asyncio.run_coroutine_threadsafe(end_the_work(), loop).result()
+    loop.call_soon_threadsafe(loop.stop)
+    until(lambda: not loop.is_running())
+    loop.close()
 
 
 def end_the_loop_of_blocking_calls() -> None:
     if blocking._loop.cache_info().currsize:
         loop = blocking._loop(os.getpid())
-        blocking.run_blocking(loop.shutdown_default_executor())
         blocking._loop.cache_clear()
-        loop.call_soon_threadsafe(loop.stop)
-        until(lambda: not loop.is_running())
-        loop.close()
+        end_loop(loop)
 
 
 def end_durable_objects() -> None:
@@ -26,3 +41,10 @@ def end_durable_objects() -> None:
         each.timers.close()
         each.discard()
     watchdog.check_now()
+
+
+def end_the_drivers_threads() -> None:
+    """For the end of a file of tests on Ray, which is like the end of a program."""
+    end_durable_objects()
+    end_the_loop_of_blocking_calls()
+    disconnecting.run_hooks()

@@ -15,7 +15,6 @@ import pytest
 import ray
 
 from raft_actors.core.types import MemberId
-from raft_actors.network import disconnecting
 from raft_actors.storage.directory import open_data_directory
 from raft_actors.storage.files import Files
 from tests.support import process_threads
@@ -55,9 +54,7 @@ def ray_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 def end_the_drivers_threads() -> Iterator[None]:
     """Each file is like a program of its own, whose background threads end with the program."""
     yield
-    process_threads.end_durable_objects()
-    process_threads.end_the_loop_of_blocking_calls()
-    disconnecting.run_hooks()
+    process_threads.end_the_drivers_threads()
 
 
 @pytest.fixture(scope="session")

@@ -12,6 +12,7 @@ import pytest
 import ray
 
 from tests.integration.libraries.guests import running_store
+from tests.support import process_threads
 
 OBJECT_STORE_BYTES = 200 * 1024 * 1024
 
@@ -22,6 +23,7 @@ def whole_ray(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("RAFT_ACTORS_HOME", str(tmp_path_factory.mktemp("home")))
         patch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)  # a job's `python` is the node's
+        patch.setenv("RAY_DATA_USAGE_CLUSTER_METRICS_DISABLED", "1")  # nothing can end the thread that polls them
         ray.init(
             address="local",
             num_cpus=4,
@@ -33,3 +35,14 @@ def whole_ray(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         with running_store(str(tmp_path_factory.mktemp("running"))):
             yield
         ray.shutdown()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def end_the_drivers_threads() -> Iterator[None]:
+    """Serve's handles share one router thread, which `serve.shutdown` leaves running. A later handle starts another."""
+    yield
+    router = getattr(sys.modules.get("ray.serve._private.router"), "SingletonThreadRouter", None)
+    if router is not None and router._asyncio_loop is not None:
+        process_threads.end_loop(router._asyncio_loop)
+        router._asyncio_loop = None
+    process_threads.end_the_drivers_threads()

@@ -31,6 +31,7 @@ from raft_actors.serve import Adapter, AlreadyExists, TaskUnprocessable
 from tests.integration.libraries.guests import CONFIG, PROGRAM_S
 from tests.support import error_cases
 from tests.support.cluster.world import PATIENCE_S, eventually, kill_process, shutting_down
+from tests.support.process_threads import end_loop
 from tests.support.repository.blocks import SERVE_PAGE, blocks
 
 pytestmark = [pytest.mark.cluster, pytest.mark.filterwarnings("ignore::DeprecationWarning:ray")]
@@ -403,11 +404,15 @@ def test_serves_local_testing_mode_runs_tasks_on_a_store_in_memory(kv_store: kv.
         def stop(self) -> None:
             self.__del__()
 
+        async def loop(self) -> asyncio.AbstractEventLoop:
+            return asyncio.get_running_loop()
+
     handle = serve.run(Echo.bind(), _local_testing_mode=True)
     tasks = instantiate_adapter_from_config(config)
     assert ended(tasks, tasks.enqueue_task_sync("echo", [1])) == ("SUCCESS", 1)
     handle.stop.remote().result()
     assert tasks.health_check_sync() == []
+    end_loop(handle.loop.remote().result())  # Serve never ends a local replica's thread
 
 
 def test_the_guides_page_prints_what_it_shows(whole_ray: None, tmp_path: Path) -> None:
