@@ -152,12 +152,6 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
         for number, item in zip(new, items, strict=True):
             self._table[number] = item
 
-    def _add(self, items: Sequence[T]) -> None:
-        with self._order.lock:
-            self._splice(end := len(self._order), end, items)
-            if excess := self._excess(0):
-                self._splice(0, excess, [])
-
     def _excess(self, added: int) -> int:
         return 0 if self._maxlen is None else max(0, len(self) + added - self._maxlen)
 
@@ -224,7 +218,7 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
         Args:
             value: The item.
         """
-        self._add([value])
+        self.extend([value])
 
     def extend(self, values: Iterable[T]) -> None:
         """Adds items at the end. A full list drops as many at the front.
@@ -234,7 +228,10 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
         """
         # A generator sees the items that it has yielded, and they stay if it raises. It may block, so it gets no lock.
         for items in ([each] for each in values) if isinstance(values, Iterator) else [deque(values, self._maxlen)]:
-            self._add(items)
+            with self._order.lock:
+                self._splice(end := len(self._order), end, items)
+                if excess := self._excess(0):
+                    self._splice(0, excess, [])
 
     def appendleft(self, value: T) -> None:
         """Adds an item at the front. A full list drops its last item.

@@ -109,15 +109,11 @@ def _pickler_class(library: Any, reducer: Reducer, is_state: bool) -> Any:
                     self.ordinary_classes.add(kind)
                 return NotImplemented if reduce is None else reduce(obj)
             if id(obj) not in self.reduced_code:
-                self.reduced_code[id(obj)] = obj, self._reduce_code(obj)
+                if kind is FunctionType or not classes.is_importable(obj):
+                    is_standard = kind is FunctionType or obj.__module__ == "builtins"
+                    reduction = super().reducer_override(obj) if is_standard else _reduce_class(obj, reducer)
+                self.reduced_code[id(obj)] = obj, reduction
             return self.reduced_code[id(obj)][1]
-
-        def _reduce_code(self, obj: Any) -> Any:
-            if type(obj) is FunctionType:
-                return super().reducer_override(obj)
-            if classes.is_importable(obj):
-                return NotImplemented
-            return super().reducer_override(obj) if obj.__module__ == "builtins" else _reduce_class(obj, reducer)
 
     return Pickler
 
