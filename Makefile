@@ -225,8 +225,8 @@ bench.against = $(RUN) tests.benchmarks against $(or $(BASE),HEAD~1)
 bench.coordination = $(RUN) tests.benchmarks coordination
 ## Measure the cost of archiving to a local S3 server.
 bench.archive = $(RUN) tests.benchmarks archive
-## Compare durable actors with a plain actor, with hand-written checkpoints, and with the commit BASE if given.
-bench.durable-actors = $(RUN) tests.benchmarks durable-actors $(if $(BASE),--base $(BASE))
+## Compare durable actors with a plain actor, with hand-written checkpoints, and with each commit in BASE.
+bench.durable-actors = $(RUN) tests.benchmarks durable-actors $(BASE:%=--base=%)
 ## Compare Serve task throughput with Ray's Celery adapter on redis.
 bench.serve = build/libraries/bin/python -m tests.benchmarks.serve_tasks
 ## Measure the time from killing the leader to the next acknowledged write.

@@ -7,6 +7,7 @@ A missed target is only printed. The exit code is 1 if a write was lost, and 2 i
 from __future__ import annotations
 
 import signal
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import reduce
@@ -25,7 +26,15 @@ from raft_actors.kv.cli.render import rows_text
 from tests.benchmarks.against import cpu_rows, gain_rows, run_against
 from tests.benchmarks.archiving import local_s3, run_archive
 from tests.benchmarks.coordination import run_coordination
-from tests.benchmarks.durable.comparison import call_rows, cost_rows, run_durable, target_rows
+from tests.benchmarks.durable.comparison import (
+    base_rows,
+    byte_rows,
+    call_rows,
+    cost_rows,
+    goal_rows,
+    measure_durable,
+    running_sides,
+)
 from tests.benchmarks.durable.table import DURABLE_SHAPES
 from tests.benchmarks.failover import run_failover
 from tests.benchmarks.figures import MARKDOWN_HEAD, Figure, busy_cores, machine, markdown_row, table
@@ -35,7 +44,7 @@ from tests.benchmarks.publish import PUBLISHABLE, in_table_order
 from tests.benchmarks.recording_cost import run_recording_cost
 from tests.benchmarks.rivals.comparison import COMPARED, ONLY_OURS, own_rows, rival_rows, run_rivals
 from tests.benchmarks.shapes.table import SHAPES
-from tests.benchmarks.shapes.turns import Run, Size
+from tests.benchmarks.shapes.turns import Run, Size, conditions, until_a_failure
 from tests.benchmarks.stores import fresh_store
 from tests.campaigns.results import RESULTS, publishing_hint
 
@@ -101,14 +110,24 @@ def recording_cost(turns: int, record: Path | None) -> None:
 
 
 @main.command("durable-actors", cls=Question)
-@click.option("--base", metavar="COMMIT", help="Measure this commit, tag or folder too. The targets refer to 1.0.0.")
+@click.option("--base", "bases", multiple=True, metavar="COMMIT", help="Measure this commit or folder too; repeatable.")
+@click.option("--bases-only", is_flag=True, help="Leave out the plain actor and the checkpoints.")
+@click.option("--resume", is_flag=True, help="Add to the last run: its missing shapes, or each --shape.")
 @_turn_options(list(DURABLE_SHAPES))
-def durable_actors(base: str | None, shapes: Sequence[str], turns: int, seconds: float) -> None:
-    """Durable actors beside a plain actor and hand-written checkpoints, in turns; about 10 minutes."""
+def durable_actors(bases: Sequence[str], bases_only: bool, resume: bool, shapes: Sequence[str], **size: Any) -> None:
+    """Durable actors beside a plain actor and hand-written checkpoints, in turns; about 12 minutes."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
-    chosen = in_table_order(shapes or list(DURABLE_SHAPES))
-    run = run_durable(base, chosen, Size(turns=turns, seconds=seconds), _say)
-    tables = (_text(rows(run.results)) for rows in (call_rows, cost_rows, target_rows))
+    path, began_s = RESULTS / "durable-actors.json", time.monotonic()
+    run = (resume and Run.read(path)) or Run({}, f"{conditions(Size(**size))}.")
+    chosen = in_table_order(shapes or DURABLE_SHAPES.keys() - run.results.keys())
+    with running_sides(bases, SIZE.cpus) as sides, until_a_failure(_say):
+        for number, name in enumerate(chosen, start=1):
+            run.results[name] = measure_durable(name, sides, Size(**size), bases_only=bases_only)
+            run.write(path)  # so that even a SIGKILL loses only one shape
+            _say(f"{number} of {len(chosen)} after {time.monotonic() - began_s:.0f} s: {name}")
+            for row in (row for rows in (goal_rows, base_rows) for row in rows({name: run.results[name]})):
+                _say(f"    {row['times as fast']} times as fast as {row['against']}: {row['reached']}")
+    tables = (_text(rows(run.results)) for rows in (call_rows, cost_rows, byte_rows, base_rows, goal_rows))
     click.echo("\n\n".join(["\nCalls per second:", *filter(None, tables), run.conditions]))
     _keep("durable-actors", run, chosen)
 

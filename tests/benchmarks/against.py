@@ -118,7 +118,13 @@ def checkout(repository: Path, commit: str) -> Iterator[Path]:
         _git(repository, "worktree", "prune")
 
 
-def _git(repository: Path, *words: str) -> None:
+def commit_of(tree: Path) -> str:
+    """Eight digits of the hash of the commit that is checked out in `tree`; without Git's files, the folder's name."""
+    return _git(tree, "rev-parse", "HEAD")[:8] if (tree / ".git").exists() else tree.resolve().name
+
+
+def _git(repository: Path, *words: str) -> str:
     done = subprocess.run(["git", "-C", str(repository), *words], capture_output=True, text=True, check=False)
     if done.returncode != 0:
         raise click.ClickException(f"git {words[0]} {words[1]}: {done.stderr.strip().splitlines()[-1]}")
+    return done.stdout

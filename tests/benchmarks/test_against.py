@@ -10,7 +10,8 @@ import pytest
 
 from tests.benchmarks import against
 from tests.benchmarks.durable.actors import DURABLE
-from tests.benchmarks.durable.comparison import BASE, target_rows
+from tests.benchmarks.durable.comparison import base_rows, byte_rows, goal_rows
+from tests.benchmarks.durable.table import BEFORE_LEASES, NOT_SAVED
 from tests.benchmarks.shapes.side import Turn
 
 
@@ -31,10 +32,22 @@ def test_a_shorter_time_is_a_gain(here_ms: float, reached: str) -> None:
     assert row["reached"] == reached
 
 
-@pytest.mark.parametrize(("per_s", "size_bytes", "reached"), [(19, 4001, "MISSED MISSED"), (100, 4000, "aim must")])
-def test_a_durable_shape_is_judged_by_its_speed_and_its_bytes(per_s: float, size_bytes: float, reached: str) -> None:
-    measured = {DURABLE: [{"per_s": per_s, "bytes": size_bytes}], BASE: [{"per_s": 10, "bytes": 2e6}]}
-    assert [row["reached"] for row in target_rows({"dict": measured})] == reached.split()
+def test_a_goal_applies_only_against_the_base_that_it_names() -> None:
+    measured = {DURABLE: turns(20, 60), BEFORE_LEASES: turns(10, 30), "other": turns(20, 60), NOT_SAVED: turns(99, 99)}
+    results = {"get": measured, "dict": measured | {"other": turns(25, 75)}}
+    assert [list(row.values()) for row in goal_rows(results)] == [
+        ["get", BEFORE_LEASES, "2.00", "2.00 to 2.00", "2.5", "4", "MISSED"]
+    ]
+    assert [(row["shape"], row["against"], row["must"], row["reached"]) for row in base_rows(results)] == [
+        ("get", "other", "0.9", "must"),
+        ("dict", BEFORE_LEASES, "0.9", "must"),
+        ("dict", "other", "0.9", "MISSED"),
+    ]
+
+
+@pytest.mark.parametrize(("size_bytes", "reached"), [(4001, "MISSED"), (4000, "must")])
+def test_the_bytes_of_a_call_have_a_limit(size_bytes: float, reached: str) -> None:
+    assert [row["reached"] for row in byte_rows({"dict-bytes": {DURABLE: [{"bytes": size_bytes}]}})] == [reached]
 
 
 @pytest.fixture
@@ -53,6 +66,8 @@ def repository(tmp_path: Path) -> Path:
 def test_checkout_provides_the_commits_files_and_removes_them_afterwards(repository: Path) -> None:
     with against.checkout(repository, "HEAD~1") as tree:
         assert (tree / "file").read_text() == "old"
+        assert against.commit_of(tree) != against.commit_of(repository)
+        assert len(against.commit_of(tree)) == len(BEFORE_LEASES)
     assert not tree.parent.exists()
     listed = subprocess.run(
         ["git", "-C", str(repository), "worktree", "list"], capture_output=True, text=True, check=True

@@ -15,8 +15,8 @@ import pytest
 from raft_actors.core.types import MemberId
 from raft_actors.network.names import server_name
 from tests.benchmarks import publish
-from tests.benchmarks.durable.actors import DURABLE, NOT_SAVED
-from tests.benchmarks.durable.table import DURABLE_SHAPES
+from tests.benchmarks.durable.actors import DURABLE
+from tests.benchmarks.durable.table import DURABLE_SHAPES, NOT_SAVED
 from tests.benchmarks.rivals.figure import draw
 from tests.benchmarks.shapes import far
 from tests.benchmarks.shapes.callers import awaited_loop

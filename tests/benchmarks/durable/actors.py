@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, nullcontext
 from pathlib import Path
@@ -25,10 +25,10 @@ from tests.benchmarks.durable.table import (
     SETTINGS,
     WRITE_BEHIND,
     DurableShape,
+    Work,
 )
 
 DURABLE: Final = "durable"
-NOT_SAVED: Final = "plain actor"
 EVERY_CALL: Final = "checkpoint after each call"
 EVERY_SECOND: Final = "checkpoint each second"
 CHECKPOINT_METHODS: Final = {EVERY_CALL: "call_and_save", EVERY_SECOND: "call_and_save_if_due"}
@@ -66,6 +66,8 @@ class SubjectActors:
         """Returns the calls, or the events, per second."""
         shape = self._shape
         assert shape is not None
+        if shape.work == "bytes":
+            return {"bytes": _bytes_per_call(shape)}
         if shape.work == "first commit":
             return {"per_s": 1 / self._first_commit_s(shape)}
         actor = self._durable_actor(shape) if candidate == DURABLE else self._plain_actor(shape)
@@ -77,15 +79,15 @@ class SubjectActors:
         is_behind = (candidate, shape.settings) == (DURABLE, WRITE_BEHIND)
         with kv.committed(actor) if is_behind else nullcontext():  # the last commit must not slow the next turn
             began_s = time.monotonic()
-            if isinstance(shape.work, int):  # a steady stream of calls, in which no caller waits for a last commit
-                count = _repeat(lambda: ray.get(method.remote()), shape.work, seconds)
-                return {"per_s": count / (time.monotonic() - began_s)}
-            bursts = _repeat(lambda: ray.get([method.remote() for _ in range(SENT_AT_ONCE)]), 1, seconds)
-        return {"per_s": bursts * SENT_AT_ONCE / (time.monotonic() - began_s)}
+            count = call_actor(method, shape.work, seconds)
+            ended_s = time.monotonic()
+        if shape.work == "at once":  # in a steady stream of calls, no caller waits for a last commit
+            ended_s = time.monotonic()
+        return {"per_s": count / (ended_s - began_s)}
 
     def _plain_actor(self, shape: DurableShape) -> Any:
         if self._plain is None:
-            self._plain = _start(type(shape.subject.__name__, (shape.subject, Checkpoints), {}))
+            self._plain = start_actor(type(shape.subject.__name__, (shape.subject, Checkpoints), {}))
             ray.get(self._plain.fill.remote(dict))
         return self._plain
 
@@ -109,20 +111,20 @@ class SubjectActors:
         return time.monotonic() - began_s
 
     def _restart_s(self, shape: DurableShape) -> float:
-        """Returns the time from a SIGKILL to the next answer."""
+        """Returns the time from a SIGKILL to the answer of the next write."""
         if self._restarts == RESTARTS_MAX:
             ray.kill(self._durable)
             self._start_durable(shape)
         self._restarts += 1
         os.kill(pid := ray.get(self._durable.pid.remote()), signal.SIGKILL)
         began_s = time.monotonic()
+        ray.get(self._durable.call.remote())
+        restart_s = time.monotonic() - began_s
         assert ray.get(self._durable.pid.remote()) != pid
-        return time.monotonic() - began_s
+        return restart_s
 
     def _start_durable(self, shape: DurableShape) -> None:
-        settings: dict[str, Any] = {"store": self._store, **SETTINGS[shape.settings]}
-        max_concurrency = settings.pop("max_concurrency", None)
-        self._durable = _start(_durable_class(shape, **settings), max_concurrency=max_concurrency)
+        self._durable = start_durable(shape.subject, KEY, {"store": self._store, **SETTINGS[shape.settings]})
         self._restarts = 0
         ray.get(self._durable.get.remote())
 
@@ -133,7 +135,7 @@ class SubjectActors:
             self._state.close()
 
 
-def bytes_per_call(shape: DurableShape) -> float:
+def _bytes_per_call(shape: DurableShape) -> float:
     """Returns the mean size of the commits that a call sends. A store in memory makes many calls affordable."""
     encode, total_bytes, calls = commands.encode_commit, 0, 0
 
@@ -144,7 +146,7 @@ def bytes_per_call(shape: DurableShape) -> float:
         return data
 
     with memory_store("bytes"):
-        subject = _durable_class(shape, "bytes")()
+        subject = _durable_class(shape.subject, store="bytes", key=KEY)()
         subject.fill(kv.Table)
         with mock.patch.object(commands, "encode_commit", counting):
             while calls < COUNTED_CALLS and total_bytes < COUNTED_BYTES:
@@ -154,15 +156,30 @@ def bytes_per_call(shape: DurableShape) -> float:
     return total_bytes / calls
 
 
-def _durable_class(shape: DurableShape, store: str, **settings: Any) -> Any:
-    return kv.durable(store=store, key=KEY, **settings)(type(shape.subject.__name__, (shape.subject,), {}))
+def start_durable(subject: type, key: str, settings: Mapping[str, object]) -> Any:
+    """`settings`: the store's name, and one entry of `SETTINGS`."""
+    arguments = dict(settings)
+    max_concurrency = arguments.pop("max_concurrency", None)
+    return start_actor(_durable_class(subject, key=key, **arguments), max_concurrency=max_concurrency)
 
 
-def _start(cls: type, **options: Any) -> Any:
-    return ray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1)(cls).options(**options).remote()
+def _durable_class(subject: type, **arguments: Any) -> Any:
+    return kv.durable(**arguments)(type(subject.__name__, (subject,), {}))
 
 
-def _repeat(step: Callable[[], object], threads: int, seconds: float) -> int:
+def start_actor(cls: type, *arguments: object, **options: Any) -> Any:
+    """Starts an actor that Ray restarts without limit."""
+    return ray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1)(cls).options(**options).remote(*arguments)
+
+
+def call_actor(method: Any, work: Work, seconds: float) -> int:
+    """Calls an actor's method for so long, and returns the number of calls."""
+    if isinstance(work, int):
+        return repeat(lambda: ray.get(method.remote()), work, seconds)
+    return SENT_AT_ONCE * repeat(lambda: ray.get([method.remote() for _ in range(SENT_AT_ONCE)]), 1, seconds)
+
+
+def repeat(step: Callable[[], object], threads: int, seconds: float) -> int:
     """Repeats the step in each thread, at least once. Returns how often the step ran in all."""
     until_s = time.monotonic() + seconds
 

@@ -2,121 +2,134 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from statistics import median
 from typing import Final
 
-from tests.benchmarks.against import checkout, reached
-from tests.benchmarks.durable.actors import DURABLE, EVERY_CALL, EVERY_SECOND, NOT_SAVED
+from tests.benchmarks.against import checkout, commit_of, reached
+from tests.benchmarks.durable.actors import DURABLE, EVERY_CALL, EVERY_SECOND
 from tests.benchmarks.durable.subjects import CHECKPOINT_EVERY_S
-from tests.benchmarks.durable.table import DURABLE_SHAPES, WRITE_BEHIND, DurableShape
-from tests.benchmarks.figures import median_ratio, short
+from tests.benchmarks.durable.table import DURABLE_SHAPES, NOT_SAVED, WRITE_BEHIND, DurableShape, Goal
+from tests.benchmarks.figures import short
 from tests.benchmarks.shapes.side import Turn
-from tests.benchmarks.shapes.table import Target
-from tests.benchmarks.shapes.turns import (
-    REPOSITORY,
-    Contender,
-    Results,
-    Run,
-    SideProcess,
-    Size,
-    alternate,
-    conditions,
-    running_side,
-    until_a_failure,
-)
+from tests.benchmarks.shapes.table import NO_WORSE, Target
+from tests.benchmarks.shapes.turns import REPOSITORY, Contender, Results, SideProcess, Size, alternate, running_side
 
-BASE: Final = "base"
+CANDIDATES: Final = (DURABLE, NOT_SAVED, EVERY_CALL, EVERY_SECOND)
+"""The contenders of the working tree. Every other contender is a base, and has its commit's name."""
 SHORT_TURN: Final = 0.5
 """The share of a turn that gives a steady rate where no work is left for later."""
-LONG_TURN: Final = 1.5
+LONG_TURN: Final = 1.0
 """With write-behind, a turn has to span several commits."""
 WARM_UP_S: Final = 0.2
 
 
-def run_durable(base: str | None, shapes: Sequence[str], size: Size, say: Callable[[str], object]) -> Run:
-    """`base`: a commit, or a folder with a checkout, whose durable actors are measured too."""
-    results, sentence = {}, conditions(size)
+@contextmanager
+def running_sides(bases: Sequence[str], cpus: int) -> Iterator[dict[str, SideProcess]]:
+    """The sides of the working tree and of `bases`, by contender. A base is a commit, or a folder with a checkout."""
     with ExitStack() as stack:
-        sides = {DURABLE: stack.enter_context(running_side("here", REPOSITORY, size.cpus))}
-        if base is not None:
-            tree = stack.enter_context(checkout(REPOSITORY, base))
-            sides[BASE] = stack.enter_context(running_side(BASE, tree, size.cpus))
-        with until_a_failure(say):
-            for number, name in enumerate(shapes, start=1):
-                results[name] = _measure(DURABLE_SHAPES[name], sides, size)
-                rates = ", ".join(f"{label} {short(_rate(turns))}" for label, turns in results[name].items())
-                say(f"{number} of {len(shapes)}, {name}, per second: {rates}")
-    return Run(results, f"{sentence}.")
+        trees = [stack.enter_context(checkout(REPOSITORY, base)) for base in bases]
+        named = {DURABLE: REPOSITORY} | {commit_of(tree): tree for tree in trees}
+        yield {label: stack.enter_context(running_side(label, tree, cpus)) for label, tree in named.items()}
 
 
-def _measure(shape: DurableShape, sides: Mapping[str, SideProcess], size: Size) -> dict[str, list[Turn]]:
-    here = sides[DURABLE]
-    if shape.settings == WRITE_BEHIND:
-        contenders = {DURABLE: Contender(here, DURABLE, LONG_TURN)}
-    else:
-        contenders = {label: Contender(side, DURABLE, SHORT_TURN) for label, side in sides.items()}
-    if not shape.is_event:
-        contenders[NOT_SAVED] = Contender(here, NOT_SAVED, contenders[DURABLE].share / 2)
-    if shape.has_checkpoints:
-        contenders[EVERY_CALL] = Contender(here, EVERY_CALL, SHORT_TURN / 2)
-        contenders[EVERY_SECOND] = Contender(here, EVERY_SECOND, CHECKPOINT_EVERY_S / size.seconds)
+def measure_durable(
+    name: str, sides: Mapping[str, SideProcess], size: Size, *, bases_only: bool
+) -> dict[str, list[Turn]]:
+    """The turns of one shape, by contender. `bases_only` leaves out the plain actor and the checkpoints."""
+    shape, here = DURABLE_SHAPES[name], sides[DURABLE]
     _on_each(sides.values(), "prepare_durable", shape)
-    if not shape.is_event:
-        for contender in contenders.values():
+    if shape.work == "bytes":
+        return alternate({DURABLE: Contender(here, DURABLE)}, 1, size.seconds)
+    share = LONG_TURN if shape.settings == WRITE_BEHIND else SHORT_TURN
+    contenders = {label: Contender(side, DURABLE, share) for label, side in sides.items()}
+    if shape.counts_calls:
+        _on_each(sides.values(), "turn", DURABLE, WARM_UP_S)  # which also starts and fills the actors
+        for label, contender in ({} if bases_only else _not_durable(shape, here, share, size)).items():
             contender.turn(WARM_UP_S)
-    measured = alternate(contenders, size.turns, size.seconds)
-    if shape.bytes_max is not None:
-        for label, size_bytes in zip(sides, _on_each(sides.values(), "bytes_per_call", shape), strict=True):
-            measured[label][0]["bytes"] = size_bytes
-    return measured
+            contenders[label] = contender
+    return alternate(contenders, size.turns, size.seconds)
 
 
-def _on_each(sides: Collection[SideProcess], method: str, shape: DurableShape) -> list[float]:
+def _not_durable(shape: DurableShape, here: SideProcess, share: float, size: Size) -> dict[str, Contender]:
+    shares = {NOT_SAVED: share / 2}
+    if shape.has_checkpoints:
+        shares |= {EVERY_CALL: SHORT_TURN / 2, EVERY_SECOND: CHECKPOINT_EVERY_S / size.seconds}
+    return {label: Contender(here, label, each) for label, each in shares.items()}
+
+
+def _on_each(sides: Collection[SideProcess], method: str, *arguments: object) -> None:
     """Calls the method on all sides at the same time."""
     for side in sides:
-        side.send(method, shape)
-    return [side.receive() for side in sides]
+        side.send(method, *arguments)
+    for side in sides:
+        side.receive()
 
 
 def call_rows(results: Results, shapes: Iterable[str] = DURABLE_SHAPES) -> list[dict[str, str]]:
     """One row for each of these shapes that counts calls: the calls per second of each candidate."""
     return [
         {"state and call": DURABLE_SHAPES[name].title, "settings": DURABLE_SHAPES[name].settings}
-        | {
-            label: short(_rate(results[name][label])) if label in results[name] else "-"
-            for label in (DURABLE, NOT_SAVED, EVERY_CALL, EVERY_SECOND)
-        }
+        | {label: short(rate(results[name][label])) if label in results[name] else "-" for label in CANDIDATES}
         for name in shapes
-        if name in results and not DURABLE_SHAPES[name].is_event
+        if name in results and DURABLE_SHAPES[name].counts_calls
     ]
 
 
 def cost_rows(results: Results) -> list[dict[str, str]]:
     """The bytes that a call writes, and the seconds that an event takes."""
-    turns = {DURABLE_SHAPES[name]: measured[DURABLE] for name, measured in results.items()}
-    costs = {shape.title: f"{short(turns[shape][0]['bytes'] / 1000)} kB written" for shape in turns if shape.bytes_max}
-    costs |= {shape.title: f"{1 / _rate(turns[shape]):.1f} s" for shape in turns if shape.is_event}
-    return [{"what": title, "cost": cost} for title, cost in costs.items()]
+    turns = {shape: results[name][DURABLE] for name, shape in DURABLE_SHAPES.items() if name in results}
+    costs = {shape: f"{short(turns[shape][0]['bytes'] / 1000)} kB written" for shape in turns if shape.work == "bytes"}
+    events = [shape for shape in turns if not shape.counts_calls and shape not in costs]
+    costs |= {shape: f"{1 / rate(turns[shape]):.1f} s" for shape in events}
+    return [{"what": shape.title, "cost": cost} for shape, cost in costs.items()]
 
 
-def target_rows(results: Results) -> list[dict[str, str]]:
-    """One row for each target that the run can judge. A speed is the median of the ratios within each turn."""
+def goal_rows(results: Results) -> list[dict[str, str]]:
+    """One row for each goal whose other contender was measured."""
+    goals = {name: goal for name in results if (goal := DURABLE_SHAPES[name].goal)}
+    return [_judged(name, results[name], goal) for name, goal in goals.items() if goal.against in results[name]]
+
+
+def base_rows(results: Results) -> list[dict[str, str]]:
+    """One row for each shape and each base that the shape's goal does not name."""
+    return [
+        _judged(name, turns, Goal(label, NO_WORSE))
+        for name, turns in results.items()
+        for label in turns
+        if label not in CANDIDATES and not ((goal := DURABLE_SHAPES[name].goal) and goal.against == label)
+    ]
+
+
+def byte_rows(results: Results) -> list[dict[str, str]]:
+    """One row for each limit on the bytes that a call writes."""
     rows = []
-    for name, turns in results.items():
-        shape = DURABLE_SHAPES[name]
-        if (other := NOT_SAVED if shape.settings == WRITE_BEHIND else BASE) in turns:
-            times = median_ratio(*([turn["per_s"] for turn in turns[label]] for label in (DURABLE, other)))
-            verdict = reached(Target("per_s", shape.must, shape.aim), times)
-            rows.append((name, f"speed / {other}", f"{times:.2f}", f"{shape.must:g}", f"{shape.aim or '-'}", verdict))
-        if shape.bytes_max is not None:
-            size_bytes = turns[DURABLE][0]["bytes"]
-            measure = "bytes" + (f" (base: {short(turns[BASE][0]['bytes'])})" if BASE in turns else "")
-            verdict = "must" if size_bytes <= shape.bytes_max else "MISSED"
-            rows.append((name, measure, short(size_bytes), short(shape.bytes_max), "-", verdict))
-    return [dict(zip(("shape", "measure", "value", "must", "aim", "reached"), row, strict=True)) for row in rows]
+    for name in (name for name in results if DURABLE_SHAPES[name].work == "bytes"):
+        written, limit = results[name][DURABLE][0]["bytes"], DURABLE_SHAPES[name].bytes_max
+        verdict = "must" if written <= limit else "MISSED"
+        rows.append({"shape": name, "bytes a call": short(written), "must": short(limit), "reached": verdict})
+    return rows
 
 
-def _rate(turns: Sequence[Turn]) -> float:
+def _judged(name: str, turns: Mapping[str, Sequence[Turn]], goal: Goal) -> dict[str, str]:
+    times = ratios(turns[DURABLE], turns[goal.against])
+    return {
+        "shape": name,
+        "against": goal.against,
+        "times as fast": f"{median(times):.2f}",
+        "range": f"{min(times):.2f} to {max(times):.2f}",
+        "must": f"{goal.must:g}",
+        "aim": f"{goal.aim or '-'}",
+        "reached": reached(Target("per_s", goal.must, goal.aim), median(times)),
+    }
+
+
+def ratios(turns: Sequence[Turn], others: Sequence[Turn]) -> list[float]:
+    """How many times as fast each turn was as its neighbour: what slows both down cancels out."""
+    return [turn["per_s"] / other["per_s"] for turn, other in zip(turns, others, strict=True)]
+
+
+def rate(turns: Sequence[Turn]) -> float:
+    """The median of the calls, or the events, per second."""
     return median(turn["per_s"] for turn in turns)

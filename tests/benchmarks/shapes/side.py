@@ -26,7 +26,7 @@ import psutil
 import ray
 
 from raft_actors import kv
-from tests.benchmarks.durable.actors import SubjectActors, bytes_per_call
+from tests.benchmarks.durable.actors import SubjectActors
 from tests.benchmarks.durable.table import DurableShape
 from tests.benchmarks.shapes import listing
 from tests.benchmarks.shapes.callers import KEYS, Caller, first_contact, key_of
@@ -81,8 +81,6 @@ class Side:
             self._change_store("near", keys=0)
             self._work = SubjectActors("near")
         self._work.prepare(shape)
-
-    bytes_per_call = staticmethod(bytes_per_call)
 
     def start_rival(self, name: str, module: str) -> str:
         """Make a candidate of this module of rivals/. Returns its versions."""
