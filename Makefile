@@ -12,6 +12,7 @@ NAME   :=
 ARGS   :=
 FILE   :=
 WITHOUT :=
+RIVALS :=
 
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
@@ -214,7 +215,7 @@ campaign.full-disks = $(RUN) tests.campaigns.full_disks
 ##@ Benchmarks
 
 bench: NAME = rivals
-bench: $(STAMP) $(if $(filter serve,$(NAME)),build/libraries/.celery) ## Run the benchmark NAME with the options ARGS.
+bench: $(STAMP) $(if $(filter serve,$(NAME)),build/libraries/.celery) $(if $(RIVALS),build/rivals/.installed) ## Run the benchmark NAME with the options ARGS.
 	$(call command,bench) $(ARGS)
 
 ## Compare the store with a plain Ray actor, etcd, redis and PySyncObj (the default).
@@ -225,8 +226,8 @@ bench.against = $(RUN) tests.benchmarks against $(or $(BASE),HEAD~1)
 bench.coordination = $(RUN) tests.benchmarks coordination
 ## Measure the cost of archiving to a local S3 server.
 bench.archive = $(RUN) tests.benchmarks archive
-## Compare durable actors with a plain actor, with hand-written checkpoints, and with each commit in BASE.
-bench.durable-actors = $(RUN) tests.benchmarks durable-actors $(BASE:%=--base=%)
+## Compare durable actors with a plain actor, checkpoints and each commit in BASE. RIVALS=1: with Restate, DBOS and Redis.
+bench.durable-actors = $(if $(RIVALS),$(WITH_RIVALS) $(RUN) tests.benchmarks durable-rivals,$(RUN) tests.benchmarks durable-actors $(BASE:%=--base=%))
 ## Compare Serve task throughput with Ray's Celery adapter on redis.
 bench.serve = build/libraries/bin/python -m tests.benchmarks.serve_tasks
 ## Measure the time from killing the leader to the next acknowledged write.
@@ -239,6 +240,19 @@ bench.sim = $(RUN) tests.simulation.sim speed --rounds 3
 build/libraries/.celery: build/libraries/.extras
 	build/libraries/bin/python -m pip --disable-pip-version-check --quiet install --constraint constraints.txt \
 		--constraint tests/integration/libraries/constraints.txt celery redis
+	touch $@
+
+WITH_RIVALS = PATH="$$PWD/build/rivals/servers/bin:$$PATH" PYTHONPATH="$$PWD/build/rivals/python"
+
+# Needs micromamba. Restate's npm package has an install script that reports to its makers, so scripts are off.
+# Its launcher would leave the server running after a SIGTERM, so the link leads to the server itself.
+build/rivals/.installed: tests/benchmarks/durable/rivals/requirements.txt constraints.txt | $(STAMP)
+	rm -rf $(@D)
+	micromamba create --yes --quiet --prefix "$$PWD/$(@D)/postgres" --channel conda-forge postgresql=18.6
+	micromamba create --yes --quiet --prefix "$$PWD/$(@D)/servers" --channel conda-forge redis-server=8.8.0 nodejs=22
+	$(WITH_RIVALS) npm install --silent --ignore-scripts --prefix "$$PWD/$(@D)" @restatedev/restate-server@1.8.1
+	cd $(@D)/servers/bin && ln -s ../../node_modules/@restatedev/restate-server-*/bin/restate-server .
+	$(PIP) install --target $(@D)/python --constraint constraints.txt --requirement $<
 	touch $@
 
 ##@ Documentation and releases

@@ -35,6 +35,7 @@ from tests.benchmarks.durable.comparison import (
     measure_durable,
     running_sides,
 )
+from tests.benchmarks.durable.rivals.comparison import COUNTER_SHAPES, counter_rows, run_counters
 from tests.benchmarks.durable.table import DURABLE_SHAPES
 from tests.benchmarks.failover import run_failover
 from tests.benchmarks.figures import MARKDOWN_HEAD, Figure, busy_cores, machine, markdown_row, table
@@ -130,6 +131,20 @@ def durable_actors(bases: Sequence[str], bases_only: bool, resume: bool, shapes:
     tables = (_text(rows(run.results)) for rows in (call_rows, cost_rows, byte_rows, base_rows, goal_rows))
     click.echo("\n\n".join(["\nCalls per second:", *filter(None, tables), run.conditions]))
     _keep("durable-actors", run, chosen)
+
+
+@main.command("durable-rivals", cls=Question)
+@_turn_options(list(COUNTER_SHAPES))
+def durable_rivals(shapes: Sequence[str], **size: Any) -> None:
+    """A durable counter beside Restate, DBOS and an actor that writes to Redis, in turns; about 4 minutes.
+
+    `make bench NAME=durable-actors RIVALS=1` installs the rivals, and runs this command.
+    """
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the side ends, too
+    chosen = in_table_order(shapes or COUNTER_SHAPES)
+    run = run_counters(chosen, Size(**size), _say)
+    click.echo(f"\nCalls per second:\n\n{_text(counter_rows(run.results))}\n\n{run.conditions}")
+    _keep("durable-rivals", run, chosen)
 
 
 @main.command(cls=Question)

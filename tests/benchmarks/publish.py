@@ -12,6 +12,7 @@ from typing import Final
 
 from tests.benchmarks.against import cpu_rows
 from tests.benchmarks.durable.comparison import call_rows, cost_rows
+from tests.benchmarks.durable.rivals.comparison import counter_rows
 from tests.benchmarks.durable.table import DURABLE_SHAPES
 from tests.benchmarks.rivals.comparison import own_rows, rival_rows
 from tests.benchmarks.rivals.figure import draw
@@ -20,7 +21,7 @@ from tests.benchmarks.shapes.table import SHAPES
 from tests.benchmarks.shapes.turns import REPOSITORY, Run
 
 PUBLISHED: Final = REPOSITORY / "docs" / "results"
-PUBLISHABLE: Final = ("rivals.json", "durable-actors.json")
+PUBLISHABLE: Final = ("rivals.json", "durable-actors.json", "durable-rivals.json")
 DOCUMENTS: Final = (REPOSITORY / "README.md", REPOSITORY / "docs" / "performance.md")
 PART: Final = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 IN_THE_README: Final = ("far-16-put", "far-16-lease-get", "aio-256", "far-put")
@@ -65,6 +66,9 @@ def filled(text: str, folder: Path) -> str:
         parts["readme_durable"] = markdown(call_rows(durable.results, DURABLE_IN_THE_README))
         parts["durable"] = f"{markdown(call_rows(durable.results))}\n\n{durable.conditions}"
         parts["durable_costs"] = markdown(cost_rows(durable.results))
+    if (counters := Run.read(folder / "durable-rivals.json")) is not None:
+        parts["readme_durable_rivals"] = markdown(counter_rows(counters.results))
+        parts["durable_rivals"] = f"{markdown(counter_rows(counters.results))}\n\n{counters.conditions}"
     return PART.sub(lambda part: f"{part[1]}\n{parts.get(part[2], 'No run is published.')}\n\n{part[3]}", text)
 
 

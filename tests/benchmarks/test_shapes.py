@@ -16,6 +16,7 @@ from raft_actors.core.types import MemberId
 from raft_actors.network.names import server_name
 from tests.benchmarks import publish
 from tests.benchmarks.durable.actors import DURABLE
+from tests.benchmarks.durable.rivals.comparison import CONTENDERS, COUNTER_SHAPES
 from tests.benchmarks.durable.table import DURABLE_SHAPES, NOT_SAVED
 from tests.benchmarks.rivals.figure import draw
 from tests.benchmarks.shapes import far
@@ -90,6 +91,11 @@ def test_published_runs_fill_the_documents(tmp_path: Path) -> None:
     rivals.write(tmp_path / "rivals.json")
     durable = Run({name: {DURABLE: slow, NOT_SAVED: fast} for name in DURABLE_SHAPES}, "On a Tuesday.")
     durable.write(tmp_path / "durable-actors.json")
+    counters = dict.fromkeys(CONTENDERS, fast) | {CONTENDERS[0]: [{"per_s": 1200.0}]}
+    Run(dict.fromkeys(COUNTER_SHAPES, counters), "On a Wednesday.").write(tmp_path / "durable-rivals.json")
+    part = publish.filled("<!-- measured: durable_rivals -->\n<!-- end -->", tmp_path)
+    assert "| durable actor, default | 1,200 (1.0×) |" in part
+    assert "| DBOS on PostgreSQL | 3,000 (2.5×) |" in part
     readme, page = (publish.filled(document.read_text(), tmp_path) for document in publish.DOCUMENTS)
     assert "| 16 processes, far: `put`, per second | 3,000 | 2 | - |" in readme
     assert "| counter | write-behind | 2 | 3,000 | - | - |" in readme

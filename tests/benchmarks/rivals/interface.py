@@ -6,15 +6,21 @@ import re
 import shutil
 import socket
 import subprocess
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, TypeVar
+
+T = TypeVar("T")
 
 END_TIMEOUT_S: Final = 10.0
 START_TIMEOUT_S: Final = 30.0
+POLL_S: Final = 0.1
+LOG_SHOWN: Final = 1000
+"""In characters."""
 VERSION: Final = re.compile(r"\d+(\.\d+)+")
 
 
@@ -41,13 +47,15 @@ class Rival:
 
 
 @contextmanager
-def servers(commands: Sequence[Sequence[str]], log: Path) -> Iterator[None]:
-    """Runs the commands during the block, with their output in `log`."""
+def servers(commands: Sequence[Sequence[str]], log: Path, **options: Any) -> Iterator[None]:
+    """Runs the commands during the block, with their output in `log`. `options` are those of `Popen`."""
     running: list[subprocess.Popen[bytes]] = []
     with log.open("ab") as output:
         try:
             for command in commands:
-                running.append(subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output))
+                running.append(
+                    subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, **options)
+                )
             yield
         finally:
             for server in running:
@@ -58,6 +66,19 @@ def servers(commands: Sequence[Sequence[str]], log: Path) -> Iterator[None]:
                 except subprocess.TimeoutExpired:
                     server.kill()
                     server.wait()
+
+
+def until_up(attempt: Callable[[], T], directory: Path) -> T:
+    """Repeats the attempt until a new server answers. The error shows the end of the file `log` in `directory`."""
+    until_s = time.monotonic() + START_TIMEOUT_S
+    while True:
+        try:
+            return attempt()
+        except Exception as error:  # each client library has errors of its own
+            if time.monotonic() > until_s:
+                log = (directory / "log").read_text()[-LOG_SHOWN:]
+                raise TimeoutError(f"no answer in {START_TIMEOUT_S:.0f} s: {error}\n{log}") from error
+        time.sleep(POLL_S)
 
 
 def free_ports(count: int) -> list[int]:

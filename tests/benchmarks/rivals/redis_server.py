@@ -10,14 +10,11 @@ from pathlib import Path
 from typing import Final
 
 import redis.asyncio
-from redis.backoff import ConstantBackoff
-from redis.retry import Retry
 
-from tests.benchmarks.rivals.interface import START_TIMEOUT_S, free_ports, program_version, servers
+from tests.benchmarks.rivals.interface import free_ports, program_version, servers, until_up
 from tests.benchmarks.shapes.candidates import AsyncCall, Call, by_put_and_get
 from tests.benchmarks.shapes.table import Operation
 
-POLL_S: Final = 0.1
 CONNECTIONS_MAX: Final = 2000
 """Each caller has one; the library's own limit is 100."""
 
@@ -51,7 +48,6 @@ def started(directory: Path) -> Iterator[tuple[Redis, str]]:
         *("--appendonly", "yes", "--appendfsync", "always", "--save", ""),
     ]
     with servers([command], directory / "log"):
-        until_up = Retry(ConstantBackoff(POLL_S), int(START_TIMEOUT_S / POLL_S))
-        with redis.Redis(port=port, retry=until_up) as client:
-            client.ping()
+        with redis.Redis(port=port) as client:
+            until_up(client.ping, directory)
         yield Redis(port), f"redis {program_version('redis-server')}, redis-py {version('redis')}"

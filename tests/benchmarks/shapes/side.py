@@ -27,6 +27,7 @@ import ray
 
 from raft_actors import kv
 from tests.benchmarks.durable.actors import SubjectActors
+from tests.benchmarks.durable.rivals.counters import Counters
 from tests.benchmarks.durable.table import DurableShape
 from tests.benchmarks.shapes import listing
 from tests.benchmarks.shapes.callers import KEYS, Caller, first_contact, key_of
@@ -82,6 +83,16 @@ class Side:
             self._work = SubjectActors("near")
         self._work.prepare(shape)
 
+    def start_counters(self) -> list[str]:
+        """Starts durable counters and their rivals. Returns the rivals' versions."""
+        self._change_store("near", keys=0)
+        self._work = Counters("near", self._directory, self._rivals)
+        return self._work.versions
+
+    def prepare_counters(self, shape: DurableShape) -> None:
+        """Like `prepare`, after `start_counters`."""
+        self._work.shape = shape
+
     def start_rival(self, name: str, module: str) -> str:
         """Make a candidate of this module of rivals/. Returns its versions."""
         directory = self._directory.with_name(module)
@@ -93,7 +104,7 @@ class Side:
     def turn(self, candidate: str, seconds: float) -> Turn:
         """Measure the prepared shape once."""
         match self._work:
-            case SubjectActors() as actors:
+            case SubjectActors() | Counters() as actors:
                 return actors.turn(candidate, seconds)
             case "first contact":
                 return self._first_contact()
