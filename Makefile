@@ -228,6 +228,9 @@ bench.coordination = $(RUN) tests.benchmarks coordination
 bench.archive = $(RUN) tests.benchmarks archive
 ## Compare durable actors with a plain actor, checkpoints and each commit in BASE. RIVALS=1: with Restate, DBOS and Redis.
 bench.durable-actors = $(if $(RIVALS),$(WITH_RIVALS) $(RUN) tests.benchmarks durable-rivals,$(RUN) tests.benchmarks durable-actors $(BASE:%=--base=%))
+## Judge kv.List, a lone writer, a lone reader and a restart by their goals.
+bench.durable-goals = $(RUN) tests.benchmarks durable-actors --base=56dd9560 --bases-only \
+	$(addprefix --shape=,history history-growth buffer-sample history-read-all count get count-restart)
 ## Compare Serve task throughput with Ray's Celery adapter on redis.
 bench.serve = build/libraries/bin/python -m tests.benchmarks.serve_tasks
 ## Measure the time from killing the leader to the next acknowledged write.

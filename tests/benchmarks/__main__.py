@@ -27,6 +27,7 @@ from tests.benchmarks.against import cpu_rows, gain_rows, run_against
 from tests.benchmarks.archiving import local_s3, run_archive
 from tests.benchmarks.coordination import run_coordination
 from tests.benchmarks.durable.comparison import (
+    GOALS,
     base_rows,
     byte_rows,
     call_rows,
@@ -36,7 +37,6 @@ from tests.benchmarks.durable.comparison import (
     running_sides,
 )
 from tests.benchmarks.durable.rivals.comparison import COUNTER_SHAPES, counter_rows, run_counters
-from tests.benchmarks.durable.table import DURABLE_SHAPES
 from tests.benchmarks.failover import run_failover
 from tests.benchmarks.figures import MARKDOWN_HEAD, Figure, busy_cores, machine, markdown_row, table
 from tests.benchmarks.idle import run_idle
@@ -114,13 +114,13 @@ def recording_cost(turns: int, record: Path | None) -> None:
 @click.option("--base", "bases", multiple=True, metavar="COMMIT", help="Measure this commit or folder too; repeatable.")
 @click.option("--bases-only", is_flag=True, help="Leave out the plain actor and the checkpoints.")
 @click.option("--resume", is_flag=True, help="Add to the last run: its missing shapes, or each --shape.")
-@_turn_options(list(DURABLE_SHAPES))
+@_turn_options(list(GOALS))
 def durable_actors(bases: Sequence[str], bases_only: bool, resume: bool, shapes: Sequence[str], **size: Any) -> None:
     """Durable actors beside a plain actor and hand-written checkpoints, in turns; about 12 minutes."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
     path, began_s = RESULTS / "durable-actors.json", time.monotonic()
     run = (resume and Run.read(path)) or Run({}, f"{conditions(Size(**size))}.")
-    chosen = in_table_order(shapes or DURABLE_SHAPES.keys() - run.results.keys())
+    chosen = in_table_order(shapes or GOALS.keys() - run.results.keys())
     with running_sides(bases, SIZE.cpus) as sides, until_a_failure(_say):
         for number, name in enumerate(chosen, start=1):
             run.results[name] = measure_durable(name, sides, Size(**size), bases_only=bases_only)

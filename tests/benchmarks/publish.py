@@ -11,9 +11,8 @@ from pathlib import Path
 from typing import Final
 
 from tests.benchmarks.against import cpu_rows
-from tests.benchmarks.durable.comparison import call_rows, cost_rows
+from tests.benchmarks.durable.comparison import GOALS, call_rows, cost_rows
 from tests.benchmarks.durable.rivals.comparison import counter_rows
-from tests.benchmarks.durable.table import DURABLE_SHAPES
 from tests.benchmarks.rivals.comparison import own_rows, rival_rows
 from tests.benchmarks.rivals.figure import draw
 from tests.benchmarks.shapes.side import KINDS, PLAIN, STORE
@@ -32,7 +31,7 @@ DURABLE_IN_THE_README: Final = ("count", "behind", "dict", "replay")
 
 def in_table_order(shapes: Collection[str]) -> list[str]:
     """Sorts the shapes as in their table, where neighbours share their store."""
-    return [name for name in (*SHAPES, *DURABLE_SHAPES) if name in shapes]
+    return [name for name in (*SHAPES, *GOALS) if name in shapes]
 
 
 def publish_benchmark(path: Path, published: Path) -> None:

@@ -9,6 +9,7 @@ from typing import Final
 
 from tests.benchmarks.against import checkout, commit_of, reached
 from tests.benchmarks.durable.actors import DURABLE, EVERY_CALL, EVERY_SECOND
+from tests.benchmarks.durable.lists import LIST_SHAPES, measure_list
 from tests.benchmarks.durable.subjects import CHECKPOINT_EVERY_S
 from tests.benchmarks.durable.table import DURABLE_SHAPES, NOT_SAVED, WRITE_BEHIND, DurableShape, Goal
 from tests.benchmarks.figures import short
@@ -16,8 +17,10 @@ from tests.benchmarks.shapes.side import Turn
 from tests.benchmarks.shapes.table import NO_WORSE, Target
 from tests.benchmarks.shapes.turns import REPOSITORY, Contender, Results, SideProcess, Size, alternate, running_side
 
+GOALS: Final = {name: shape.goal for name, shape in (LIST_SHAPES | DURABLE_SHAPES).items()}
+"""Every shape, in the order of a run, with its goal or None."""
 CANDIDATES: Final = (DURABLE, NOT_SAVED, EVERY_CALL, EVERY_SECOND)
-"""The contenders of the working tree. Every other contender is a base, and has its commit's name."""
+"""The contenders of the working tree. Any other is named by a goal, or is a base with its commit's name."""
 SHORT_TURN: Final = 0.5
 """The share of a turn that gives a steady rate where no work is left for later."""
 LONG_TURN: Final = 1.0
@@ -38,6 +41,8 @@ def measure_durable(
     name: str, sides: Mapping[str, SideProcess], size: Size, *, bases_only: bool
 ) -> dict[str, list[Turn]]:
     """The turns of one shape, by contender. `bases_only` leaves out the plain actor and the checkpoints."""
+    if name in LIST_SHAPES:
+        return measure_list(LIST_SHAPES[name], size)
     shape, here = DURABLE_SHAPES[name], sides[DURABLE]
     _on_each(sides.values(), "prepare_durable", shape)
     if shape.work == "bytes":
@@ -88,7 +93,7 @@ def cost_rows(results: Results) -> list[dict[str, str]]:
 
 def goal_rows(results: Results) -> list[dict[str, str]]:
     """One row for each goal whose other contender was measured."""
-    goals = {name: goal for name in results if (goal := DURABLE_SHAPES[name].goal)}
+    goals = {name: goal for name, goal in GOALS.items() if goal and name in results}
     return [_judged(name, results[name], goal) for name, goal in goals.items() if goal.against in results[name]]
 
 
@@ -98,14 +103,14 @@ def base_rows(results: Results) -> list[dict[str, str]]:
         _judged(name, turns, Goal(label, NO_WORSE))
         for name, turns in results.items()
         for label in turns
-        if label not in CANDIDATES and not ((goal := DURABLE_SHAPES[name].goal) and goal.against == label)
+        if label not in CANDIDATES and not ((goal := GOALS[name]) and goal.against == label)
     ]
 
 
 def byte_rows(results: Results) -> list[dict[str, str]]:
     """One row for each limit on the bytes that a call writes."""
     rows = []
-    for name in (name for name in results if DURABLE_SHAPES[name].work == "bytes"):
+    for name in (name for name, shape in DURABLE_SHAPES.items() if name in results and shape.work == "bytes"):
         written, limit = results[name][DURABLE][0]["bytes"], DURABLE_SHAPES[name].bytes_max
         verdict = "must" if written <= limit else "MISSED"
         rows.append({"shape": name, "bytes a call": short(written), "must": short(limit), "reached": verdict})

@@ -9,19 +9,21 @@ import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from statistics import median
 from typing import Any, Final, NamedTuple
 
 import numpy as np
 
 from raft_actors import kv
 from raft_actors.kv.testing import memory_store
-from tests.benchmarks.against import reached
-from tests.benchmarks.figures import median_ratio
-from tests.benchmarks.shapes.table import Target
+from tests.benchmarks.durable.actors import DURABLE
+from tests.benchmarks.durable.table import Goal
+from tests.benchmarks.shapes.side import Turn
+from tests.benchmarks.shapes.turns import Size, in_turn
 
 CALLS_MIN: Final = 3
 """The fewest calls of a turn."""
+TURN_SHARE: Final = 0.3
+"""The share of a usual turn that gives a steady CPU time."""
 MESSAGES, FEW_MESSAGES, READ_MESSAGES, STEPS = 32_000, 100, 1000, 10_000
 _NUMBERS: Final = itertools.count(MESSAGES)
 
@@ -62,13 +64,12 @@ class Subject:
         self.items.append(make(next(_NUMBERS)))
 
 
-class Row(NamedTuple):
-    shape: str
+class ListShape(NamedTuple):
+    """A method of `Subject`, measured with the state `ours` and with the state that the goal names."""
+
     method: str
     ours: str
-    theirs: str
-    must: float
-    aim: float
+    goal: Goal
 
 
 STATES: Final[dict[str, tuple[Callable[[Any], Any], Callable[[int], Any], int]]] = {
@@ -81,46 +82,34 @@ STATES: Final[dict[str, tuple[Callable[[Any], Any], Callable[[int], Any], int]]]
     "a saved plain list of 1,000": (list, message, READ_MESSAGES),
 }
 """The container, the function that makes an item, and the length."""
-ROWS: Final = (
-    Row("append a dict to 32,000, read the last ten", "read_ten", "a long kv.List", "a saved plain list", 25, 50),
-    Row("append a dict to 32,000, read the last ten", "read_ten", "a long kv.List", "a kv.List of 100", 0.7, 1),
-    Row("add a step to a full buffer of 10,000, sample 32", "sample", "a full kv.List", "a saved deque", 8, 20),
-    Row("append, read all of 1,000", "read_all", "a kv.List of 1,000", "a saved plain list of 1,000", 0.45, 1),
-)
+LIST_SHAPES: Final = {
+    "history": ListShape("read_ten", "a long kv.List", Goal("a saved plain list", 25, 50)),
+    "history-growth": ListShape("read_ten", "a long kv.List", Goal("a kv.List of 100", 0.7, 1)),
+    "buffer-sample": ListShape("sample", "a full kv.List", Goal("a saved deque", 8, 20)),
+    "history-read-all": ListShape("read_all", "a kv.List of 1,000", Goal("a saved plain list of 1,000", 0.45, 1)),
+}
 
 
-def list_rows(turns: int = 7, seconds: float = 0.3, say: Callable[[str], object] = print) -> list[dict[str, str]]:
-    """Returns rows like `comparison.target_rows`. `seconds`: the CPU time of one contender in one turn."""
-    rows = []
+def measure_list(shape: ListShape, size: Size) -> dict[str, list[Turn]]:
+    """The calls per second of CPU time in each turn, by contender. A first turn warms up, and does not count."""
+    states = {DURABLE: shape.ours, shape.goal.against: shape.goal.against}
+    measured: dict[str, list[Turn]] = {label: [] for label in states}
     logging.disable(logging.WARNING)  # the plain containers are slow on purpose
     try:
-        for number, row in enumerate(ROWS, start=1):
-            ours, theirs = _measure(row, turns, seconds)
-            say(f"{number} of {len(ROWS)}, {row.shape}: {median(ours):.2f} ms, {row.theirs} {median(theirs):.2f} ms")
-            times = median_ratio(theirs, ours)
-            cells = {"shape": row.shape, "measure": f"speed / {row.theirs}", "value": f"{times:.2f}"}
-            verdict = reached(Target("per_s", row.must, row.aim), times)
-            rows.append(cells | {"must": f"{row.must:g}", "aim": f"{row.aim:g}", "reached": verdict})
+        with memory_store():
+            actors = {label: Subject(state, *STATES[state]) for label, state in states.items()}
+            for number in range(1 + size.turns):
+                for label in in_turn(list(states), number):
+                    measured[label].append(_turn(getattr(actors[label], shape.method), TURN_SHARE * size.seconds))
+                    actors[label].trim(STATES[states[label]][2])
     finally:
         logging.disable(logging.NOTSET)
-    return rows
+    return {label: turns[1:] for label, turns in measured.items()}
 
 
-def _measure(row: Row, turns: int, seconds: float) -> tuple[list[float], list[float]]:
-    """Returns the milliseconds of a call in each turn, for both contenders. A first turn warms up."""
-    with memory_store():
-        actors = {name: Subject(name, *STATES[name]) for name in (row.ours, row.theirs)}
-        measured: dict[str, list[float]] = {name: [] for name in actors}
-        for turn in range(1 + turns):
-            for name in sorted(actors, reverse=bool(turn % 2)):
-                measured[name].append(_call_ms(getattr(actors[name], row.method), seconds))
-                actors[name].trim(STATES[name][2])
-    return measured[row.ours][1:], measured[row.theirs][1:]
-
-
-def _call_ms(method: Callable[[], object], seconds: float) -> float:
+def _turn(method: Callable[[], object], seconds: float) -> Turn:
     began_s, calls = time.process_time(), 0
     while calls < CALLS_MIN or time.process_time() - began_s < seconds:
         method()
         calls += 1
-    return 1000 * (time.process_time() - began_s) / calls
+    return {"per_s": calls / (time.process_time() - began_s)}

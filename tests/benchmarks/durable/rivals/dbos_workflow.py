@@ -87,6 +87,7 @@ def _postgres(directory: Path) -> Iterator[str]:
             os.lchown(path, nobody.pw_uid, nobody.pw_gid)
         directory.parent.chmod(0o711)
     directory.chmod(0o700)
-    subprocess.run([programs / "initdb", "--no-locale", "--encoding=UTF8", "-U", "bench", data], check=True, **user)
+    create = [programs / "initdb", "--no-locale", "--encoding=UTF8", "--auth=trust", "--username=bench", data]
+    subprocess.run(create, check=True, stdout=subprocess.DEVNULL, **user)
     with servers([(str(programs / "postgres"), "-D", data, "-h", "", "-k", str(directory))], directory / "log", **user):
         yield f"postgresql://bench@/postgres?host={directory}"
