@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 T = TypeVar("T")
 
@@ -47,15 +47,13 @@ class Rival:
 
 
 @contextmanager
-def servers(commands: Sequence[Sequence[str]], log: Path, **options: Any) -> Iterator[None]:
-    """Runs the commands during the block, with their output in `log`. `options` are those of `Popen`."""
+def servers(commands: Sequence[Sequence[str]], log: Path) -> Iterator[None]:
+    """Runs the commands during the block, with their output in `log`."""
     running: list[subprocess.Popen[bytes]] = []
     with log.open("ab") as output:
         try:
             for command in commands:
-                running.append(
-                    subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, **options)
-                )
+                running.append(subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output))
             yield
         finally:
             for server in running:

@@ -6,8 +6,6 @@ DBOS is a library, so the workflow runs in the caller's process. A read is a bar
 from __future__ import annotations
 
 import os
-import pwd
-import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -24,8 +22,13 @@ from tests.benchmarks.durable.table import SENT_AT_ONCE, DurableShape
 from tests.benchmarks.rivals.interface import program_version, servers, until_up
 from tests.benchmarks.shapes.turns import REPOSITORY
 
-POSTGRES: Final = REPOSITORY / "build" / "rivals" / "postgres"
-"""Where the Makefile installs PostgreSQL."""
+POSTGRES: Final = REPOSITORY / "build" / "rivals" / "postgres" / "bin"
+"""Where the Makefile installs PostgreSQL's programs."""
+AS_NOBODY: Final = (
+    *("setpriv", "--reuid=nobody", "--securebits=+no_setuid_fixup"),
+    *("--inh-caps=+dac_override", "--ambient-caps=+dac_override"),
+)
+"""PostgreSQL rejects root. This changes the user, but keeps root's access to files, such as a private checkout."""
 CONNECTIONS: Final = 20
 """As many as DBOS has for its own tables, and more than the shapes have callers."""
 
@@ -69,7 +72,7 @@ def started(directory: Path) -> Iterator[tuple[DbosCounter, str]]:
         try:
             counter = DbosCounter(database, reader)
             DBOS.launch()
-            yield counter, f"DBOS {version('dbos')}, PostgreSQL {program_version(str(POSTGRES / 'bin' / 'postgres'))}"
+            yield counter, f"DBOS {version('dbos')}, PostgreSQL {program_version(str(POSTGRES / 'postgres'))}"
         finally:  # PostgreSQL ends only once its connections are closed
             DBOS.destroy()
             database.engine.dispose()
@@ -78,16 +81,10 @@ def started(directory: Path) -> Iterator[tuple[DbosCounter, str]]:
 @contextmanager
 def _postgres(directory: Path) -> Iterator[str]:
     """Yields the server's URL. The server asks for no password, so it listens only on a socket in a private folder."""
-    programs, user, data = POSTGRES / "bin", {}, str(directory / "data")
-    if os.geteuid() == 0:  # PostgreSQL rejects root, and another user may be unable to read root's checkout
-        nobody = pwd.getpwnam("nobody")
-        user = {"user": nobody.pw_uid, "group": nobody.pw_gid, "extra_groups": []}
-        programs = shutil.copytree(POSTGRES, directory / "programs", symlinks=True) / "bin"
-        for path in (directory, *directory.rglob("*")):
-            os.lchown(path, nobody.pw_uid, nobody.pw_gid)
-        directory.parent.chmod(0o711)
+    prefix, data = AS_NOBODY if os.geteuid() == 0 else (), str(directory / "data")
     directory.chmod(0o700)
-    create = [programs / "initdb", "--no-locale", "--encoding=UTF8", "--auth=trust", "--username=bench", data]
-    subprocess.run(create, check=True, stdout=subprocess.DEVNULL, **user)
-    with servers([(str(programs / "postgres"), "-D", data, "-h", "", "-k", str(directory))], directory / "log", **user):
+    create = (*prefix, POSTGRES / "initdb", "--no-locale", "--encoding=UTF8", "--auth=trust", "--username=bench", data)
+    subprocess.run(create, check=True, stdout=subprocess.DEVNULL)
+    command = (*prefix, str(POSTGRES / "postgres"), "-D", data, "-h", "", "-k", str(directory))
+    with servers([command], directory / "log"):
         yield f"postgresql://bench@/postgres?host={directory}"
