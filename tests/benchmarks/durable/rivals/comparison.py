@@ -39,6 +39,7 @@ def run_counters(shapes: Sequence[str], size: Size, say: Callable[[str], object]
     results, facts = {}, [conditions(size)]
     with running_side("here", REPOSITORY, size.cpus) as side, until_a_failure(say):
         facts += side.call("start_counters")
+        say("the rivals have started")
         contenders = {label: Contender(side, label, SHORT_TURN) for label in CONTENDERS}
         for number, name in enumerate(shapes, start=1):
             side.call("prepare_counters", DURABLE_SHAPES[name])
