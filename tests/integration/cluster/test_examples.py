@@ -64,12 +64,16 @@ def test_example_prints_what_its_text_says(example: Path, environment: dict[str,
     assert printed_by(example, environment) == PRINTS[example.name]
 
 
-def test_the_readmes_ten_lines_print_what_it_says(tmp_path: Path, environment: dict[str, str]) -> None:
+@pytest.mark.parametrize("runs", [1, pytest.param(2, marks=pytest.mark.slow_cluster)])
+def test_the_readmes_ten_lines_print_what_it_says(runs: int, tmp_path: Path, environment: dict[str, str]) -> None:
     readme = REPOSITORY / "README.md"
-    assert "SIGKILL" in blocks(readme, "python"), "the README shows no example that kills the leader"
+    code, output = blocks(readme, "python"), blocks(readme, "text")
+    assert "SIGKILL" in code, "the README shows no example that kills the leader"
+    assert "A second run prints 3 and 4" in readme.read_text()
     program = tmp_path / "readme.py"
-    program.write_text(blocks(readme, "python"))
-    assert printed_by(program, environment) == blocks(readme, "text")
+    for run, counts in enumerate(["1\n2\n", "3\n4\n"][:runs], start=1):
+        program.write_text(code.replace("kv.shutdown()", "kv.shutdown(delete_data=True)") if run == runs else code)
+        assert printed_by(program, environment) == output.replace("1\n2\n", counts)
 
 
 def test_the_quickstart_and_the_guide_print_what_they_say(tmp_path: Path, environment: dict[str, str]) -> None:
