@@ -20,7 +20,7 @@ from raft_actors.analysis.arguments import require_run
 from raft_actors.analysis.checker.by_version import OrderVerdict
 from raft_actors.analysis.checker.search import Judgement, Verdict
 from raft_actors.analysis.checker.verdict import RunVerdict
-from raft_actors.analysis.frames import is_of_actors
+from raft_actors.analysis.frames import detail, is_of_actors
 from raft_actors.analysis.plots.actors import plot_actor_crashes, plot_attribute_writes, plot_call_times, plot_calls
 from raft_actors.analysis.plots.figures import (
     conditions,
@@ -50,6 +50,10 @@ TIMELINES_MAX: Final = 3
 OPERATIONS_NOTE: Final = (
     "rate: acknowledged operations per second of active_s, the time in which such operations ran. Latencies are of "
     "acknowledged operations. A quantile with too few samples is left out: a p99 needs a hundred."
+)
+COLLECTIONS_NOTE: Final = (
+    "The last counts of the run. live: entities in memory. sleeping: entities only in the store. overdue: messages "
+    "that have been due for over a minute. failing: messages whose last delivery has failed."
 )
 PHASES_NOTE: Final = "during: in flight during a fault. after: invoked within 10 s of a fault's end. steady: the rest."
 FAULTS_NOTE: Final = (
@@ -95,6 +99,7 @@ def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
         answers({"Was anything lost?": was_anything_lost(run, verdict), "Was anything slow?": was_anything_slow(run)}),
         *_violations(verdict),
         *_durable_actors(run),
+        *_collections(run),
         *_store(run),
         "<h2>Conditions</h2>",
         table("", pd.DataFrame(sorted(_flattened(_readable(run.meta))), columns=["what", "value"])),
@@ -167,6 +172,14 @@ def _store(run: Run) -> Iterator[str]:
         yield picture("How far members were behind", plot_lag(run).figure) if len(run.samples) else ""
     yield picture("What members used", resources(run)) if len(run.samples) else ""
     yield table("Calls between processes", rpc_latency(run.rpcs))
+
+
+def _collections(run: Run) -> Iterator[str]:
+    """Renders one line for each collection of entities."""
+    if len(events := run.events[run.events["kind"] == "collection"]):
+        columns = ("key", "class_name", "live", "sleeping", "overdue", "failing")
+        counts = pd.DataFrame({name: detail(events, name) for name in columns})
+        yield table("Collections of entities", counts.drop_duplicates("key", keep="last"), COLLECTIONS_NOTE)
 
 
 def _slowest_method(times: pd.DataFrame) -> str:

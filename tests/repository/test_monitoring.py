@@ -40,7 +40,7 @@ def test_a_query_uses_existing_metrics_and_labels(expression: str) -> None:
 
 def test_every_metric_is_documented() -> None:
     text = PAGE.read_text()
-    for name in (*METRICS, *ACTOR_METRICS, *COLLECTION_METRICS):
+    for name in (*METRICS, *ACTOR_METRICS, *(name for name, _ in COLLECTION_METRICS.values())):
         assert f"`ray_{name}`" in text, name
 
 

@@ -62,7 +62,7 @@ class RayRoute(CollectionRoute):
         caller = live_object_of(running_object())
         line_key = caller.current.key if caller is not None and caller.current.is_entity else None, entity_id
         with self._lock:
-            earlier = self._open_calls.earlier(line_key, lambda folded: _start_fold(host, folded))
+            earlier = self._open_calls.earlier(line_key, host.fold.remote)
             answer = envelope._replace(earlier=earlier).send(host, arguments, is_stream=is_stream)
             self._open_calls.add(line_key, answer.completed() if is_stream else answer)
         return answer
@@ -106,7 +106,7 @@ class RayRoute(CollectionRoute):
             scope.at_end(self, RayRoute._end_with_test)
         try:
             with ray_internals.no_blocking_get_warning():
-                ray.get([_start_fold(host, EarlierCalls()) for host in hosts], timeout=START_S)
+                ray.get([host.fold.remote(EarlierCalls()) for host in hosts], timeout=START_S)
         except RayError as failure:
             raise DurableActorError(
                 f"the hosts of the entities {self.name!r} have not started, and earlier hosts are untouched: check "
@@ -130,7 +130,3 @@ class RayRoute(CollectionRoute):
 @head_timeout()
 def _create(factory: Any, name: str, index: int) -> Any:
     return ask_head(lambda: factory.options(name=name, **HOST_OPTIONS).remote(index), once=True)
-
-
-def _start_fold(host: Any, folded: EarlierCalls) -> Any:
-    return host.fold.remote(folded)

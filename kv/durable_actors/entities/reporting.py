@@ -1,9 +1,10 @@
-"""What a host tells its operator: its status in the store, for `raft-kv actors` and `doctor`, and its metrics."""
+"""What a host tells its operator: its status in the store, its metrics, and the events of a recorded run."""
 
 from __future__ import annotations
 
 import math
 import time
+from collections.abc import Iterable
 
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.collection_keys import (
@@ -14,7 +15,7 @@ from raft_actors.kv.durable_actors.collection_keys import (
     status_prefix,
 )
 from raft_actors.kv.durable_actors.entities.residents import Residents
-from raft_actors.kv.durable_actors.layout import MANIFESTS, ActorNotes
+from raft_actors.kv.durable_actors.layout import ENTITIES, MANIFESTS, ActorNotes
 from raft_actors.kv.durable_actors.mail.dispatcher import Dispatcher
 from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics, are_served
 from raft_actors.kv.durable_actors.monitoring.monitor import PERIOD_S
@@ -28,6 +29,8 @@ class HostReporter:
     def __init__(self, residents: Residents, name: str, plan: CollectionPlan, index: int, actor_id: str) -> None:
         self._residents, self._name, self._plan, self._index, self._actor_id = residents, name, plan, index, actor_id
         self._reported_s = -math.inf
+        self._recorded: dict[str, int] = {}
+        """The collection's counts that were last written into the recorded run."""
         self._metrics = ActorMetrics(residents.settings.store, plan.class_name) if are_served() else None
         if self._metrics is not None:
             residents.shared.observers.append(self._metrics)
@@ -39,22 +42,28 @@ class HostReporter:
         self._reported_s = time.monotonic()
         store, notes = self._residents.shared.clients().store, ActorNotes({}, latest_warnings())
         status = HostStatus(self._plan.generation, self._actor_id, len(self._residents), *dispatcher.counts(), notes)
-        if self._metrics is not None:
-            self._export(self._metrics, store, status)
+        if self._metrics is not None:  # before any request, so that an outage does not hide the overdue messages
+            self._metrics.export(unsaved_age_s=0)
+            self._metrics.export_collection(self._name, _sums([status]))
+        key, stored = f"{status_prefix(self._name)}{self._index}", store.scan(status_prefix(self._name))
+        if self._index == 0:
+            self._report_collection(store, map(HostStatus.decode, (stored | {key: status.encode()}).values()))
         # The condition keeps a retired host from overwriting the status of its successor.
-        key = f"{status_prefix(self._name)}{self._index}"
-        if HostStatus.decode(store.get(key, None)) != status:
+        if HostStatus.decode(stored.get(key)) != status:
             store.commit(compare=value_of(PLANS + self._name) == self._plan.encode(), then={key: status.encode()})
 
-    def _export(self, metrics: ActorMetrics, store: Client, status: HostStatus) -> None:
-        counts = {
-            "raft_entities_live": status.live,
-            "raft_entities_overdue_messages": status.overdue,
-            "raft_entities_failing_messages": status.failing,
-        }
-        if self._index == 0:  # this number belongs to the whole collection
-            statuses = map(HostStatus.decode, store.scan(status_prefix(self._name)).values())
-            live = sum(each.live for each in statuses if each is not None)
-            counts["raft_entities_sleeping"] = max(0, store.count(MANIFESTS + state_prefix(self._name)) - live)
-        metrics.export(unsaved_age_s=0)
-        metrics.export_collection(self._name, counts)
+    def _report_collection(self, store: Client, statuses: Iterable[HostStatus | None]) -> None:
+        """Reports what belongs to no single host."""
+        recorder, counts = store._calls.records.recorder, _sums([each for each in statuses if each is not None])
+        if self._metrics is None and not recorder.enabled:
+            return
+        counts["sleeping"] = max(0, store.count(MANIFESTS + state_prefix(self._name)) - counts["live"])
+        if self._metrics is not None:
+            self._metrics.export_collection(self._name, {"sleeping": counts["sleeping"]})
+        if recorder.enabled and counts != self._recorded:
+            self._recorded, details = counts, {"key": ENTITIES + self._name, "class_name": self._plan.class_name}
+            recorder.record("events", {"time": recorder.now_ns(), "kind": "collection", "details": details | counts})
+
+
+def _sums(statuses: list[HostStatus]) -> dict[str, int]:
+    return {name: sum(getattr(each, name) for each in statuses) for name in ("live", "overdue", "failing")}

@@ -38,12 +38,12 @@ ACTOR_METRICS: Final = {
 }
 """Each metric's description, and its labels after `group` and `class_name`."""
 COLLECTION_METRICS: Final = {
-    "raft_entities_live": "Entities in a host's memory.",
-    "raft_entities_sleeping": "Entities that are stored, and in no host's memory.",
-    "raft_entities_overdue_messages": "Messages that have been due for over a minute.",
-    "raft_entities_failing_messages": "Messages whose last delivery has failed.",
+    "live": ("raft_entities_live", "Entities in a host's memory."),
+    "sleeping": ("raft_entities_sleeping", "Entities that are stored, and in no host's memory."),
+    "overdue": ("raft_entities_overdue_messages", "Messages that have been due for over a minute."),
+    "failing": ("raft_entities_failing_messages", "Messages whose last delivery has failed."),
 }
-"""The gauges of the hosts of entities, with their descriptions. Their labels are `group` and `collection`."""
+"""The name and the description of the gauge for each count of a collection. The labels are `group` and `collection`."""
 _PHASES: Final = {WAIT: "wait", RUN: "run", PICKLE: "pickle", COMMIT: "commit"}
 _CALL_COUNT: Final = len(_PHASES)
 """The position of the number of calls in a list of sums, after the seconds of the phases."""
@@ -97,11 +97,11 @@ class ActorMetrics:
                 metric.inc(value, tags)
 
     def export_collection(self, collection: str, counts: Mapping[str, int]) -> None:
-        """`counts`: by the names of `COLLECTION_METRICS`. Only one thread at a time calls this, or `export`."""
+        """`counts`: by the keys of `COLLECTION_METRICS`. Only one thread at a time calls this, or `export`."""
         tags = {"group": self._labels["group"], "collection": collection}
         for name, count in counts.items():
             if name not in self._exported:
-                self._exported[name] = Gauge(name, COLLECTION_METRICS[name], tuple(tags))
+                self._exported[name] = Gauge(*COLLECTION_METRICS[name], tuple(tags))
             cast("Gauge", self._exported[name]).set(count, tags)
 
     def _take_growth(self) -> Iterator[tuple[str, tuple[str, ...], float]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import threading
 import time
 from collections.abc import Iterator
@@ -437,7 +438,7 @@ def test_a_recorded_run_has_wakings_and_calls_but_no_restarts(world: World, tmp_
 
 
 def test_a_host_reports_its_status_and_metrics_while_the_plan_names_it(
-    world: World, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+    world: World, rig: DurableRig, store: kv.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     values: dict[str, float] = {}
     monkeypatch.setattr(Metric, "_record", lambda metric, value, tags: values.update({metric.info["name"]: value}))
@@ -454,7 +455,44 @@ def test_a_host_reports_its_status_and_metrics_while_the_plan_names_it(
     for _ in range(2):
         reporter.report(dispatcher)
     assert store.get(STATUSES + "c/0")[2:5] == [1, 3, 4]
-    assert [values[name] for name in COLLECTION_METRICS] == [1, 1, 3, 4]
+    assert [values[name] for name, _ in COLLECTION_METRICS.values()] == [1, 1, 3, 4]
+    rig.reads.append(down)
+    with pytest.raises(kv.NoQuorum):
+        reporter.report(Mock(counts=lambda: (5, 4)))
+    assert values["raft_entities_overdue_messages"] == 5
+
+
+@pytest.mark.long
+def test_the_report_has_one_line_with_the_last_counts_of_a_collection(
+    world: World, store: kv.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reporting, "PERIOD_S", 0)
+    with RunWriter(tmp_path / "run", RunFacts(cluster_size=1, began="created")) as writer, recording_into(writer):
+        hosts = [world.host(live_max=1), world.host(live_max=1)]
+        reporters = [reporting.HostReporter(host, "c", hosts[0]._plan, x, "actor") for x, host in enumerate(hosts)]
+        store.put(PLANS + "c", hosts[0]._plan.encode())
+        for number in range(3):
+            asyncio.run(world.call(hosts[number % 2], "a", "add", entity_id=str(number)))
+            for reporter in reporters[::-1] * 2:
+                reporter.report(Mock(counts=lambda: (3, 4)))
+    run = analysis.load_run(writer.directory)
+    assert (list(run.events["kind"]), run.meta["malformed"]) == (["collection"] * 3, {})
+    analysis.write_report(run, analysis.check_run(run), tmp_path / "report.html")
+    table = (tmp_path / "report.html").read_text().partition("Collections of entities")[2].partition("</table>")[0]
+    assert re.sub("<[^>]*>", " ", table.partition("<tbody>")[2]).split() == [".entities/c", "Tally", "2", "1", "6", "8"]
+
+
+@on_a_loop
+async def test_a_host_warns_of_a_blocked_event_loop(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(host_actor, "TICK_S", 0.001)
+    host = Mock(setup=Mock(plan=Mock(is_async=True, class_name="Blocker")))
+    watching = asyncio.create_task(host_actor.HostActor._evict_and_watch_loop(host))
+    while "a host of Blocker was blocked" not in caplog.text:
+        await asyncio.sleep(0)
+        time.sleep(0.01)  # as a method that blocks
+    watching.cancel()
 
 
 # -- suspects ---------------------------------------------------------------------------------------------------------
