@@ -51,6 +51,7 @@ def test_a_global_random_seed_is_found_with_its_crash_point_and_attribute() -> N
     assert (failure.kind, failure.crash_point) == ("difference", "after commit 2, in step()")
     assert "result[1] is 0.26" in str(failure)
     assert "After the scenario, self.total is" in str(failure)
+    assert "call it with kv.send. Or mark its method with @kv.once" in str(failure)
 
 
 @pytest.mark.slow_cluster

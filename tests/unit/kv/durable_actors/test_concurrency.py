@@ -720,6 +720,7 @@ def test_the_change_of_a_thread_that_runs_a_closure_is_saved_and_logged(
     may_change.set()
     until(lambda: kv.read_durable(store, "it") == {"count": 1})
     assert "a thread of Ticking has changed a saved attribute" in caplog.text
+    assert "kv.send(self.method, delay_s=...)" in caplog.text
     until(lambda: not live(ticking).has_background_work)
 
 

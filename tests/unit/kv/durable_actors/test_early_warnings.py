@@ -163,6 +163,7 @@ async def test_only_lasting_work_that_nothing_restarts_is_logged(
     let_time_pass(poller)
     await end()
     assert warnings() == ({("start", "nothing would restart")} if case == "lasts" else set())
+    assert any("use kv.send(self.method, delay_s=...)" in text for text, _ in advice.GIVEN) == (case == "lasts")
 
 
 @on_a_loop

@@ -1,4 +1,4 @@
-"""Entities through their public handles, on a store in memory."""
+"""Entities through their public handles, with the fixtures that users have: `kv_store` and `kv_clock`."""
 
 from __future__ import annotations
 
@@ -8,14 +8,17 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from raft_actors import kv
+from raft_actors import analysis, kv
 from raft_actors.kv.durable_actors.commit.expiring_calls import RECORD_TTL_S
 from raft_actors.kv.durable_actors.layout import ActorKeys
-from raft_actors.kv.testing import ManualClock, memory_store
+from raft_actors.kv.testing import ManualClock
+from raft_actors.recording.writer import RunFacts, RunWriter
+from tests.support.kv.recorded import recording_into
 from tests.support.kv.waiters import LONG_S, until
 
 STARTS = Counter[str]()
@@ -24,17 +27,16 @@ GATE = threading.Event()
 
 
 @pytest.fixture
-def clock() -> ManualClock:
-    return ManualClock()
+def clock(kv_clock: ManualClock) -> ManualClock:
+    return kv_clock
 
 
 @pytest.fixture(autouse=True)
-def store(clock: ManualClock) -> Iterator[kv.Client]:
+def store(kv_store: kv.Client) -> Iterator[kv.Client]:
     STARTS.clear()
     GATE.clear()
-    with memory_store(clock=clock) as client:
-        yield client
-        GATE.set()
+    yield kv_store
+    GATE.set()
 
 
 @kv.durable
@@ -76,6 +78,9 @@ class Account:
     def add_after_gate(self) -> Any:
         GATE.wait(LONG_S)
         return self.add()
+
+    def add_in_background(self) -> None:
+        threading.Thread(target=lambda: GATE.wait(LONG_S) and self.add(), daemon=True).start()
 
     def ask(self, users: list[str]) -> Any:
         return self.add() + ((users and get(kv.entities(type(self), "bank")[users[0]].ask.remote(users[1:]))) or 0)
@@ -129,8 +134,9 @@ def test_the_least_recently_used_entity_is_dropped_unless_it_is_busy(cls: type) 
     assert dict(STARTS) == {"busy": 1, "ann": 1, "bob": 2, "eve": 1}
 
 
-def test_an_entity_with_a_task_stays_in_memory(clock: ManualClock) -> None:
-    bank = kv.entities(AsyncAccount, "bank", idle_s=1)
+@both_kinds
+def test_an_entity_with_a_thread_or_task_stays_in_memory(cls: type, clock: ManualClock) -> None:
+    bank = kv.entities(cls, "bank", idle_s=1)
     get(bank["ann"].add_in_background.remote())
     clock.advance(2)
     assert get(bank["ann"].read.remote()) == 0
@@ -177,6 +183,15 @@ def test_a_message_and_a_timer_wake_their_entities(cls: type, clock: ManualClock
     assert get(bank["ann"].read.remote()) == -8
 
 
+@pytest.mark.long
+def test_a_recorded_run_has_the_messages_and_the_wakings_that_they_cause(clock: ManualClock, tmp_path: Path) -> None:
+    with RunWriter(tmp_path / "run", RunFacts(cluster_size=1, began="created")) as writer, recording_into(writer):
+        get(kv.entities(Account, "bank")["ann"].pay.remote("bob", 10))
+        clock.advance(0)
+    calls = analysis.load_run(writer.directory).calls
+    assert set(calls.loc[calls["key"] == ".entities/bank/bob", "method"]) == {"(wake)", "add (message)"}
+
+
 @pytest.mark.parametrize(("method", "message"), [("count_up", "is a generator"), ("nothing", "has no method")])
 def test_a_message_needs_an_ordinary_method(method: str, message: str) -> None:
     with pytest.raises(kv.InvalidArgument, match=message):
@@ -209,6 +224,7 @@ def test_ids_are_listed_by_pages_and_deleted(clock: ManualClock, store: kv.Clien
 def test_a_sleeping_entity_keeps_only_its_state(clock: ManualClock, store: kv.Client) -> None:
     ann = kv.entities(Account, "bank")["ann"]
     get(ann.read.remote())
+    assert kv.read_durable(store, ".entities/bank/ann") == {"balance": 0}, "even a read creates the entity"
     keys = list(store.scan(".durable/"))
     for _ in range(3):
         get(ann.add.remote(10**700))  # a result with keys of its own
