@@ -201,6 +201,8 @@ campaign.lost-clusters = $(RUN) tests.campaigns.lost_clusters
 campaign.archive-accidents = $(RUN) tests.campaigns.archive_accidents
 ## Kill and pause durable actors, and check that each call applies once.
 campaign.durable-actors = $(RUN) tests.campaigns.durable_actors
+## Kill the hosts of 1,000 accounts and the leader, and check that each transfer and timer applies once.
+campaign.entities = $(RUN) tests.campaigns.entities
 ## Partition the network between hosts (needs root, iproute2, nftables).
 campaign.netns-chaos = $(RUN) tests.campaigns.netns chaos
 ## Kill, freeze and disconnect Ray's head node (needs root, iproute2, nftables).
@@ -231,6 +233,8 @@ bench.durable-actors = $(if $(RIVALS),$(WITH_RIVALS) $(RUN) tests.benchmarks dur
 ## Judge kv.List, a lone writer, a lone reader and a restart by their goals.
 bench.durable-goals = $(RUN) tests.benchmarks durable-actors --base=56dd9560 --bases-only \
 	$(addprefix --shape=,history history-growth buffer-sample history-read-all count get count-restart)
+## Compare entities with durable actors, and time a host's start among 100,000 sleeping entities.
+bench.entities = $(RUN) tests.benchmarks entities $(if $(BASE),--base $(BASE))
 ## Compare Serve task throughput with Ray's Celery adapter on redis.
 bench.serve = build/libraries/bin/python -m tests.benchmarks.serve_tasks
 ## Measure the time from killing the leader to the next acknowledged write.

@@ -1,0 +1,48 @@
+"""The accounts of the campaign. No method looks for repeats, so whatever runs twice shows in the ledger."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from raft_actors import kv
+from tests.campaigns.entities.verdict import CREDIT, DEBIT, OPENING_BALANCE
+from tests.support.cluster.three_nodes import NAME
+
+BANK: Final = "bank"
+
+
+@kv.durable(store=NAME)
+class Account:
+    def __init__(self, _: str) -> None:
+        self.balance = OPENING_BALANCE
+        self.ledger: list[tuple[str, int]] = []
+
+    def transfer(self, number: int, amount: int, receiver: str) -> None:
+        self._debit(number, amount)
+        kv.send(kv.entities(type(self), BANK)[receiver].credit, number, amount)
+
+    def hold(self, number: int, amount: int, delay_s: float) -> None:
+        """Takes the amount away until a timer returns it."""
+        self._debit(number, amount)
+        kv.send(self.credit, number, amount, delay_s=delay_s, timer=str(number))
+
+    def credit(self, number: int, amount: int) -> None:
+        self.balance += amount
+        self.ledger.append((CREDIT, number))
+
+    def read(self) -> tuple[int, list[tuple[str, int]]]:
+        return self.balance, self.ledger
+
+    def _debit(self, number: int, amount: int) -> None:
+        self.balance -= amount
+        self.ledger.append((DEBIT, number))
+
+
+@kv.durable(store=NAME, version=2, migrate=lambda saved, _: saved)
+class AsyncAccount(Account):
+    """The class of the deployment. Its calls overlap, and run on the host's event loop."""
+
+    async def transfer(self, *arguments: Any) -> None:  # type: ignore[override]
+        await asyncio.sleep(0)
+        super().transfer(*arguments)
