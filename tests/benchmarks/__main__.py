@@ -37,6 +37,7 @@ from tests.benchmarks.durable.comparison import (
     running_sides,
 )
 from tests.benchmarks.durable.rivals.comparison import COUNTER_SHAPES, counter_rows, run_counters
+from tests.benchmarks.entities.comparison import PARTS, entity_figures, run_entities
 from tests.benchmarks.failover import run_failover
 from tests.benchmarks.figures import MARKDOWN_HEAD, Figure, busy_cores, machine, markdown_row, table
 from tests.benchmarks.idle import run_idle
@@ -145,6 +146,20 @@ def durable_rivals(shapes: Sequence[str], **size: Any) -> None:
     run = run_counters(chosen, Size(**size), _say)
     click.echo(f"\nCalls per second:\n\n{_text(counter_rows(run.results))}\n\n{run.conditions}")
     _keep("durable-rivals", run, chosen)
+
+
+@main.command(cls=Question)
+@click.option("--base", default="85a771dd", show_default=True, metavar="COMMIT", help="The targets refer to this one.")
+@_turn_options(PARTS)
+@click.option("--sleeping", default=100_000, show_default=True, type=click.IntRange(1), help="Entities with a timer.")
+def entities(base: str, shapes: Sequence[str], turns: int, seconds: float, sleeping: int) -> None:
+    """The memory, speed, quota and start of entities, beside durable actors, in turns; about 3 minutes."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
+    chosen = [part for part in PARTS if part in (shapes or PARTS)]
+    run = run_entities(base, chosen, Size(turns=turns, seconds=seconds, keys=sleeping), _say)
+    if figures := entity_figures(run.results, sleeping):
+        click.echo(f"\n{table(figures)}\n\n{run.conditions}")
+    _keep("entities", run, chosen)
 
 
 @main.command(cls=Question)

@@ -13,14 +13,14 @@ import random
 import signal
 import sys
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from importlib import import_module
 from multiprocessing.connection import Connection
 from pathlib import Path
 from statistics import median
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias, runtime_checkable
 
 import psutil
 import ray
@@ -49,6 +49,13 @@ START_TIMEOUT_S: Final = 300.0
 FILL_KEYS: Final = 5000
 """Keys in one `put_many`."""
 OBJECT_STORE_BYTES: Final = 500_000_000
+
+
+@runtime_checkable
+class Workload(Protocol):
+    """Work that measures its own turns."""
+
+    def turn(self, candidate: str, seconds: float) -> Turn: ...
 
 
 class Side:
@@ -93,6 +100,13 @@ class Side:
         """Like `prepare`, after `start_counters`."""
         self._work.shape = shape
 
+    def prepare_workload(self, start: Callable[[str], Any]) -> None:
+        """Like `prepare`. `start` gets the store's name, and returns a `Workload` that has a `close` too."""
+        self._with_store.close()
+        if self._name != "near":
+            self._change_store("near", keys=0)
+        self._work = self._with_store.enter_context(closing(start("near")))
+
     def start_rival(self, name: str, module: str) -> str:
         """Make a candidate of this module of rivals/. Returns its versions."""
         directory = self._directory.with_name(module)
@@ -104,8 +118,8 @@ class Side:
     def turn(self, candidate: str, seconds: float) -> Turn:
         """Measure the prepared shape once."""
         match self._work:
-            case SubjectActors() | Counters() as actors:
-                return actors.turn(candidate, seconds)
+            case Workload() as workload:
+                return workload.turn(candidate, seconds)
             case "first contact":
                 return self._first_contact()
             case "idle":

@@ -1,0 +1,201 @@
+"""The workloads of the benchmark of entities. Each runs in a side's process, and measures one turn on request.
+
+The side of the base commit imports this module too, so only a workload's methods may use what that commit lacks.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import signal
+import time
+from collections import deque
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+
+import psutil
+import ray
+
+from raft_actors import kv
+from raft_actors.kv.testing import ManualClock, memory_store
+from tests.benchmarks.durable.subjects import Counter
+from tests.benchmarks.shapes.side import FILL_KEYS, Turn, cpu_s, wait_until_calm
+
+ENTITY: Final = "entity"
+ACTOR: Final = "durable actor"
+LIVE: Final = "live"
+SLEEPING: Final = "sleeping"
+EMPTY: Final = "empty"
+LARGE: Final = "large"
+
+ENTITY_COUNT: Final = 1000
+OPEN_CALLS: Final = 64
+LIVE_MAX: Final = 10
+"""So few entities fit into a host of `Waking`."""
+QUOTA_COUNT: Final = 100
+DAY_S: Final = 86_400
+POLL_S: Final = 0.05
+
+
+class Session(Counter):
+    """A counter with timers."""
+
+    def __init__(self, _: str) -> None:
+        super().__init__()
+
+    def call_later(self, delay_s: float) -> int:
+        kv.send(self.call, delay_s=delay_s, timer="idle")
+        return self.count
+
+
+def _sessions(store: str, name: str, **settings: Any) -> Any:
+    return kv.entities(kv.durable(store=store)(type("Session", (Session,), {})), name, **settings)
+
+
+def _call_each(sessions: Any, ids: Iterable[object], open_max: int = OPEN_CALLS) -> int:
+    """Calls these entities in turn. Returns the number of calls."""
+    references, count = deque[Any](), 0
+    for entity_id in ids:
+        if len(references) == open_max:
+            ray.get(references.popleft())
+        references.append(sessions[str(entity_id)].call.remote())
+        count += 1
+    ray.get(list(references))
+    return count
+
+
+def _during(seconds: float, ids: Iterator[int]) -> Iterator[int]:
+    until_s = time.monotonic() + seconds
+    while time.monotonic() < until_s:
+        yield next(ids)
+
+
+def _own_bytes(pids: Iterable[int]) -> int:
+    """Returns the memory that these processes share with no other."""
+    return sum(psutil.Process(pid).memory_full_info().uss for pid in set(pids))
+
+
+class Sizes:
+    """The memory and the quota that one counter takes, as an `ENTITY` or as an `ACTOR`."""
+
+    def __init__(self, store: str) -> None:
+        self._store = store
+
+    def turn(self, candidate: str, seconds: float) -> Turn:
+        if candidate == ENTITY:
+            return {"memory_bytes": self._entity_memory(), "quota_bytes": self._entity_quota()}
+        with kv.connect(self._store) as store:
+            before = store.quota().state_bytes
+            durable = kv.durable(store=self._store, key="chat/user-1")(type("Session", (Counter,), {}))
+            actor: Any = ray.remote(num_cpus=0)(durable).remote()
+            ray.get(actor.call.remote())
+            own_bytes = _own_bytes([ray.get(actor.pid.remote())])
+            ray.kill(actor)
+            return {"memory_bytes": own_bytes, "quota_bytes": store.quota().state_bytes - before}
+
+    def _entity_memory(self) -> float:
+        """The first calls start the hosts' threads, whose number does not depend on that of the entities."""
+        sessions = _sessions(self._store, "memory")
+        _call_each(sessions, first := [f"first-{number}" for number in range(4 * OPEN_CALLS)])
+        pids = ray.get([sessions[each].pid.remote() for each in first[:OPEN_CALLS]])
+        before = _own_bytes(pids)
+        _call_each(sessions, range(ENTITY_COUNT))
+        grown = _own_bytes(pids) - before
+        sessions.stop()
+        return grown / ENTITY_COUNT
+
+    def _entity_quota(self) -> float:
+        """A store in memory counts like any other, and its clock lets the call ids expire at once."""
+        with memory_store("quota", clock=(clock := ManualClock())) as store:
+            sessions, before = _sessions("quota", "chat"), store.quota().state_bytes
+            for number in range(QUOTA_COUNT):
+                sessions[f"user-{number}"].call.remote().result()
+            clock.advance(DAY_S)
+            return (store.quota().state_bytes - before) / QUOTA_COUNT
+
+    def close(self) -> None:
+        """Nothing outlasts a turn."""
+
+
+class Calls:
+    """Many open calls of many live entities."""
+
+    def __init__(self, store: str) -> None:
+        self._sessions, self._ids = _sessions(store, "calls"), itertools.cycle(range(ENTITY_COUNT))
+        _call_each(self._sessions, range(ENTITY_COUNT))
+
+    def turn(self, candidate: str, seconds: float) -> Turn:
+        began_s = time.monotonic()
+        return {"per_s": _call_each(self._sessions, _during(seconds, self._ids)) / (time.monotonic() - began_s)}
+
+    def close(self) -> None:
+        self._sessions.stop()
+
+
+class Waking:
+    """One call at a time, of a few `LIVE` entities, or of so many that each is `SLEEPING` again at its next call."""
+
+    def __init__(self, store: str) -> None:
+        self._sessions = _sessions(store, "waking", live_max=LIVE_MAX)
+        sleeping = range(LIVE_MAX, 20 * LIVE_MAX)
+        self._ids = {LIVE: itertools.cycle(range(LIVE_MAX)), SLEEPING: itertools.cycle(sleeping)}
+        _call_each(self._sessions, sleeping)
+
+    def turn(self, candidate: str, seconds: float) -> Turn:
+        """The CPU time is that of all processes, and includes putting another entity to sleep."""
+        _call_each(self._sessions, range(LIVE_MAX))
+        pids = dict.fromkeys(each.pid for each in (psutil.Process(), *psutil.Process().children(recursive=True)))
+        before_s, began_s = cpu_s(pids), time.monotonic()
+        count = _call_each(self._sessions, _during(seconds, self._ids[candidate]), open_max=1)
+        took_s, used_s = time.monotonic() - began_s, sum(x - before_s[pid] for pid, x in cpu_s(pids).items())
+        return {"wall_ms": 1000 * took_s / count, "cpu_ms": 1000 * used_s / count}
+
+    def close(self) -> None:
+        self._sessions.stop()
+
+
+class Starts:
+    """Restarts the only host of an `EMPTY` collection, or of a `LARGE` one in which each entity has a timer."""
+
+    def __init__(self, store: str, count: int) -> None:
+        """So many calls would take minutes. So the keys of one real entity are copied, before its host starts again."""
+        sessions = _sessions(store, LARGE, hosts=1)
+        ray.get(sessions["original"].call_later.remote(DAY_S))
+        sessions.stop()
+        with kv.connect(store, timeout_s=None) as client:
+            records = client.get(f".durable/actors/.entities/{LARGE}/original")["records_generation"]  # they expire
+            stored = {key: x for key, x in client.scan_iter(".durable/") if "original" in key and records not in key}
+            copies = ((key.replace("original", f"user-{n}"), x) for n in range(count) for key, x in stored.items())
+            while batch := dict(itertools.islice(copies, FILL_KEYS)):
+                client.put_many(batch)
+            assert client.count(".durable/mail/") == count + 1
+        self._sessions = {name: _sessions(store, name, hosts=1) for name in (EMPTY, LARGE)}
+        assert ray.get(self._sessions[LARGE]["user-0"].call.remote()) == 1
+        for sessions in self._sessions.values():
+            self._wait_for_a_timer(sessions["probe"])
+
+    def turn(self, candidate: str, seconds: float) -> Turn:
+        """The times begin at the SIGKILL. A host fires no timer before it has read them all."""
+        probe = self._sessions[candidate]["probe"]
+        wait_until_calm()
+        os.kill(ray.get(probe.pid.remote()), signal.SIGKILL)
+        began_s = time.monotonic()
+        pid = ray.get(probe.pid.remote())
+        answer_s = time.monotonic() - began_s
+        slowest_s = self._wait_for_a_timer(probe)
+        timer_s = time.monotonic() - began_s
+        return {"answer_s": answer_s, "timer_s": timer_s, "slowest_s": slowest_s, "memory_bytes": _own_bytes([pid])}
+
+    def _wait_for_a_timer(self, probe: Any) -> float:
+        """Returns the seconds of the slowest call meanwhile."""
+        before, slowest_s, count = ray.get(probe.call_later.remote(0)), 0.0, None
+        while count in (None, before):
+            time.sleep(POLL_S)
+            began_s = time.monotonic()
+            count = ray.get(probe.get.remote())
+            slowest_s = max(slowest_s, time.monotonic() - began_s)
+        return slowest_s
+
+    def close(self) -> None:
+        for sessions in self._sessions.values():
+            sessions.stop()
