@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import signal
 import time
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -17,17 +19,21 @@ from ray.exceptions import RayTaskError, TaskCancelledError
 from raft_actors import kv
 from raft_actors.kv.durable_actors.collection_keys import HostStatus, status_prefix
 from raft_actors.kv.durable_actors.entities.handles import route_to
-from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
+from raft_actors.kv.durable_actors.entities.host_actor import NAMESPACE, host_name
+from raft_actors.kv.durable_actors.layout import MAIL
+from raft_actors.kv.durable_actors.scheduling.pool import EAGER_THREADS
+from tests.support.cluster.shell import Shell
+from tests.support.cluster.world import FAST, PATIENCE_S, Load, eventually, has_ended, shutting_down
 
 pytestmark = pytest.mark.cluster
 
 STORE = "entities"
 
 
-def journal_class(*, is_async: bool = False, version: int = 1) -> type:
+def journal_class(*, is_async: bool = False, version: int = 1, store: str = STORE, **settings: Any) -> type:
     """Returns a local class, which is pickled by value like the class of a user's script."""
 
-    @kv.durable(store=STORE, version=version)
+    @kv.durable(store=store, version=version, **settings)
     class Journal:
         def __init__(self, name: str) -> None:
             self.lines: list[Any] = []
@@ -53,6 +59,17 @@ def journal_class(*, is_async: bool = False, version: int = 1) -> type:
 
         def pass_on(self, method: Any, line: Any) -> None:
             kv.send(method, line)
+
+        def call_and_wait(self, method: Any, line: Any) -> Any:
+            return ray.get(method.remote(line))
+
+        def set_timer(self, line: Any, gate: Path) -> None:
+            kv.send(self.add_if_open, line, gate, delay_s=0.1, timer="timer")
+
+        def add_if_open(self, line: Any, gate: Path) -> None:
+            """As a message, this method runs again until the gate exists."""
+            gate.stat()
+            self.add(line)
 
         def die(self) -> None:
             os._exit(1)
@@ -86,6 +103,12 @@ def name(request: pytest.FixtureRequest) -> Iterator[str]:
 
 def get(reference: Any) -> Any:
     return ray.get(reference, timeout=PATIENCE_S)
+
+
+def host_of(collection: kv.types.Entities) -> Any:
+    """Returns the handle of the collection's first host."""
+    plan = route_to(collection.store, collection.name).plan()
+    return ray.get_actor(host_name(collection.store, collection.name, plan, 0), NAMESPACE)
 
 
 def test_calls_keep_their_order_past_a_cancel_a_failed_argument_and_a_stream(journals: Any, tmp_path: Path) -> None:
@@ -141,6 +164,13 @@ def test_a_kill_applies_each_call_once_and_interrupts_a_stream(journals: Any, tm
     assert get(journals["killed"].read.remote()) == list(range(50))
     with pytest.raises(kv.Interrupted):
         get(next(stream))
+
+
+@pytest.mark.slow_cluster
+def test_more_entities_than_eager_threads_wait_for_their_neighbours(journals: Any) -> None:
+    count, neighbour = 2 * EAGER_THREADS, journals["called"].add
+    calls = [journals[f"caller-{number}"].call_and_wait.remote(neighbour, number) for number in range(count)]
+    assert sorted(get(calls)) == list(range(1, count + 1))
 
 
 @pytest.mark.slow_cluster
@@ -211,3 +241,91 @@ def test_a_class_that_cannot_be_loaded_replaces_nothing(journals: Any) -> None:
     with pytest.raises(kv.errors.DurableActorError, match=r"(?s)have not started.*no_such_module"):
         kv.entities(broken, "journals", hosts=1, replace=True)
     assert get(journals["untouched"].add.remote(0)) == 1
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.timeout(4 * PATIENCE_S)
+def test_the_hosts_of_two_deployments_end_while_calls_and_messages_continue(name: str, store: kv.Client) -> None:
+    journals, ids, old_pids = kv.entities(journal_class(), name, hosts=2), "abcdefghij", set[int]()
+
+    def pids() -> set[int]:
+        return set(get([journals[each].pid.remote() for each in ids]))
+
+    def deploy(hosts: int) -> None:
+        kv.entities(journal_class(), name, hosts=hosts, replace=True)
+
+    def add(label: str) -> None:
+        get(journals[ids[int(label) % 10]].add.remote(label))
+
+    def send(label: str) -> None:
+        get(journals[ids[int(label) % 7]].pass_on.remote(journals[ids[int(label) % 10]].add, label))
+
+    with Load(add, send) as load:
+        for hosts in (3, 1):
+            old_pids |= pids()
+            get(ray.remote(num_cpus=0)(deploy).remote(hosts))  # so this process has to find the new plan by itself
+            load.wait_for_more_of_each(10)
+            assert len(pids() - old_pids) == hosts
+        eventually(lambda: all(map(has_ended, old_pids)))
+        load.wait_for_more_of_each(10)
+    eventually(lambda: not store.count(MAIL))
+    assert not load.unknown + load.not_done
+    load.check(Counter(line for each in ids for line in get(journals[each].read.remote())))
+    named = [row["name"] for row in ray.util.list_named_actors(all_namespaces=True)]
+    assert sum(f"/{name}/" in each for each in named) == 1, "a retired host must end permanently, and not restart"
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.timeout(4 * PATIENCE_S)
+@pytest.mark.parametrize("keep_running", [False, True])
+def test_timers_fire_once_after_a_restore(keep_running: bool, group_name: str, data_dir: str, tmp_path: Path) -> None:
+    """`keep_running`: whether the host and the actor outlive the store, or end with it as on a lost cluster."""
+    options: dict[str, Any] = {"members": 1, "data_dir": data_dir, "storage_path": tmp_path / "archive"}
+    store, gate = kv.start(group_name, **options, start_timeout_s=PATIENCE_S), tmp_path / "gate"
+    actor_class: Any = ray.remote(num_cpus=0)(journal_class(store=group_name, key="actor", across_jobs=True))
+    actor, journals = actor_class.remote(""), kv.entities(journal_class(store=group_name), "restored", hosts=1)
+    get([each.set_timer.remote("tea", gate) for each in (actor, journals["ann"])])
+    if not keep_running:
+        ray.kill(actor)
+        ray.kill(host_of(journals))
+    kv.shutdown(group_name, delete_data=True)
+    gate.touch()
+
+    store = kv.start(group_name, **options, start_timeout_s=PATIENCE_S)
+    assert store.began == "restored"
+    if not keep_running:
+        assert store.count(MAIL) == 2
+        actor, journals = actor_class.remote(""), kv.entities(journal_class(store=group_name), "restored", hosts=1)
+    eventually(lambda: not store.count(MAIL))  # without any call
+    assert get([each.read.remote() for each in (actor, journals["ann"])]) == [["tea"], ["tea"]]
+    ray.kill(actor)
+    journals.stop()
+
+
+@pytest.mark.slow_cluster
+def test_the_commands_show_a_collection_and_their_advice_brings_a_lost_host_back(name: str, tmp_path: Path) -> None:
+    shell, gate = Shell(STORE), tmp_path / "gate"
+    journals = kv.entities(journal_class(), name, hosts=1, live_max=2)
+
+    def row() -> list[Any]:
+        (found,) = (each for each in shell.rows("actors") if name in each["key"])
+        return [found[column] for column in ("status", "live", "sleeping", "failing")]
+
+    def findings(kind: str) -> list[str]:
+        found = json.loads(shell.run("doctor", "--timeout", str(PATIENCE_S), "--format", "json").stdout)
+        return [each for each in found[kind] if f"collection {name!r}" in each]
+
+    get([journals[each].add.remote(0) for each in "abcd"])
+    get(journals["e"].set_timer.remote("tea", gate))
+    eventually(lambda: row() == ["running", 2, 3, 1])
+    assert "have failed and will run again, 1 in all" in eventually(lambda: findings("risks"))[0]
+    assert not findings("problems")
+
+    ray.kill(host_of(journals))
+    eventually(lambda: row() == ["dead", 0, 5, 0])
+    assert "has lost 1 of its 1 hosts: call kv.entities" in findings("problems")[0]
+    gate.touch()
+    kv.entities(journal_class(), name, hosts=1, live_max=2)
+    eventually(lambda: row() == ["running", 1, 4, 0])
+    assert get(journals["e"].read.remote()) == ["tea"]
+    assert not findings("problems") + findings("risks")

@@ -101,5 +101,37 @@ def test_every_query_of_the_board_finds_data(whole_ray: None, tmp_path: Path) ->
     assert not missing
 
 
+@pytest.mark.timeout(300)  # a message is overdue after a minute
+def test_the_hosts_of_entities_export_their_collection(whole_ray: None, tmp_path: Path) -> None:
+    @kv.durable("running")
+    class Kettle:
+        def __init__(self, _: str) -> None:
+            pass
+
+        def switch_on(self) -> None:
+            kv.send(self.boil)
+
+        def boil(self) -> None:
+            raise RuntimeError("no water")
+
+        def look(self) -> None:
+            pass
+
+    kettles = kv.entities(Kettle, "kettles", live_max=1)
+    ray.get([kettles[str(number)].look.remote() for number in range(10)])
+    ray.get(kettles["0"].switch_on.remote())
+    expected = {
+        'raft_entities_live{collection="kettles"}': "2",
+        'raft_entities_sleeping{collection="kettles"}': "8",
+        'raft_entities_failing_messages{collection="kettles"}': "1",
+        'raft_entities_overdue_messages{collection="kettles"}': "1",
+        'raft_durable_calls_total{class_name="Kettle",method="look"}': "10",
+    }
+    with prometheus(tmp_path) as address:
+        for metric, value in expected.items():
+            eventually(lambda: [x["value"][1] for x in asked(address, f"sum(ray_{metric})")] == [value])  # noqa: B023
+    kettles.stop()
+
+
 def test_the_alerts_fire_when_they_should() -> None:
     subprocess.run(["promtool", "test", "rules", MONITORING / "rules_test.yml"], check=True, cwd=MONITORING)
