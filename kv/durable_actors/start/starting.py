@@ -150,7 +150,7 @@ class ObjectBuilder:
         of `__init__`. `waits`: whether to wait through any outage. Raises `ClassFailed`, `DurableActorError`, and the
         store's errors."""
         while True:
-            await self._in_store(waiter, lambda: self._loader().admit(), waits=waits)
+            await self._in_store(waiter, self._admit_before_init, waits=waits)
             await before_init(waiter)
             assert self.current is not None
             live = self._object_class(
@@ -296,6 +296,12 @@ class ObjectBuilder:
                         failure.outcome = "not_done"  # a start changes nothing that a call could see
                         raise
                     outage.pause(failure)
+
+    def _admit_before_init(self) -> None:
+        """Spares an actor's `__init__` if the load is going to fail. The load checks the same again. So an entity,
+        whose `__init__` runs at every waking, saves this read."""
+        if not (loader := self._loader()).current.is_entity:
+            loader.admit()
 
     def _loader(self) -> Loader:
         self.current = self.current or self._connect()

@@ -129,6 +129,14 @@ def world(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
 
 
 @on_a_loop
+async def test_a_waking_call_takes_three_reads_and_two_commits(world: World, rig: DurableRig) -> None:
+    await world.call(world.host(), "a", "add")
+    rig.sent.clear()
+    await world.call(world.host(), "b", "add")
+    assert (len(rig.sent), rig.write_count) == (5, 2)
+
+
+@on_a_loop
 async def test_a_retry_gets_its_result_and_a_late_one_raises(world: World) -> None:
     first = world.host()
     assert [await world.call(first, "a", "add"), await world.call(first, "b", "add_once", "order")] == [1, 2]
