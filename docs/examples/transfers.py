@@ -18,25 +18,27 @@ NAMES = ["ann", "bob", "eve", "joe"]
 class Account:
     def __init__(self, name):
         self.balance = 1000
-        self.sent = kv.Table()  # by the transfer's id
-        self.received = 0
+        self.outcomes = kv.Table()  # by the transfer's id
+        self.open = 0  # credits sent minus credits received
 
     def transfer(self, transfer_id, receiver, amount):
-        if transfer_id in self.sent:
+        if transfer_id in self.outcomes:
             return "skipped"
         if amount > self.balance:
-            raise ValueError(f"{transfer_id}: the balance is only {self.balance}")
+            self.outcomes[transfer_id] = "refused"  # or the next run could make this transfer
+            return "refused"
+        self.outcomes[transfer_id] = "made"
         self.balance -= amount
-        self.sent[transfer_id] = receiver, amount
+        self.open += 1
         kv.send(kv.entities(Account, "accounts")[receiver].credit, amount)  # in the same commit
         return "made"
 
     def credit(self, amount):
         self.balance += amount
-        self.received += 1
+        self.open -= 1
 
     def read(self):
-        return {"balance": self.balance, "open": len(self.sent) - self.received}
+        return {"balance": self.balance, "open": self.open}
 
 
 def orders():
@@ -54,6 +56,8 @@ accounts = kv.entities(Account, "accounts")
 outcomes = []
 for transfer_id, sender, receiver, amount in orders():
     outcomes.append(ray.get(accounts[sender].transfer.remote(transfer_id, receiver, amount)))
+    if outcomes[-1] == "refused":
+        print(transfer_id, "refused")
     if len(outcomes) % 10 == 0:
         print(outcomes.count("made"), "made,", outcomes.count("skipped"), "skipped")
 
