@@ -56,4 +56,4 @@ print(sum(counts.values()), "words")
 
 ray.kill(progress)
 kv.delete_durable(store, job)  # only after the report is written
-kv.shutdown("batch")
+kv.shutdown("batch")  # omit this if other jobs use the store

@@ -69,7 +69,7 @@ ray.init()
 store = kv.start("chat")
 sessions = kv.entities(Session, "sessions", replace=True)  # deploys this file's code
 serve.run(Chat.bind(store, sessions))
-print("serving; stored sessions:", len(sessions.ids()))
+print("serving; stored sessions:", len(sessions.ids()))  # one page: at most 1,000
 while True:  # deletes old sessions
     last = None
     while page := sessions.ids(start_after=last):

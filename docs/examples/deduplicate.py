@@ -53,4 +53,4 @@ for path in files:
         ray.get(index.finish.remote(path.name))  # only after the rows are written
 
 print(ray.data.read_csv(str(target)).count(), "rows")
-kv.shutdown("dedup")
+kv.shutdown("dedup")  # omit this if other jobs use the store

@@ -119,6 +119,8 @@ class Entities:
     def delete(self, entity_id: str, *, unchanged_s: float = 0) -> bool:
         """Deletes an entity's state, its timers and the messages that wait for it. Its next call creates it anew.
 
+        If this call is interrupted, call it again to free the remaining space, even if `ids` no longer lists the id.
+
         Args:
             entity_id: The entity's id.
             unchanged_s: Delete the entity only if no call has changed it for this many seconds.
