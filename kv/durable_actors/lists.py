@@ -169,9 +169,15 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
             return self._table[self._order[index]]
 
     def __iter__(self) -> Iterator[T]:
-        """Like a list's iterator, this one follows changes of the list."""
+        return self._items_at(itertools.count())
+
+    def __reversed__(self) -> Iterator[T]:
+        return self._items_at(reversed(range(len(self))))
+
+    def _items_at(self, positions: Iterable[int]) -> Iterator[T]:
+        """Follows changes of the list, as a list's iterators do, and ends at the first position that has no item."""
         order, take = self._order, self._table.__getitem__
-        for position in itertools.count():
+        for position in positions:
             with order.lock:
                 if (place := order._gap + position) >= len(order._numbers):
                     return

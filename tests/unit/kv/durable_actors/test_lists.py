@@ -138,6 +138,21 @@ def test_a_loop_sees_what_is_appended_meanwhile() -> None:
     assert [pending.append(x - 1) or x if x else x for x in pending] == [3, 2, 1, 0]
 
 
+@pytest.mark.parametrize("iterate", [iter, reversed])
+@pytest.mark.parametrize("steps", [0, 1])
+@pytest.mark.parametrize("length", [0, 2, 3, 6])
+def test_an_iterator_follows_a_change_of_length_as_a_lists_does(iterate: Any, steps: int, length: int) -> None:
+    def seen(sequence: Any) -> list[Any]:
+        iterator = iterate(sequence)
+        first = [next(iterator) for _ in range(steps)]
+        sequence[:] = range(length)
+        rest = list(iterator)
+        sequence.extend("later")  # an iterator that has ended does not continue
+        return [first, rest, list(iterator)]
+
+    assert seen(kv.List("abcd")) == seen(list("abcd"))
+
+
 def test_a_generator_sees_what_it_has_added_and_its_failure_keeps_that() -> None:
     ours = kv.List([1])
     with pytest.raises(ValueError, match="invalid literal"):
