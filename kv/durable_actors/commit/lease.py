@@ -9,8 +9,8 @@ reaching the old process. So the old process trusts its memory only for a short 
     155 ms   B's wait ends. Only now does B change anything.
 
 Each process measures a duration on its own clock. Everyone who takes a head waits in full, because the last holder may
-have ended within its own wait, while the holder before it still has a lease. A deletion or a copy waits behind a mark
-(outside.py), and a restore waits too (raft_actors/cluster/restore/restorer.py).
+have ended within its own wait, while the holder before it still has a lease. A deletion or a copy marks the head and
+waits (outside.py), and a restore waits too (raft_actors/cluster/restore/restorer.py).
 """
 
 from __future__ import annotations

@@ -232,7 +232,7 @@ class TableEntries:
         comparison = self._compare_items() if self.is_list else self._compare_each()
         if self._codec.has_nested_tables and any(kind_of(each) is TypeKind.TABLE for each in comparison.parts):
             message = "%s holds a further kv.Table or kv.List, which each use pickles whole: %s"
-            warn_once(message, self.attribute, "make the outer one a plain dict or list")
+            warn_once(message, self.attribute, "make the outer container a plain dict or list")
         if self._loss_check.is_due(self._codec.class_count, has_changed=bool(comparison.changed)):
             entries = ((f"{self.attribute}[{key!r:.40}]", value) for key, value in self.compared_values())
             warn_of_losses(islice(entries, ENTRIES_MAX), self._codec.actor)

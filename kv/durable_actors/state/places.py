@@ -1,7 +1,8 @@
 """Finds a plain dict, list or deque in the place of a durable actor's `kv.Table` or `kv.List`.
 
 For example, `self.history = self.history[-20:]` assigns a plain list. The actor stays correct, but every call pickles
-that list whole, so it logs a warning. A *place* is the way from the actor to a value, such as `("memory", ".steps")`.
+that list whole, so the actor logs a warning. A *place* is the way from the actor to a value, such as
+`("memory", ".steps")`.
 """
 
 from __future__ import annotations
@@ -39,9 +40,9 @@ def classes_by_place(attributes: Mapping[str, Any]) -> Places:
     return {place: type(value) for place, value in found}
 
 
-def warn_of_plain(class_name: str, before: Places, now: Places, cure: str) -> None:
+def warn_of_plain(class_name: str, before: Places, now: Places, advice: str) -> None:
     """Warns of each place that had a `Table` or a `List`, and now has its plain counterpart."""
     message = "%s%s is a plain container in the place of a kv.%s, so every call pickles it whole: %s"
     for (name, *steps), cls in before.items():
         if issubclass(now.get((name, *steps), object), PLAIN.get(cls, ())):
-            warn_once(message, f"{class_name}.{name}", "".join(steps), cls.__name__, cure)
+            warn_once(message, f"{class_name}.{name}", "".join(steps), cls.__name__, advice)

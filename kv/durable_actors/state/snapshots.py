@@ -232,7 +232,7 @@ class ObjectSnapshots:
         if self._is_restart or self._tables.keys() != tables.keys():
             holders = {x.attribute.removeprefix(f"{self._class_name}.") for x in (self._tables | tables).values()}
             before, self.places = self.places, classes_by_place({x: attributes.get(x) for x in holders})
-            warn_of_plain(self._class_name, before, self.places, "change that one in place, as in `del items[:-20]`")
+            warn_of_plain(self._class_name, before, self.places, "edit a container in place, as in `del items[:-20]`")
         for key in self._tables.keys() - tables.keys():
             self.growth_bytes += self._tables[key].remove(changes)
         self._tables, self._is_restart, self._references = tables, False, references

@@ -199,7 +199,7 @@ def test_a_successor_waits_although_the_last_holder_has_died_in_its_wait(rig: Du
 
 
 @pytest.mark.parametrize("change", ["deletion", "copy", "clean-up"])
-def test_a_change_from_outside_waits_behind_its_mark(
+def test_a_change_from_outside_waits_after_its_mark(
     change: str, rig: DurableRig, store: kv.Client, leases: LeaseClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def in_the_wait() -> None:
@@ -268,13 +268,13 @@ def test_the_exit_leaves_no_state_of_an_object_that_has_just_become_garbage(
 
     def wait_for_the_exit() -> None:
         has_marked.set()
-        assert may_go_on.wait(PATIENCE_S)
+        assert may_continue.wait(PATIENCE_S)
 
     def join(thread: threading.Thread) -> None:
-        may_go_on.set()
+        may_continue.set()
         real_join(thread)
 
-    has_marked, may_go_on, real_join = threading.Event(), threading.Event(), threading.Thread.join
+    has_marked, may_continue, real_join = threading.Event(), threading.Event(), threading.Thread.join
     monkeypatch.setattr(cleanup, "_to_delete_at_exit", {})
     live(counter(1)).discard()
     leases.sleeps.append(wait_for_the_exit)
@@ -285,7 +285,7 @@ def test_the_exit_leaves_no_state_of_an_object_that_has_just_become_garbage(
         second.side_effect = kv.Conflict("another writer")
         cleanup._delete_at_exit()
     left = store.scan(".durable/")
-    may_go_on.set()
+    may_continue.set()
     assert left == {}
 
 
