@@ -497,7 +497,9 @@ async def test_a_host_warns_of_a_blocked_event_loop(
     monkeypatch.setattr(host_actor, "TICK_S", 0.001)
     host = Mock(setup=Mock(plan=Mock(is_async=True, class_name="Blocker")))
     watching = asyncio.create_task(host_actor.HostActor._evict_and_watch_loop(host))
+    until_s = time.monotonic() + LONG_S
     while "a host of Blocker was blocked" not in caplog.text:
+        assert time.monotonic() < until_s, "the host has logged no warning"
         await asyncio.sleep(0)
         time.sleep(0.01)  # as a method that blocks
     watching.cancel()
