@@ -20,7 +20,7 @@ from raft_actors.kv.protocol.encoded import Encoded, ValueKind, Versioned, int_v
 from raft_actors.kv.protocol.queues import decode_granted
 from raft_actors.kv.protocol.results import Added, Committed
 from raft_actors.protocol.client_messages import Consistency
-from raft_actors.recording.schema import DIGITS, UNKNOWN_VALUE, Fingerprint, Row
+from raft_actors.recording.schema import DIGITS, DURABLE_KEYS, UNKNOWN_VALUE, Fingerprint, Row
 
 PARTS_MAX: Final = 1_000
 """The most keys that a row lists. The row of an operation with more keys lists none."""
@@ -274,6 +274,6 @@ def _fingerprint(key: str, value: Encoded) -> str:
     Such a fingerprint reveals a short value. A durable actor stores its callers' arguments and results, and never
     appends, so its values get a one-way hash."""
     kind, body = _KIND_NAMES[value.data[0]], value.data[1:]
-    if key.startswith(".durable/"):
+    if key.startswith(DURABLE_KEYS):
         return f"{kind}:{len(body)}:{hashlib.sha256(body).hexdigest()[:DIGITS]}"
     return Fingerprint.text_of(kind, body)

@@ -109,9 +109,7 @@ DURABLE_SHAPES: Final = {
     "dict-restart": _restart("a dict of 100,000", subjects.DictEviction),
     "list": _large("list of 100,000: `pop(0)` and `append`", subjects.ListPop),
     "set": _large("set of 100,000: `add`", subjects.SetAdd),
-    "replay": DurableShape(
-        "full deque of 1,000 arrays of 10 kB: `append`", subjects.ReplayBuffer, has_checkpoints=True
-    ),
+    "replay": _large("full deque of 1,000 arrays of 10 kB: `append`", subjects.ReplayBuffer),
     "replay-restart": _restart("1,000 arrays of 10 kB", subjects.ReplayBuffer),
     "frame": DurableShape("frame of 100,000 rows: change one cell", subjects.FrameCell),
     "array-path": DurableShape("array of 10 MB beside a `Path`: change one cell", subjects.ArrayBesidePath),

@@ -30,6 +30,7 @@ from raft_actors import UnknownStore, kv
 from raft_actors.serve import Adapter, AlreadyExists, TaskUnprocessable
 from tests.integration.libraries.guests import CONFIG, PROGRAM_S
 from tests.support import error_cases
+from tests.support.cluster.programs import joining_environment
 from tests.support.cluster.world import PATIENCE_S, eventually, kill_process, shutting_down
 from tests.support.process_threads import end_loop
 from tests.support.repository.blocks import SERVE_PAGE, blocks
@@ -418,11 +419,10 @@ def test_serves_local_testing_mode_runs_tasks_on_a_store_in_memory(kv_store: kv.
 def test_the_guides_page_prints_what_it_shows(whole_ray: None, tmp_path: Path) -> None:
     program = tmp_path / "page.py"
     program.write_text(f"import ray\nray.init(log_to_driver=False)\n{blocks(SERVE_PAGE, 'python')}")
-    joins = {"RAY_ADDRESS": ray.get_runtime_context().gcs_address, "RAY_AUTH_MODE": "token"}
     with shutting_down("tutorial"):
         done = subprocess.run(
             [sys.executable, program],
-            env=os.environ | joins,
+            env=joining_environment(),
             capture_output=True,
             text=True,
             timeout=PROGRAM_S,

@@ -34,11 +34,11 @@ from tests.support.kv.durable import (
     on_a_loop,
     settle,
 )
+from tests.support.kv.waiters import LONG_S
 
 pytestmark = pytest.mark.usefixtures("rig", "leases")
 
 KEYS = ActorKeys("it")
-PATIENCE_S = 30
 
 
 class Counter:
@@ -268,7 +268,7 @@ def test_the_exit_leaves_no_state_of_an_object_that_has_just_become_garbage(
 
     def wait_for_the_exit() -> None:
         has_marked.set()
-        assert may_continue.wait(PATIENCE_S)
+        assert may_continue.wait(LONG_S)
 
     def join(thread: threading.Thread) -> None:
         may_continue.set()
@@ -279,7 +279,7 @@ def test_the_exit_leaves_no_state_of_an_object_that_has_just_become_garbage(
     live(counter(1)).discard()
     leases.sleeps.append(wait_for_the_exit)
     cleanup.delete_with(Counter(), store, "it")
-    assert has_marked.wait(PATIENCE_S)
+    assert has_marked.wait(LONG_S)
     # A second deletion could lose the race for the mark, so the exit has to wait for the first.
     with mock.patch.object(threading.Thread, "join", join), mock.patch.object(cleanup, "OutsideWriter") as second:
         second.side_effect = kv.Conflict("another writer")

@@ -23,9 +23,6 @@ def counter(**settings: Any) -> Any:
             self.count += 1
             return self.count
 
-        def get(self) -> int:
-            return self.count
-
     return Counter()
 
 
