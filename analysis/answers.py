@@ -1,7 +1,7 @@
 """Answers the two questions at the top of a run's report: was anything lost, and was anything slow?
 
 Each answer is a headline and the facts behind it. A good headline about losses needs writes that were read again
-(stats/read_back.py), and claims no more than those. Whatever the run cannot show is one of the facts.
+(checker/read_back.py), and claims no more than those. Whatever the run cannot show is one of the facts.
 """
 
 from __future__ import annotations
@@ -9,16 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, Literal, NamedTuple
 
-import pandas as pd
-
 from raft_actors.analysis.actor_processes import actor_processes
+from raft_actors.analysis.checker.read_back import HEADS, accesses, loads, read_back
 from raft_actors.analysis.checker.search import Judgement
 from raft_actors.analysis.checker.verdict import RunVerdict
 from raft_actors.analysis.frames import is_of_actors
 from raft_actors.analysis.run import Run, processes_with_gaps, trimmed_until_ns
 from raft_actors.analysis.stats.actors import actor_crashes, by_collection, call_times, unconfirmed_calls
 from raft_actors.analysis.stats.outages import longest_gap, unavailability
-from raft_actors.analysis.stats.read_back import HEADS, loads, read_back
 from raft_actors.analysis.wording import actor_name, counted, duration, fault_name, left_out, main_phase
 from raft_actors.recording.schema import DURABLE_KEYS, WAKING
 
@@ -41,13 +39,12 @@ class Finding(NamedTuple):
 
 def was_anything_lost(run: Run, verdict: RunVerdict) -> list[Finding]:
     """Returns the headline, and then the facts."""
-    writes = read_back(run)
-    loaded = loads(run, writes)
+    seen = accesses(run, run.ops)
+    writes, loaded = read_back(*seen), loads(run, seen)
     commits = writes[writes["key"].str.startswith(HEADS) & (writes["version"] > 0)]
     last_writes = writes[~writes["key"].str.startswith(DURABLE_KEYS)].drop_duplicates("key", keep="last")
     last_writes = last_writes[last_writes["version"] > 0]
-    losses = [*_lost_commits(loaded)]
-    if losses or verdict.judgement is Judgement.ILLEGAL:
+    if verdict.judgement is Judgement.ILLEGAL:
         headline = Finding("bad", "Yes. The store lost or mixed up acknowledged writes.")
     elif count := int(unconfirmed_calls(run).sum()):
         headline = Finding(
@@ -55,42 +52,36 @@ def was_anything_lost(run: Run, verdict: RunVerdict) -> list[Finding]:
         )
     elif name := _interrupted_write_behind(run):
         headline = Finding("open", f"Possibly. {name} uses write-behind, and its last rows are missing.")
-    elif "found" not in {*commits["fate"], *last_writes["fate"]}:
+    elif not (commits["is_found"].any() or last_writes["is_found"].any()):
         headline = Finding("open", "The run cannot tell: nothing that was written was read again.")
-    elif verdict.judgement is Judgement.UNKNOWN or (loaded["fate"] != "found").any():
+    elif verdict.judgement is Judgement.UNKNOWN or not loaded["is_found"].all():
         headline = Finding("open", "The run cannot tell: the check is incomplete.")
     else:
         headline = Finding("good", "No loss was found in what was read again.")
-    facts = [headline, *losses]
+    reasons = [f"{each[:1].upper()}{each[1:]}." for each in dict.fromkeys([*verdict.reasons, *run.gaps])]
+    facts = [headline, Finding("bad", reasons.pop(0))] if headline.tone == "bad" else [headline]
     for rows, what in (
         (loaded, "restarts and wakings found the last recorded commit"),
         (commits, "recorded commits of durable actors were seen again"),
         (last_writes, "keys of your program were seen after their last write"),
     ):
         if len(rows):
-            others = " The run says nothing about the others." if (rows["fate"] == "unread").any() else ""
-            facts.append(Finding("plain", f"{(rows['fate'] == 'found').sum():,} of {len(rows):,} {what}.{others}"))
+            others = (
+                "" if rows["is_found"].all() or headline.tone == "bad" else " The run says nothing about the others."
+            )
+            facts.append(Finding("plain", f"{rows['is_found'].sum():,} of {len(rows):,} {what}.{others}"))
     facts += _failures(run)
     facts.append(Finding("bad" if verdict.judgement is Judgement.ILLEGAL else "plain", HISTORY[verdict.judgement]))
     if verdict.actors_left_out:
         facts.append(Finding("open", left_out(verdict.actors_left_out)))
-    doubts = dict.fromkeys([*verdict.reasons, *run.gaps])
-    return [*facts, *(Finding("open", f"{doubt[:1].upper()}{doubt[1:]}.") for doubt in doubts)]
+    return [*facts, *(Finding("open", reason) for reason in reasons)]
 
 
 def _interrupted_write_behind(run: Run) -> str | None:
     """Names a write-behind actor that may have answered calls of which the run has neither a row nor a commit."""
-    answered_early = set(run.calls.loc[run.calls["write_behind"].fillna(False), "process"])
+    answered_early = set(run.calls.loc[run.calls["write_behind"].fillna(False), "key"])
     processes = (each for of_actor in processes_with_gaps(run).values() for each in of_actor)
-    return next((actor_name(each.key, each.class_name) for each in processes if each.process in answered_early), None)
-
-
-def _lost_commits(loaded: pd.DataFrame) -> Iterator[Finding]:
-    if len(older := loaded[loaded["fate"] == "older"]):
-        first = older.iloc[0]
-        name, more = actor_name(first["key"], first["class_name"]), len(older) - 1
-        text = f"At {first['t_start'] / 1e9:,.1f} s, {name} loaded a state from before its last acknowledged commit."
-        yield Finding("bad", f"{text} So did {counted(more, 'later load')}." if more else text)
+    return next((actor_name(each.key, each.class_name) for each in processes if each.key in answered_early), None)
 
 
 def _failures(run: Run) -> Iterator[Finding]:

@@ -13,6 +13,7 @@ keys), a read may have seen an unrecorded write, so the verdict is `UNKNOWN` wha
 several machines stamped the rows, their measured clock skew limits what can be decided.
 
 A killed durable actor loses rows too. But its keys are known, so the check leaves them out and decides the others.
+One violation needs no complete run, and always counts: a durable actor that has lost a commit (read_back.py).
 If the run's size limit has deleted the oldest rows, the check judges the remaining ones (trimmed.py).
 """
 
@@ -35,6 +36,7 @@ from raft_actors.analysis.arguments import frame_of, require_run
 from raft_actors.analysis.checker.by_version import OrderVerdict, judge_by_version
 from raft_actors.analysis.checker.by_version_fast import plain_calls
 from raft_actors.analysis.checker.history import Call, Outcome, Written, by_key, calls_of, unnamed_reads, unnamed_writes
+from raft_actors.analysis.checker.read_back import first_lost_commit
 from raft_actors.analysis.checker.search import MEMORY_BUDGET_MB, STATE_BYTES, Judgement, Spent, Verdict, judge_key
 from raft_actors.analysis.checker.trimmed import earlier_expiries, rows_after
 from raft_actors.analysis.run import Run, gaps_of, processes_with_gaps, trimmed_until_ns, void
@@ -63,7 +65,7 @@ class RunVerdict:
     begins_empty: bool
     """Whether the store was created with the run: the run's meta says so, or write number 1 was acknowledged."""
     actors_left_out: tuple[str, ...] = ()
-    """The keys of durable actors whose state was not checked, because a kill has lost their last rows."""
+    """The keys of durable actors whose state was checked only for lost commits, because a kill has lost their rows."""
     checked_from_ns: int | None = None
     """If the run's size limit has deleted operations: the time since the run's start from which the verdict holds."""
 
@@ -120,7 +122,20 @@ def check_run(
         ConfigError: `run` is not a run. Or the run was loaded without the columns of its history.
     """
     frame_of(require_run(run), "ops", *_COLUMNS)
-    states_max = memory_budget_mb * 1_000_000 // STATE_BYTES
+    verdict = _check_history(run, time_budget_s, memory_budget_mb * 1_000_000 // STATE_BYTES, progress)
+    if verdict.judgement is Judgement.ILLEGAL or (lost := first_lost_commit(run)) is None:
+        return verdict
+    head, rows = lost
+    calls = tuple(call for call in calls_of(_rows(run.ops.loc[rows])) if call.key == head and call.result is not None)
+    fault = (
+        f"at {calls[-1].invoked / 1e9:,.1f} s, the durable actor {_actor_of(head)!r:.80} had a state from before its "
+        "last acknowledged commit"
+    )
+    order = replace(verdict.order, judgement=Judgement.ILLEGAL, fault=fault, calls=calls)
+    return replace(verdict, judgement=Judgement.ILLEGAL, reasons=(fault, *verdict.reasons), order=order)
+
+
+def _check_history(run: Run, time_budget_s: float, states_max: int, progress: Progress | None) -> RunVerdict:
     judge = partial(_check_with_one_clock, states_max=states_max, progress=progress)
     bound_ns = run.meta.get("clock_bounds_ns", {}).get("ops", 0)
     if not bound_ns:

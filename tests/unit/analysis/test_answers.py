@@ -52,6 +52,7 @@ def lost(run: analysis.Run) -> list[str]:
     ("ops", "headline"),
     [
         ([put(1, "a", 1), get(2, "a", 1)], NO_LOSS),
+        ([], NO_READS),
         ([put(1, "a", 1)], NO_READS),
         ([get(0, "a", 0), put(1, "a", 1)], NO_READS),
         ([put(1, "a", 1), get(2, "b", 0)], NO_READS),
@@ -87,21 +88,37 @@ def test_missing_rows_or_uncertain_clocks_give_no_good_answer(meta: dict[str, An
 @pytest.mark.parametrize("is_entity", [False, True])
 @pytest.mark.parametrize(("loaded", "headline"), [(2, NO_LOSS), (7, NO_LOSS), (1, "Yes."), (0, INCOMPLETE)])
 def test_a_restart_must_find_the_last_recorded_commit(loaded: int, headline: str, is_entity: bool) -> None:
-    """The linearizability check cannot tell, because the killed process has lost rows, such as that of version 7."""
+    """The killed process has lost rows, such as that of version 7. The read before the kill is no evidence."""
     starts = [(0, "actor_start"), (5 * S, "actor_restart")]
     if is_entity:
         frames = {"calls": [CART | {"method": WAKING, "t_start": at, "outcome": "returned"} for at, _ in starts]}
     else:
         events = [(at, kind, CART | {"process": kind, "sender": kind}) for at, kind in starts]
         frames = {"events": [{"time": at, "kind": kind, "details": details} for at, kind, details in events]}
-    ops = [commit(1, 1, 0), commit(2, 2, 1), get(6, HEAD, loaded), put(7, "a", 8)]
+    ops = [commit(1, 1, 0), commit(2, 2, 1), get(3, HEAD, 2), get(6, HEAD, loaded), put(7, "a", 8)]
     run = run_of(ops, {"clients_cut_off": 1}, **frames)
-    assert analysis.check_run(run).judgement is not analysis.Judgement.ILLEGAL
+    verdict = analysis.check_run(run)
+    assert (verdict.judgement is analysis.Judgement.ILLEGAL) == (loaded == 1)
+    assert loaded != 1 or [call.op_id for call in verdict.order.calls] == ["2", "6"]
     said = lost(run)
     # The check leaves a killed actor's keys out. For a killed host of entities, it cannot decide.
     assert said[0].startswith(INCOMPLETE if is_entity and loaded == 7 else headline)
     assert ("1 of 1 restarts and wakings found the last recorded commit." in said) == (loaded >= 2)
-    assert ("At 5.0 s, Cart (cart) loaded a state from before its last acknowledged commit." in said) == (loaded == 1)
+    assert said[1].startswith("At 6.0 s, the durable actor 'cart' had a state from before its last") == (loaded == 1)
+
+
+def test_a_late_acknowledgement_hides_no_loss_and_an_overlapping_read_shows_none() -> None:
+    late = commit(1, 1, 0) | {"t_return": 3 * S}
+    for read_at_s, headline in ((4, "Yes."), (2.005, NO_READS)):
+        assert lost(run_of([late, commit(2, 2, 1), get(read_at_s, HEAD, 1)], {"closed": False}))[0].startswith(headline)
+
+
+def test_write_behind_is_doubted_although_the_killed_process_has_no_row_of_a_call() -> None:
+    starts = [(0, "actor_start", "0"), (5 * S, "actor_restart", "1")]
+    events = [{"time": at, "kind": kind, "details": CART | {"process": x, "sender": x}} for at, kind, x in starts]
+    call = CART | {"method": "add", "t_start": 6 * S, "outcome": "returned", "write_behind": True, "checkpoint": 0}
+    run = run_of([put(1, "a", 1), get(2, "a", 1)], events=events, calls=[call])
+    assert lost(run)[0].startswith("Possibly. Cart (cart) uses write-behind")
 
 
 @pytest.mark.parametrize(
