@@ -26,7 +26,7 @@ from raft_actors.kv.protocol.conditions import MISSING
 ASKED_MAX: Final = 32
 """The most actors about which one round of `delete_abandoned` asks Ray."""
 _to_delete_at_exit: Final[dict[str, Client]] = {}
-"""The stores of the unnamed objects outside Ray, by key. Whoever pops a key deletes its state."""
+"""The stores of the unnamed objects outside Ray, by key. The thread that pops a key deletes its state."""
 _deleting_threads: Final[set[threading.Thread]] = set()
 """The threads that delete the state of such an object now."""
 

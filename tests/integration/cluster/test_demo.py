@@ -106,7 +106,7 @@ def test_a_killed_leader_and_a_restart_of_all_lose_nothing(output: str, director
     assert (path / "report.html").stat().st_size > 50_000
     run = analysis.load_run(path)
     assert run.meta["complete"]
-    assert set(run.ops["op"]) == {"put_many", "get", "put", "append", "commit", "scan", "count"}
+    assert set(run.ops["op"]) == {"put_many", "get", "get_many", "put", "append", "commit", "scan", "count"}
     assert list(analysis.actor_crashes(run)["key"]) == ["demo/tickets"]
     assert "later gap" not in run.gaps[0], "an actor that ends without a crash sends its last rows"
     assert "Tickets (demo/tickets) had 1 restart" in (path / "report.html").read_text()
