@@ -11,7 +11,7 @@ without a commit, all later ones do too, and the committer is closed. The actor 
 again.
 
 One commit is in flight at a time. A lone caller makes the commit in its own thread (`wait`). Otherwise a background
-thread commits until the queue is empty, and before each commit waits briefly for further calls (`_gather`).
+thread commits until the queue is empty, and before each commit waits briefly for further calls (gathering.py).
 
 Each commit checks the *head*, the key that names the one process which may write the state (owner.py). If no checkpoint
 of a commit writes anything, that check is the whole commit. Under a lease, a read needs no check (lease.py).
@@ -30,6 +30,7 @@ from typing import Final
 
 from raft_actors.errors import OperationError, UnknownStore
 from raft_actors.kv.durable_actors.advice import log_error
+from raft_actors.kv.durable_actors.commit.gathering import Gathering
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, MailChange, Outgoing
 from raft_actors.kv.durable_actors.commit.remembered_calls import RecordsUpdate, RememberedCalls
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atomically
@@ -42,11 +43,6 @@ from raft_actors.kv.errors import StoreFull
 
 CALLS_AT_ONCE: Final = 1000
 """The most checkpoints that share a commit."""
-GATHER_GAP_S_MAX: Final = 0.01
-"""With concurrent callers, a commit waits for the next call for as long as the last commit took, and at most this many
-seconds."""
-GATHER_GAPS: Final = 6
-"""The whole wait before a commit lasts at most this many times as long as the wait for one call."""
 
 
 @dataclass(slots=True, eq=False)
@@ -157,15 +153,7 @@ class Committer:
         """The latest ending in the queue, by id."""
         self._is_committing = False
         """Whether a thread has the duty to commit the queue. The thread that sets this must call `_hand_over`."""
-        self._gathered = threading.Condition(self._lock)
-        """Notified when the queue reaches the length `_expected_callers`."""
-        self._expected_callers = 1
-        """The number of checkpoints for which the next commit waits: as many as were in the queue when the last commit
-        ended, that commit's own included. So a single caller never waits."""
-        self._gap_s = 0.0
-        """The seconds for which `_gather` waits for one further checkpoint."""
-        self._last_added_s = 0.0
-        """When the last checkpoint was added, or when `_gather` began if that is later."""
+        self._gathering = Gathering(self._queue, self._lock)
 
     @property
     def is_busy(self) -> bool:
@@ -233,9 +221,7 @@ class Committer:
             else:
                 self._queue.append(checkpoint)
                 self._queued_endings.update(checkpoint.endings)
-                self._last_added_s = time.monotonic()
-                if len(self._queue) == self._expected_callers:
-                    self._gathered.notify()
+                self._gathering.note_arrival()
 
     def close(self, cause: Exception | None = None, *, with_queue: bool = False) -> None:
         """Accepts no further checkpoint, and reports the loss of any calls that write-behind has answered.
@@ -270,7 +256,7 @@ class Committer:
         with self._lock:
             must_start_commit = bool(self._queue) and not self._is_committing
             self._is_committing |= must_start_commit
-        if must_start_commit and waiter.may_call_store and self._expected_callers == 1:
+        if must_start_commit and waiter.may_call_store and self._gathering.expected_count == 1:
             try:
                 self._commit_next()
             finally:
@@ -303,26 +289,9 @@ class Committer:
 
     def _commit_all(self) -> None:
         while self._continue_committing():
-            self._gather()
+            with self._lock:  # the calls that share the first checkpoint have gathered already
+                self._gathering.wait(is_enough=lambda: any(each.sharers for each in islice(self._queue, 1)))
             self._commit_next()
-
-    def _gather(self) -> None:
-        """Waits until as many calls have ended as were waiting at the end of the last commit, or no further call comes.
-
-        A commit costs ten times what Ray spends on a call. Without this wait, 16 callers would fall into a commit for
-        the quickest caller and one for the other 15."""
-        deadline_s = time.monotonic() + GATHER_GAPS * self._gap_s
-        with self._gathered:
-            self._last_added_s = time.monotonic()
-            while not self._has_gathered():
-                if (wait_s := min(self._last_added_s + self._gap_s, deadline_s) - time.monotonic()) <= 0:
-                    return
-                self._gathered.wait(wait_s)
-
-    def _has_gathered(self) -> bool:
-        """Whether enough calls wait. A first checkpoint with sharers is enough, since those calls have gathered
-        already."""
-        return len(self._queue) >= self._expected_callers or any(each.sharers for each in islice(self._queue, 1))
 
     def _continue_committing(self) -> bool:
         """Returns whether the queue has a checkpoint. If not, gives up the duty to commit, under the same lock."""
@@ -350,7 +319,7 @@ class Committer:
             if rejection is not None:
                 checkpoints[0].blame(rejection)
                 self._undo_all(rejection)
-            self._gap_s = min(time.monotonic() - began_s, GATHER_GAP_S_MAX)
+            self._gathering.note_duration(time.monotonic() - began_s)
         except HeadChanged as changed:
             self.has_head_changed = True
             self._undo_all(changed, in_doubt=checkpoints if changed.is_in_doubt else ())
@@ -382,7 +351,7 @@ class Committer:
             self._remembered.apply(update)
             if update.endings:
                 self._is_store_full = update.is_for_full_store
-            self._expected_callers = min(len(self._queue), CALLS_AT_ONCE)
+            self._gathering.expected_count = min(len(self._queue), CALLS_AT_ONCE)
             if self.current.has_lease:  # the reads that have waited only for this commit need no check of their own
                 later = islice(self._queue, len(checkpoints), None)
                 checkpoints = [*checkpoints, *takewhile(lambda each: each.is_awaited_read, later)]

@@ -1,7 +1,8 @@
 """Lets the entities of one host share their commits, so that 50 calls of 50 entities do not cost 50 store commits.
 
 Suppose that Bob's and Eve's commits are ready while Ann's is in flight. They wait, and then leave as one store commit,
-a *round*, with the conditions and the changes of both. A lone commit never waits.
+a *round*, with the conditions and the changes of both. Before it leaves, a round waits briefly for as many
+commits as the host had at the end of the last round (gathering.py). So a lone caller never waits.
 
 A round applies whole or not at all, and still compares and rewrites each entity's head key (owner.py). So each entity
 learns what it would have learned alone:
@@ -18,6 +19,7 @@ from __future__ import annotations
 
 import copy
 import threading
+import time
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -26,6 +28,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from raft_actors.client.operation_rows import LAST_OP_ID
 from raft_actors.errors import OperationError, RaftActorsError, ServiceUnavailable
 from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.commit.gathering import Gathering
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE
 from raft_actors.kv.protocol.commands import ConditionKind
 from raft_actors.kv.protocol.conditions import MISSING
@@ -119,6 +122,7 @@ class CommitRounds:
         self._lock = threading.Lock()
         self._waiters: deque[_Waiter] = deque()
         """The commits of the round in flight, and those after them. The first waiter is the sender."""
+        self._gathering = Gathering(self._waiters, self._lock)
 
     def commit(self, commit: EncodedCommit) -> Committed:
         """Does what `commit.send` does. The result may have the versions of further keys."""
@@ -127,6 +131,7 @@ class CommitRounds:
         waiter = _Waiter(commit)
         with self._lock:
             self._waiters.append(waiter)
+            self._gathering.note_arrival()
             is_first = len(self._waiters) == 1
         if not is_first:
             waiter.woken.wait()
@@ -142,18 +147,22 @@ class CommitRounds:
     def _send_round(self) -> None:
         joined, members = EncodedCommit(), list[_Waiter]()
         with self._lock:
+            self._gathering.wait()
             for waiter in self._waiters:
                 if members and not joined.has_room_for(waiter.commit):
                     break
                 joined.add(waiter.commit)
                 members.append(waiter)
         outcome: Committed | BaseException
+        began_s = time.monotonic()
         try:
             outcome = joined.send(self._store)
         except BaseException as failure:  # every member raises it
             outcome = failure
         _distribute(outcome, members)
         with self._lock:
+            self._gathering.note_duration(time.monotonic() - began_s)
+            self._gathering.expected_count = len(self._waiters)
             for _ in members:
                 self._waiters.popleft()
             if self._waiters:

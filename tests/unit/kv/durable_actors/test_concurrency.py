@@ -559,14 +559,14 @@ async def test_a_body_that_keeps_others_waiting_is_logged_by_name_once(
 async def test_only_a_burst_of_callers_waits_for_more_calls(rig: DurableRig) -> None:
     counter, gate = Counter(), Gate()
     commits = live(counter).committer
-    commits._gap_s = 100 * LONG_S
+    commits._gathering._gap_s = 100 * LONG_S
     assert await counter.add() == 1  # a lone caller waits for no gap
     calls = [await hold(rig, counter, gate), begin("a", counter.add), begin("b", counter.add)]
     await settle()
     gate.open()
     await asyncio.gather(*calls)
     await asyncio.to_thread(until, lambda: not commits._is_committing)
-    commits._gap_s = 100 * LONG_S
+    commits._gathering._gap_s = 100 * LONG_S
     rig.sent.clear()
     quicker = begin("c", counter.add)
     assert not (await asyncio.wait([quicker], timeout=0.05))[0]

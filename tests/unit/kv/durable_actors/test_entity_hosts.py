@@ -22,6 +22,7 @@ from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.durable_actors.calls import lifecycle, watchdog
 from raft_actors.kv.durable_actors.collection_keys import PLANS, STATUSES
 from raft_actors.kv.durable_actors.commit import committer, expiring_calls, staging
+from raft_actors.kv.durable_actors.commit.gathering import Gathering
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
 from raft_actors.kv.durable_actors.commit.rounds import CommitRounds, EncodedCommit
 from raft_actors.kv.durable_actors.entities import host_actor, reporting, suspects
@@ -399,6 +400,27 @@ def test_waiting_commits_share_one_round(rig: DurableRig, store: kv.Client) -> N
     assert rig.write_count == 2
     for key, commit in zip("abc", commits, strict=True):
         assert store.get_versioned(key) == kv.types.Versioned("written", commit.result().versions[key])
+
+
+def test_a_round_waits_for_the_callers_of_the_last_round(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Gathering, "note_duration", lambda self, _: setattr(self, "_gap_s", LONG_S))
+    client, threads = kv.connect(allow_pickle=False), pool.WorkerPool()
+    rounds = CommitRounds(client)
+    threads.stop_lingering()
+
+    def commit(key: str) -> Future[Any]:
+        return threads.submit(lambda: rounds.commit(EncodedCommit.of(client, {}, {key: "written"})))
+
+    assert commit("lone").result(LONG_S / 2).held
+    rig.writes.append(gate := Gate())
+    quickest = commit("a")
+    until(lambda: rig.write_count == 2)
+    other = commit("b")
+    until(lambda: len(rounds._waiters) == 2)
+    gate.open()
+    quickest.result(LONG_S)
+    assert commit("a").result(LONG_S) is other.result(LONG_S)
+    assert rig.write_count == 3
 
 
 def test_only_the_commit_at_fault_fails(rig: DurableRig, store: kv.Client) -> None:
