@@ -30,7 +30,8 @@ from tests.campaigns.entities.verdict import faults
 from tests.support.cluster.three_nodes import NAME, Nodes
 from tests.support.cluster.world import PATIENCE_S, all_running, eventually, kill_process
 
-RACKS: Final = ("a", "b")
+ADDRESSES: Final = {"a": "127.0.0.2", "b": "127.0.0.3"}
+"""A member is pinned to an address, so nodes with different disks need different addresses."""
 HOST_KILLS: Final = "kills of a host"
 LEADER_KILLS: Final = "kills of the leader"
 RESTORED_TIMERS: Final = "timers that waited in the archive"
@@ -60,7 +61,8 @@ class Bank:
         self._victims: list[tuple[str, ...]] = []
 
     def start_cluster(self) -> None:
-        self._nodes = self._cluster.enter_context(contextlib.closing(Nodes(self._root / "disks", RACKS, forks=True)))
+        nodes = Nodes(self._root / "disks", tuple(ADDRESSES), forks=True, addresses=ADDRESSES)
+        self._nodes = self._cluster.enter_context(contextlib.closing(nodes))
         archive = self._root / "archive"
         with kv.start(NAME, data_dir="$NODE_DATA", storage_path=archive, start_timeout_s=PATIENCE_S) as started:
             began = started.began
