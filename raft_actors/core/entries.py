@@ -164,12 +164,13 @@ class Entry:
     @property
     def size_bytes(self) -> int:
         """The entry's size for byte limits: its payload plus a fixed overhead."""
-        payload = self.payload
-        if isinstance(payload, Command):
-            return ENTRY_OVERHEAD_BYTES + len(payload.data)
-        if isinstance(payload, Configuration):
-            return ENTRY_OVERHEAD_BYTES + MEMBER_BYTES * len(payload.members) + len(payload.annotations)
-        return ENTRY_OVERHEAD_BYTES
+        match self.payload:
+            case Command(data=data):
+                return ENTRY_OVERHEAD_BYTES + len(data)
+            case Configuration(members=members, annotations=annotations):
+                return ENTRY_OVERHEAD_BYTES + MEMBER_BYTES * len(members) + len(annotations)
+            case Noop():
+                return ENTRY_OVERHEAD_BYTES
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
