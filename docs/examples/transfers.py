@@ -1,4 +1,4 @@
-"""Moves money between accounts. No crash makes a transfer twice, or only half of one.
+"""Moves money between accounts. Each transfer is applied exactly once, even after a crash.
 
 python transfers.py
 """

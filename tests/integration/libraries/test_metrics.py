@@ -114,18 +114,18 @@ def test_the_hosts_of_entities_export_their_collection(whole_ray: None, tmp_path
         def boil(self) -> None:
             raise RuntimeError("no water")
 
-        def look(self) -> None:
+        def ping(self) -> None:
             pass
 
     kettles = kv.entities(Kettle, "kettles", live_max=1)
-    ray.get([kettles[str(number)].look.remote() for number in range(10)])
+    ray.get([kettles[str(number)].ping.remote() for number in range(10)])
     ray.get(kettles["0"].switch_on.remote())
     expected = {
         'raft_entities_live{collection="kettles"}': "2",
         'raft_entities_sleeping{collection="kettles"}': "8",
         'raft_entities_failing_messages{collection="kettles"}': "1",
         'raft_entities_overdue_messages{collection="kettles"}': "1",
-        'raft_durable_calls_total{class_name="Kettle",method="look"}': "10",
+        'raft_durable_calls_total{class_name="Kettle",method="ping"}': "10",
     }
     with prometheus(tmp_path) as address:
         for metric, value in expected.items():
