@@ -26,7 +26,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raft_actors.client.operation_rows import LAST_OP_ID
-from raft_actors.errors import OperationError, RaftActorsError, ServiceUnavailable
+from raft_actors.client.timeouts import finite_s
+from raft_actors.errors import OperationError, RaftActorsError, ServiceUnavailable, Timeout
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.commit.gathering import Gathering
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE
@@ -125,7 +126,8 @@ class CommitRounds:
         self._gathering = Gathering(self._waiters, self._lock)
 
     def commit(self, commit: EncodedCommit) -> Committed:
-        """Does what `commit.send` does. The result may have the versions of further keys."""
+        """Does what `commit.send` does, after a wait of at most the client's timeout for the earlier rounds. The result
+        may have the versions of further keys."""
         if commit.size_bytes > SHARED_BYTES_MAX:
             return commit.send(self._store)
         waiter = _Waiter(commit)
@@ -134,7 +136,7 @@ class CommitRounds:
             self._gathering.note_arrival()
             is_first = len(self._waiters) == 1
         if not is_first:
-            waiter.woken.wait()
+            self._wait(waiter)
         if not waiter.has_left:
             self._send_round()
         if waiter.outcome is None:
@@ -143,6 +145,21 @@ class CommitRounds:
         if isinstance(waiter.outcome, BaseException):
             raise waiter.outcome
         return waiter.outcome
+
+    def _wait(self, waiter: _Waiter) -> None:
+        """Returns when the waiter is woken. Raises `Timeout` if its commit has not left in time: in an outage each
+        round takes a whole timeout, and any number of rounds may be ahead."""
+        if waiter.woken.wait(finite_s(timeout_s := self._store._calls.timeout_s)):
+            return
+        with self._lock:
+            if not (waiter.has_left or waiter.woken.is_set()):
+                self._waiters.remove(waiter)
+                raise Timeout(
+                    f"the store has not answered the earlier commits of this entity's host within {timeout_s:g} s, so "
+                    "this commit was not sent: check the store with `raft-kv status`, and call again",
+                    outcome="not_done",
+                )
+        waiter.woken.wait()
 
     def _send_round(self) -> None:
         joined, members = EncodedCommit(), list[_Waiter]()
@@ -153,6 +170,7 @@ class CommitRounds:
                     break
                 joined.add(waiter.commit)
                 members.append(waiter)
+                waiter.has_left = True
         outcome: Committed | BaseException
         began_s = time.monotonic()
         try:
@@ -179,7 +197,7 @@ def _distribute(outcome: Committed | BaseException, members: Sequence[_Waiter]) 
         is_not_done = isinstance(outcome, OperationError) and outcome.outcome == "not_done"
         is_rejected = is_not_done and not isinstance(outcome, ServiceUnavailable)
     for waiter in members:
-        waiter.has_left, waiter.op_id = True, LAST_OP_ID.get()
+        waiter.op_id = LAST_OP_ID.get()
         if len(members) == 1:
             waiter.outcome = outcome
         elif not is_rejected:  # an error is copied, because its entity may change the error's `outcome`

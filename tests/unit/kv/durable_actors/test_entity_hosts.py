@@ -423,6 +423,31 @@ def test_a_round_waits_for_the_callers_of_the_last_round(rig: DurableRig, monkey
     assert rig.write_count == 3
 
 
+@pytest.mark.long
+def test_a_commit_waits_for_its_round_no_longer_than_the_timeout(rig: DurableRig, store: kv.Client) -> None:
+    """In an outage each round takes a whole timeout, and many rounds may be ahead of a commit."""
+    client, threads = kv.connect(allow_pickle=False, timeout_s=1), pool.WorkerPool()
+    rounds = CommitRounds(client)
+    threads.stop_lingering()
+
+    def commit(key: str) -> Future[Any]:
+        return threads.submit(lambda: rounds.commit(EncodedCommit.of(client, {}, {key: "written"})))
+
+    rig.writes.extend([first := Gate(), second := Gate()])
+    commits = [commit("a")]
+    until(lambda: rig.write_count == 1)
+    commits += [commit("b"), commit("c")]
+    until(lambda: len(rounds._waiters) == 3)
+    first.open()
+    until(lambda: rig.write_count == 2)
+    error: Any = commit("late").exception(LONG_S / 2)
+    assert (type(error), error.outcome) == (kv.Timeout, "not_done")
+    second.open()
+    assert all(each.result(LONG_S).held for each in commits), "a commit that has left waits for its outcome"
+    assert list(store.scan()) == ["a", "b", "c"]
+    assert commit("late").result(LONG_S).held
+
+
 def test_only_the_commit_at_fault_fails(rig: DurableRig, store: kv.Client) -> None:
     assert [each.result().held for each in in_one_round(rig, {"a": 0, "b": 1, "c": 0})] == [True, False, True]
     assert list(store.scan()) == ["a", "c", "first"]
