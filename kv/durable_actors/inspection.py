@@ -3,8 +3,9 @@
 Both work on the store's keys (layout.py), and need neither the actor nor its class. The *manifest* is the key that
 names the prefix, or *generation*, under which the attributes are stored. A read fetches all keys of that prefix at one
 moment, and starts over if the manifest has changed meanwhile. A deletion waits for the lease of a running actor
-(commit/outside.py). It then removes the manifest and the *head*, the key without which no running actor can commit, and
-last the data and the messages.
+(commit/outside.py). One commit then removes the manifest, the *head* (the key without which no running actor can
+commit), and as many messages and data keys as fit. So a killed deletion of a small state leaves nothing. Further
+commits remove the rest.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from itertools import chain, islice
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from raft_actors.errors import NotFound
@@ -21,7 +23,14 @@ from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.commit.lease import timing_of
 from raft_actors.kv.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, apply_changes, in_steps
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorHead, ActorKeys, ActorManifest, StoredMessage
+from raft_actors.kv.durable_actors.layout import (
+    KEYS_AT_ONCE,
+    ActorHead,
+    ActorKeys,
+    ActorManifest,
+    Changes,
+    StoredMessage,
+)
 from raft_actors.kv.durable_actors.lists import inner_table
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
@@ -143,8 +152,8 @@ def delete_state(store: Client, key: str, *, unchanged_s: float = 0) -> bool:
         received = {
             name: StoredMessage.summary_of(x) for name, x in reader.scan_iter(keys.others_mail, limit=KEYS_AT_ONCE)
         }
-        names = iter(received)
-        first = dict.fromkeys([keys.manifest, keys.head, *islice(names, KEYS_AT_ONCE)], MISSING)
+        first = next(_removals(reader, keys, received), {})
+        first |= dict.fromkeys([keys.manifest, keys.head, keys.guard], MISSING)
         if timing_of(store, key).wait_s:
             removed = _commit_after_lease(store, key, first)
         elif (deletion := store.commit(compare=is_unchanged, then=first)).held:
@@ -153,12 +162,19 @@ def delete_state(store: Client, key: str, *, unchanged_s: float = 0) -> bool:
             return False
         _log_lost(key, received, removed)
         is_unused = [version_of(keys.head) == 0, version_of(keys.manifest) == 0]
-        own = (name for each in (keys.own_mail, keys.data) for name, _ in reader.scan_iter(each, limit=KEYS_AT_ONCE))
-        for step in in_steps((name, MISSING) for name in chain(names, own)):
+        # The actor may have written further keys since the first scan, so even a small state is scanned again.
+        for step in _removals(reader, keys, (name for name in received if name not in first)):
             if not (removal := store.commit(compare=is_unused, then=step | {keys.guard: MISSING})).held:
                 break  # an instance has started or a copy has taken effect, and removes the state's own keys itself
             _log_lost(key, received, removal.versions)
     return bool(removed[keys.manifest])
+
+
+def _removals(reader: Client, keys: ActorKeys, received: Iterable[str]) -> Iterator[Changes]:
+    """Yields the steps that remove the `received` messages and the state's own keys. The messages come first, because a
+    leftover message can create the state again, and leftover data only takes space."""
+    own = (name for each in (keys.own_mail, keys.data) for name, _ in reader.scan_iter(each, limit=KEYS_AT_ONCE))
+    return in_steps((name, MISSING) for name in chain(received, own))
 
 
 def _commit_after_lease(store: Client, key: str, changes: dict[str, Any]) -> dict[str, int]:

@@ -119,7 +119,7 @@ class Entities:
     def delete(self, entity_id: str, *, unchanged_s: float = 0) -> bool:
         """Deletes an entity's state, its timers and the messages that wait for it. Its next call creates it anew.
 
-        If this call is interrupted, call it again to free the remaining space, even if `ids` no longer lists the id.
+        An interrupted call may leave keys of a large or busy entity. Call it again, even if `ids` does not list the id.
 
         Args:
             entity_id: The entity's id.

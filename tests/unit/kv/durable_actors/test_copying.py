@@ -199,7 +199,7 @@ def test_a_copy_within_a_rival_loses_no_key(
         monkeypatch.setattr(copying._Copy, "complete", mock.Mock(side_effect=Exited))
     monkeypatch.setattr(staging, "COMMIT_KEYS_MAX", 4)  # the first start is staged
     shop("source").add("new")
-    for position in itertools.count(rival == "deletion"):  # a deletion's first read precedes its first commit
+    for position in itertools.count():
         kv.delete_durable(store, "it")
         if rival != "first start":
             shop().add("old")
@@ -209,7 +209,8 @@ def test_a_copy_within_a_rival_loses_no_key(
         if faults:
             return faults.clear()
         untouched = {"start": ["old"], "first start": [], "deletion": None}[rival]
-        assert orders(store) == (untouched if dies else ["new"])
+        is_deleted = rival == "deletion" and position < 3  # three scans precede a deletion's first commit
+        assert orders(store) == (untouched if dies or is_deleted else ["new"])
 
 
 @pytest.mark.usefixtures("small_steps")
@@ -232,7 +233,7 @@ def test_a_rival_that_began_first_and_removes_one_page_of_the_copy_ends_it(
         rig.writes.extend([lambda send: (send(), begin_a_copy())[0], passes, after(complete_it)])
         shop()
     else:
-        rig.reads.extend([passes, passes, after(begin_a_copy), after(complete_it)])  # two scans of messages come first
+        rig.reads.extend([*[passes] * 4, after(begin_a_copy), after(complete_it)])  # at the second scan of the data
         kv.delete_durable(store, "it")
     assert [*copies, *rig.reads, *rig.writes] == []
 

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from raft_actors import analysis, kv
+from raft_actors.kv.durable_actors.commit import staging
 from raft_actors.kv.durable_actors.commit.expiring_calls import RECORD_TTL_S
 from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.testing import ManualClock
@@ -219,6 +220,45 @@ def test_ids_are_listed_by_pages_and_deleted(clock: ManualClock, store: kv.Clien
     clock.advance(600)
     assert bank.ids() == ["a/b", "ü"]
     assert get(bank["a"].add.remote()) == 1
+
+
+def kill_a_deletion(bank: kv.types.Entities, entity_id: str) -> None:
+    """The caller dies right after the deletion's first commit."""
+    commit = kv.Client.commit
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(kv.Client, "commit", lambda *args, **kwargs: (commit(*args, **kwargs), sys.exit()))
+        with pytest.raises(SystemExit):
+            bank.delete(entity_id)
+
+
+@pytest.mark.parametrize("live_max", [1, 2], ids=["asleep", "live"])
+def test_a_killed_deletion_of_a_small_entity_leaves_no_key(live_max: int, clock: ManualClock, store: kv.Client) -> None:
+    bank = kv.entities(Account, "bank", live_max=live_max)
+    get(bank["bob"].read.remote())
+    keys = list(store.scan())
+    get(bank["ann"].add_later.remote(1))
+    get(bank["bob"].read.remote())
+    kill_a_deletion(bank, "ann")
+    clock.advance(600)
+    assert bank.ids() == ["bob"], "the old timer has created the entity again"
+    assert list(store.scan()) == keys
+
+
+@pytest.mark.parametrize("is_repeated", [True, False])
+def test_a_killed_deletion_of_a_large_entity_leaves_keys_until_its_repeat_or_the_next_call(
+    is_repeated: bool, clock: ManualClock, store: kv.Client
+) -> None:
+    bank, keys = kv.entities(Account, "bank"), ActorKeys(".entities/bank/ann")
+    get(bank["ann"].add.remote())
+    get(bank["ann"].add_later.remote(1))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(staging, "KEYS_AT_ONCE", 1)
+        kill_a_deletion(bank, "ann")
+    clock.advance(600)
+    assert bank.ids() == []
+    assert (left := set(store.scan(keys.data)))
+    assert not (bank.delete("ann") if is_repeated else get(bank["ann"].read.remote()))
+    assert left.isdisjoint(store.scan())
 
 
 def test_a_sleeping_entity_keeps_only_its_state(clock: ManualClock, store: kv.Client) -> None:

@@ -597,7 +597,7 @@ def test_a_timer_that_is_replaced_at_every_call_takes_no_more_memory() -> None:
 def test_a_deletion_removes_the_messages_and_logs_those_of_other_senders(
     store: kv.Client, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(inspection, "KEYS_AT_ONCE", 2)
+    monkeypatch.setattr(staging, "KEYS_AT_ONCE", 2)
     diary().later("own", delay_s=60)
     diary(key="ann").do(lambda _: [kv.send(Address(name), "a secret") for name in ("it", "it", "it", "it/2")])
     assert not inspection.delete_state(store, "it", unchanged_s=600)

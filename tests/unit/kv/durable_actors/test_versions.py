@@ -409,8 +409,9 @@ def test_a_deletion_spares_the_state_of_an_instance_that_starts_meanwhile(
     rig: DurableRig, store: kv.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(inspection, "KEYS_AT_ONCE", 1)
+    monkeypatch.setattr(staging, "KEYS_AT_ONCE", 1)
     call("a", First().add, "x", "y")
-    rig.reads += [passes, after(lambda: call("a", First().add, "z"))]  # after the deletion's first commit
+    rig.reads += [*[passes] * 3, after(lambda: call("a", First().add, "z"))]  # after the deletion's first commit
     kv.delete_durable(store, "it")
     assert (kv.read_durable(store, "it"), store.count(".durable/data/")) == ({"names": ["z"]}, 3)
 
