@@ -72,7 +72,8 @@ def _samples_by_library(pids: Mapping[int, object], work: Callable[[], None]) ->
     with tempfile.TemporaryDirectory() as folder:
         alive = ",".join(map(str, filter(psutil.pid_exists, pids)))
         record = ["perf", "record", "--quiet", "--no-buildid", "--event=cpu-clock", "--freq=999", f"--pid={alive}"]
-        with subprocess.Popen(record, cwd=folder) as perf:
+        # Without a named file, perf writes its samples to stdout if that is a pipe.
+        with subprocess.Popen([*record, "--output=perf.data"], cwd=folder) as perf:
             try:
                 work()
             finally:
