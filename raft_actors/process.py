@@ -1,6 +1,6 @@
 """Process-level utilities for the actors of a member, mostly to keep their pauses short and their memory small.
 
-The parts are independent. In order: thread switching and CPU priority; retries in the background (`call_until`);
+The parts are independent. In order: threads and CPU priority; retries in the background (`call_until`);
 garbage collector tuning; returning freed memory to the system; closing sockets in forked children; and two metrics
 (`StallGauge`, `RequestTimes`).
 """
@@ -8,6 +8,7 @@ garbage collector tuning; returning freed memory to the system; closing sockets 
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import gc
 import logging
 import os
@@ -54,6 +55,20 @@ def prefer_this_process() -> None:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     with contextlib.suppress(OSError):
         set_niceness(0)
+
+
+_this_thread: Final = threading.local()
+
+
+def keep_thread_state() -> None:
+    """Keep Python's state of the calling thread until the process ends, although native code has created the thread.
+
+    Python builds such a thread's state and stack anew for each callback, and frees them afterwards. In Ray's thread
+    that completes calls, this costs 4 % of a lone write (findings/ray-callbacks-forget-thread-locals.sh). Python frees
+    the state only when each `PyGILState_Ensure` has had its release, so one call without a release keeps the state.
+    """
+    if not hasattr(_this_thread, "gil_state"):
+        _this_thread.gil_state = ctypes.pythonapi.PyGILState_Ensure()
 
 
 def niceness() -> int:

@@ -22,6 +22,7 @@ from raft_actors.network.actors import Wire, call_with_bytes, find_actor
 from raft_actors.network.lookups import Lookups
 from raft_actors.network.names import peer_name
 from raft_actors.peer.environment import Done, Fetched, SliceLost
+from raft_actors.process import keep_thread_state
 from raft_actors.protocol.peer_messages import headline
 from raft_actors.recording.calls import CallRecords
 
@@ -105,6 +106,7 @@ class RayTransport:
             return
 
         def ended(future: Future[Any]) -> None:
+            keep_thread_state()
             error = future.exception()
             if error is None:
                 answered(future.result())
