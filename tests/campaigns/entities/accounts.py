@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import Any, Final
 
 from raft_actors import kv
@@ -10,6 +11,7 @@ from tests.campaigns.entities.verdict import CREDIT, DEBIT, OPENING_BALANCE
 from tests.support.cluster.three_nodes import NAME
 
 BANK: Final = "bank"
+ROUNDING_S: Final = 0.001
 
 
 @kv.durable(store=NAME)
@@ -25,7 +27,12 @@ class Account:
     def hold(self, number: int, amount: int, delay_s: float) -> None:
         """Takes the amount away until a timer returns it."""
         self._debit(number, amount)
-        kv.send(self.credit, number, amount, delay_s=delay_s, timer=str(number))
+        kv.send(self.release, number, amount, time.time() + delay_s, delay_s=delay_s, timer=str(number))
+
+    def release(self, number: int, amount: int, due_s: float) -> None:
+        if time.time() < due_s - ROUNDING_S:
+            self.ledger.append(("timer before its time", number))  # the verdict rejects any other kind of entry
+        self.credit(number, amount)
 
     def credit(self, number: int, amount: int) -> None:
         self.balance += amount
@@ -33,6 +40,9 @@ class Account:
 
     def read(self) -> tuple[int, list[tuple[str, int]]]:
         return self.balance, self.ledger
+
+    def class_name(self) -> str:
+        return type(self).__name__
 
     def _debit(self, number: int, amount: int) -> None:
         self.balance -= amount

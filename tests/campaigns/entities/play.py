@@ -115,8 +115,11 @@ class Bank:
     def deploy(self) -> None:
         """Deploys an async class on three hosts, and kills an old host while that host forwards calls."""
         old = CollectionPlan.decode(self._store.get(PLANS + BANK)).generation
+        witness = self._accounts["witness"]  # the load does not call this account, so no kill can bar it
+        assert ray.get(witness.class_name.remote(), timeout=PATIENCE_S) == Account.__name__
         self.caller.call_during(self._replace_hosts)
         kill_process(self._rng.choice(eventually(lambda: _pids_of_hosts(old))))
+        assert ray.get(witness.class_name.remote(), timeout=PATIENCE_S) == AsyncAccount.__name__
         self._say("the new class is deployed")
 
     def _replace_hosts(self) -> None:
