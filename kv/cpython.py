@@ -23,8 +23,7 @@ import sys
 import threading
 import traceback
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from itertools import compress
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import AsyncGeneratorType, CoroutineType, FrameType, FunctionType, GeneratorType, MethodType
 from typing import Any, Final
 
@@ -41,12 +40,12 @@ def outside_references(mapping: Mapping[Any, Any], key: Any) -> int:
     return sys.maxsize if _OWN_REFERENCES is None else _reference_count(mapping, key) - _OWN_REFERENCES
 
 
-def keys_without_references(mapping: Mapping[Any, Any], keys: Collection[Any], *, beyond: int = 0) -> list[Any]:
+def keys_without_references(mapping: Mapping[Any, Any], keys: Iterable[Any], *, beyond: int = 0) -> list[Any]:
     """Returns the keys whose `outside_references` are at most `beyond`, several times as fast as asking for each."""
     if _OWN_REFERENCES is None:
         return []
-    counts = map(sys.getrefcount, map(mapping.__getitem__, keys))
-    return list(compress(keys, map((_OWN_REFERENCES + beyond).__ge__, counts)))
+    count_max = _OWN_REFERENCES + beyond
+    return [key for key in keys if sys.getrefcount(mapping[key]) <= count_max]
 
 
 def _reference_count(mapping: Mapping[Any, Any], key: Any) -> int:
@@ -61,8 +60,7 @@ def _count_own_references() -> int | None:
     mapping = {0: object()}
     alone = _reference_count(mapping, 0)
     _holder = mapping[0]
-    counts = {_reference_count(mapping, 0), *map(sys.getrefcount, map(mapping.__getitem__, [0]))}
-    return alone if counts == {alone + 1} else None
+    return alone if _reference_count(mapping, 0) == alone + 1 else None
 
 
 _OWN_REFERENCES: Final = _count_own_references()

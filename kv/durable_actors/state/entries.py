@@ -215,8 +215,8 @@ class TableEntries:
         Aliases keep their order, so that their pickle stays the same."""
         if self._examined is not None:
             return self._examined
-        aliased = [key for key in self.aliased if key not in self._uses.removed]
-        return dict.fromkeys([*aliased, *self._uses.touched, *self._takers, *self._shared, *self._in_background])
+        aliased = {key: None for key in self.aliased if key not in self._uses.removed}
+        return aliased | self._uses.touched | dict.fromkeys([*self._takers, *self._shared, *self._in_background])
 
     def compared_values(self) -> Iterator[tuple[Any, Any]]:
         """Yields the key and the value of each entry that may have changed."""

@@ -9,7 +9,6 @@
 from __future__ import annotations
 
 import contextlib
-import operator
 import pickle
 import weakref
 from collections import Counter, defaultdict
@@ -88,12 +87,12 @@ class ListItems:
         any depth. Such an item is no alias, and cannot change until code takes it again. Any doubt leaves items out."""
         with contextlib.suppress(Exception):  # a thread may have removed an item, and pickling may raise anything
             # Look for holders first, or a thread could change an item after its pickling and then drop its reference.
-            alone = cpython.keys_without_references(items, list(filterfalse(self._counts.__contains__, keys)))
-            values, earlier = list(map(items.__getitem__, alone)), [saved[key].pieces for key in alone]
-            if (classes := _private_classes(values)) and classes <= _DATA:
-                pickles = map(OPAQUE.__add__, map(pickle.dumps, values, repeat(pickle.HIGHEST_PROTOCOL)))
-                return set(compress(alone, map(operator.eq, pickles, map(b"".join, earlier))))
+            alone = cpython.keys_without_references(items, filterfalse(self._counts.__contains__, keys))
+            if (classes := _private_classes(values := list(map(items.__getitem__, alone)))) and classes <= _DATA:
+                pickles = zip(alone, map(pickle.dumps, values, repeat(pickle.HIGHEST_PROTOCOL)), strict=True)
+                return {key for key, data in pickles if OPAQUE + data == b"".join(saved[key].pieces)}
             if classes:
+                earlier = [saved[key].pieces for key in alone]
                 return set(compress(alone, map(same_bytes, self._codec.encode_each(values, earlier), earlier)))
         return set()
 
