@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, MutableSequence, Seque
 from copy import deepcopy
 from typing import Any, Final, Self, SupportsIndex, TypeVar, final, overload
 
-from raft_actors.kv.durable_actors.table import Table
+from raft_actors.kv.durable_actors.table import Table, UnreadEntry
 from raft_actors.kv.errors import InvalidArgument
 
 T = TypeVar("T")
@@ -72,10 +72,10 @@ class ItemOrder:
             self._is_unsaved |= bool(count and after) or len(self) == count  # if nothing is left, nor is `ORDER`
             return old, new
         new = range(self._unused_below - count, self._unused_below)
-        self._gap, self._unused_below = self._gap + stop - count, new.start
-        if not 0 <= self._gap <= 2 * after:
-            self._numbers, self._gap = [0] * (after + count) + self._numbers[-after:], after
-        self._numbers[self._gap : self._gap + count] = new
+        numbers, gap, self._unused_below = self._numbers, self._gap + stop - count, new.start
+        if not 0 <= gap <= 2 * after:
+            numbers, gap = [0] * (after + count) + numbers[-after:], after
+        numbers[gap : gap + count], self._numbers, self._gap = new, numbers, gap  # at once: iterators take no lock
         return old, new
 
     def rearrange(self, numbers: list[int]) -> None:
@@ -176,12 +176,15 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
 
     def _items_at(self, positions: Iterable[int]) -> Iterator[T]:
         """Follows changes of the list, as a list's iterators do, and ends at the first position that has no item."""
-        order, take = self._order, self._table.__getitem__
+        order, take, entries = self._order, self._table.__getitem__, self._table._entries
         for position in positions:
-            with order.lock:
-                if (place := order._gap + position) >= len(order._numbers):
+            try:  # the lock would double the time, so it is taken only to keep two threads from unpickling one item
+                number = order._numbers[order._gap + position]
+                item = self[position] if type(entries[number]) is UnreadEntry else take(number)
+            except LookupError:  # the end, or another thread's change is half made
+                if not (found := self[position : position + 1]):
                     return
-                item = take(order._numbers[place])
+                item = found.pop()
             yield item
 
     def __setitem__(self, index: int | slice, value: Any) -> None:

@@ -11,6 +11,7 @@ import logging
 import operator
 import pickle
 import random
+import sys
 import threading
 import weakref
 from collections import deque
@@ -167,6 +168,47 @@ def test_threads_lose_no_item() -> None:
         for thread in threads:
             getattr(thread, method)()
     assert ours == [*reversed(range(3000)), *range(3000)]
+
+
+@pytest.mark.parametrize("unused_places", [0, 2])
+@pytest.mark.parametrize("stop", [0, 1, 3])
+@pytest.mark.parametrize("new", ["", "x", "xy"])
+def test_an_iterator_sees_no_half_made_change_of_another_thread(unused_places: int, stop: int, new: str) -> None:
+    ours, seen, readers = kv.List("dcba" + "?" * unused_places), set(), []
+    ours.reverse()  # an unused place may hold the number 0, which must not be that of the first item
+    del ours[:unused_places]
+
+    def read_at_each_line(*_: Any) -> Any:
+        readers.append(threading.Thread(target=lambda: seen.add(next(iter(ours), None))))
+        readers[-1].start()
+        readers[-1].join(0.005)  # the reader may wait for the lock
+        return read_at_each_line
+
+    tracer = sys.gettrace()
+    sys.settrace(read_at_each_line)
+    try:
+        ours[:stop] = new
+    finally:
+        sys.settrace(tracer)
+    for reader in readers:
+        reader.join()
+    assert seen == {"a", ours[0]}
+
+
+def test_two_iterating_threads_get_the_same_unpickled_item() -> None:
+    ours, seen = kv.List[Any]([None]), []
+    other = threading.Thread(target=lambda: seen.extend(ours))
+
+    def read(_: int) -> list[int]:
+        if other.ident is None:
+            other.start()
+            other.join(0.05)
+        return []
+
+    ours._table._entries[0] = UnreadEntry(read)
+    [item] = ours
+    other.join()
+    assert seen[0] is item
 
 
 @pytest.mark.parametrize("allow_pickle", [True, False])
