@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -62,6 +63,7 @@ PIN_AMOUNT: Final = 0.001
 """The amount of a node's `node:<address>` resource that an actor requests in order to be pinned to the node."""
 GROUP_RESOURCE: Final = "raft_actors_"
 """The prefix of the resource names that `group_resource` makes."""
+NODE_ID_LABEL: Final = "ray.io/node-id"
 MARKET_TYPE_LABEL: Final = "ray.io/market-type"
 SPOT_MARKET_TYPES: Final = ("spot", "preemptible")
 TASK: Final[Any] = ray.remote(num_cpus=0, max_retries=0)
@@ -260,9 +262,23 @@ def pin_to_labels(labels: Mapping[str, str]) -> dict[str, Any]:
     return {"label_selector": dict(labels)}
 
 
+def excluding(node_ids: Sequence[str]) -> dict[str, Any]:
+    """Returns options that keep an actor or task off the nodes with these ids."""
+    return pin_to_labels({NODE_ID_LABEL: f"!in({','.join(node_ids)})"}) if node_ids else {}
+
+
+def selector_of(pin: Mapping[str, Any]) -> tuple[dict[str, str], list[str]]:
+    """Returns the labels that these options require, and the ids of the nodes that they exclude."""
+    labels = dict(pin.get("label_selector", {}))
+    # Ray's actor table shows "!in(a)" as "!a".
+    if excluded := re.fullmatch(r"!(?:in\()?(.*?)\)?", labels.get(NODE_ID_LABEL, "")):
+        del labels[NODE_ID_LABEL]
+    return labels, excluded[1].split(",") if excluded else []
+
+
 def pin_in_words(pin: Mapping[str, Any]) -> str:
     """Names the resource or labels that a node needs for an actor with these options."""
-    labels = pin.get("label_selector", {})
+    labels, _ = selector_of(pin)
     return ", ".join([*pin.get("resources", {}), *(f"{label}={value}" for label, value in labels.items())])
 
 

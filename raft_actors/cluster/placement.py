@@ -15,7 +15,16 @@ from dataclasses import replace
 from typing import Any, Final, TypeAlias
 
 from raft_actors.cluster.descriptions import ALIVE, Descriptions
-from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address, pin_to_labels
+from raft_actors.cluster.nodes import (
+    ActorState,
+    FoundDirectory,
+    NodeReport,
+    RayNode,
+    excluding,
+    pin_to_address,
+    pin_to_labels,
+    selector_of,
+)
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import DirectoryId, MemberId
 
@@ -207,6 +216,25 @@ def pin_of(member_id: MemberId, node: RayNode, placement: Placement, nodes: Sequ
     return pin_to_address(node.address)
 
 
+def pin_to_directory(
+    member_id: MemberId, node: RayNode, placement: Placement, reports: Sequence[NodeReport]
+) -> dict[str, Any]:
+    """Like `pin_of`, for a member whose directory is on `node`. The pin also excludes the matching nodes that do not
+    see that directory, because nodes with one address may have different disks.
+
+    A pin to the id of `node` would not do: Ray ends such an actor with its node, instead of waiting for the node.
+    """
+    pin = pin_of(member_id, node, placement, [report.node for report in reports])
+    seen = {
+        report.node.node_id: [found.directory_id for found in report.found if found.member_id == member_id]
+        for report in reports
+        if report.problem is None and takes(report.node, pin)
+    }
+    if "label_selector" in pin or node.node_id not in seen:  # labels from `pin_of` match no other node
+        return pin
+    return pin | excluding([node_id for node_id in seen if seen[node_id] != seen[node.node_id]])
+
+
 def is_draining(address: str | None, nodes: Sequence[RayNode]) -> bool:
     """Whether the machine with this address has live nodes, and Ray is draining all of them."""
     return {node.draining for node in nodes if node.address == address} == {True}
@@ -221,7 +249,8 @@ def is_unschedulable(actor: ActorState, nodes: Sequence[RayNode]) -> bool:
 def takes(node: RayNode, pin: Mapping[str, Any]) -> bool:
     """Whether an actor with these options may run on this node."""
     here = pin_to_address(node.address)["resources"]
-    return pin.get("resources", {}).keys() <= here.keys() and _matches(pin.get("label_selector", {}), node)
+    labels, excluded = selector_of(pin)
+    return pin.get("resources", {}).keys() <= here.keys() and _matches(labels, node) and node.node_id not in excluded
 
 
 def _matches(labels: Mapping[str, str], node: RayNode) -> bool:

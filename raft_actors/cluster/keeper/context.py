@@ -84,7 +84,7 @@ class KeeperContext:
 
     def pin_to(self, member_id: MemberId, node: RayNode, reports: Sequence[NodeReport]) -> Mapping[str, Any]:
         """Returns the *pin*, the actor options that tie a member to this node. `reports` describe all live nodes."""
-        return placement.pin_of(member_id, node, self.state.options.placement, [report.node for report in reports])
+        return placement.pin_to_directory(member_id, node, self.state.options.placement, reports)
 
     def create_member(self, member_id: MemberId, pin: Mapping[str, Any]) -> None:
         """Creates the member's missing actors, unless its actors already wait for the node that `pin` selects."""

@@ -28,6 +28,7 @@ from raft_actors.cluster.nodes import (
     begin_quarantine,
     contents_of,
     draining_nodes,
+    excluding,
     group_resource,
     live_nodes,
     quarantine_on,
@@ -107,8 +108,7 @@ class Nodes:
         """Like `request`, for any node that has no member and is not one of these. None if this Ray cannot do that."""
         if not (resources := group_resource(self._options.group, 1)):
             return None
-        others = {"label_selector": {"ray.io/node-id": f"!in({','.join(unfit_ids)})"}} if unfit_ids else {}
-        return self.request({"resources": resources, **others})
+        return self.request({"resources": resources, **excluding(unfit_ids)})
 
     def is_pending(self, request: Any) -> bool:
         return not ray.wait([request], timeout=0)[0]

@@ -21,11 +21,11 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
+from raft_actors.cluster.actors import node_of
 from raft_actors.cluster.keeper import lost_majority, plan
 from raft_actors.cluster.keeper.context import KeeperContext
 from raft_actors.cluster.keeper.records import RecoveryRecord
 from raft_actors.cluster.keeper.state import Answers, GenerationState, KeeperState, LostMajority, ReplacedMajority
-from raft_actors.cluster.nodes import pin_in_words
 from raft_actors.cluster.placement import is_draining
 from raft_actors.core.configuration import majority
 from raft_actors.network.names import shell_command
@@ -68,8 +68,8 @@ def begin(context: KeeperContext, answers: Answers, reason: str, abandoned_clust
 def spread_before_the_loss(state: KeeperState, answers: Answers) -> int:
     """Returns the number of machines that the members were on, as far as their actors show it."""
     running = {each["node"] for each in answers.descriptions.values() if each is not None}
-    dead = {pin_in_words(actor.pin) for actors in state.actors.misplaced.values() for actor in actors}
-    return max(len(running) + len(dead), 0 if state.recovery is None else state.recovery.spread)
+    dead = {node_of(actor, {}) for actors in state.actors.misplaced.values() for actor in actors}
+    return max(len(running | dead), 0 if state.recovery is None else state.recovery.spread)
 
 
 def end_old_members(context: KeeperContext, record: RecoveryRecord) -> None:

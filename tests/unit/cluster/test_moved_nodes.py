@@ -19,7 +19,7 @@ from raft_actors.cluster.keeper import surveying
 from raft_actors.cluster.keeper.ports import ray_ports
 from raft_actors.cluster.keeper.records import KeeperRecords
 from raft_actors.cluster.nodes import GROUP_RESOURCE, ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
-from raft_actors.cluster.placement import is_unschedulable
+from raft_actors.cluster.placement import takes
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import RecoveryRejected
@@ -49,7 +49,10 @@ class Handle(str):
 
 
 class FakeRay:
-    """Live nodes by their addresses, each with the disks of some members; and actors by name, pinned as they were."""
+    """Live nodes by their addresses, each with the disks of some members; and actors by name, pinned as they were.
+
+    The nodes "c/1" and "c/2" share the address "c". Of the nodes that match a pin, the first one gets the actor.
+    """
 
     def __init__(self) -> None:
         self.disks: dict[str, list[MemberId]] = {}
@@ -62,7 +65,7 @@ class FakeRay:
 
     @property
     def nodes(self) -> list[RayNode]:
-        return [RayNode(node_id=f"id of {address}", address=address, labels={}) for address in sorted(self.disks)]
+        return [RayNode(node_id=f"id of {name}", address=name.split("/")[0], labels={}) for name in sorted(self.disks)]
 
     def survey(self, *_: object) -> list[NodeReport]:
         def found(address: str) -> tuple[FoundDirectory, ...]:
@@ -80,7 +83,7 @@ class FakeRay:
         return [
             NodeReport(node=node, found=(), problem=f"node {node.address} did not answer", answered=False)
             if node.address in self.silent
-            else NodeReport(node=node, found=found(node.address), problem=None)
+            else NodeReport(node=node, found=found(node.node_id.removeprefix("id of ")), problem=None)
             for node in self.nodes
         ]
 
@@ -107,12 +110,10 @@ class FakeRay:
     def place(self) -> None:
         """Start whatever can be started, and begin to start again what ran on a node that is gone."""
         for name, actor in self.actors.items():
-            waiting = replace(actor, state="RESTARTING" if actor.node_id else "PENDING_CREATION")
-            if is_unschedulable(waiting, self.nodes):
-                self.actors[name] = waiting
+            if matching := [node for node in self.nodes if takes(node, actor.pin)]:
+                self.actors[name] = replace(actor, state=ALIVE, node_id=matching[0].node_id)
             else:
-                (address,) = (resource.removeprefix("node:") for resource in actor.pin["resources"])
-                self.actors[name] = replace(actor, state=ALIVE, node_id=f"id of {address}")
+                self.actors[name] = replace(actor, state="RESTARTING" if actor.node_id else "PENDING_CREATION")
 
 
 class KeeperOnFakeRay(SteppedKeeper):
@@ -200,6 +201,30 @@ def test_no_empty_member_is_created_while_the_directories_are_away(
     assert all("is on no live node" in keeper.waits_for()[member] for member in MEMBERS)
     played.disks |= {"c": [MEMBERS[2]]}  # as it was: Ray starts it by itself
     assert keeper.run_check(configuration) == {2: "c"}
+
+
+@pytest.mark.parametrize("configuration", [CONFIGURATION, None])
+def test_of_the_nodes_with_one_address_a_member_runs_on_the_one_with_its_directory(
+    played: FakeRay, configuration: Configuration | None
+) -> None:
+    played.actors.clear()
+    played.disks = {f"x/{member}": [member] for member in MEMBERS}
+    keeper = KeeperOnFakeRay(played)
+    keeper.ports.actors.was_keeper_restarted = lambda: False
+    assert keeper.run_check(configuration) == {0: "x/0", 1: "x/1", 2: "x/2"}
+    disk = played.disks.pop("x/2")
+    played.place()
+    assert keeper.run_check(configuration) == {0: "x/0", 1: "x/1"}
+    assert "is on no live node" in keeper.waits_for()[2]
+    played.disks["x/restarted"] = disk
+    played.place()
+    assert keeper.run_check(configuration) == {0: "x/0", 1: "x/1", 2: "x/restarted"}
+    assert played.killed == []
+
+
+def test_a_member_that_ray_has_restarted_on_another_disk_of_its_address_returns(played: FakeRay) -> None:
+    played.disks["c/2"], played.disks["c"] = played.disks["c"], []
+    assert KeeperOnFakeRay(played).run_check(said={MEMBERS[2]: EMPTY_ON_C}) == {0: "a", 1: "b", 2: "c/2"}
 
 
 def test_the_keeper_stops_waiting_for_a_removed_member(played: FakeRay) -> None:

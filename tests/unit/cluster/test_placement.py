@@ -26,7 +26,9 @@ from raft_actors.cluster.placement import (
     is_unschedulable,
     names,
     pin_of,
+    pin_to_directory,
     several_directories,
+    takes,
 )
 from raft_actors.core.types import DirectoryId, MemberId
 from tests.simulation.rig.disks import directory_id
@@ -89,6 +91,9 @@ def test_directories_of_different_ids_are_no_copies() -> None:
         ("RESTARTING", pin_to_address("10.0.0.1"), False),
         ("RESTARTING", pin_to_labels({"rack": "a"}), False),
         ("RESTARTING", {}, False),
+        ("RESTARTING", pin_to_address("10.0.0.1") | pin_to_labels({"ray.io/node-id": "!id-a"}), True),
+        ("RESTARTING", pin_to_address("10.0.0.1") | pin_to_labels({"ray.io/node-id": "!in(id-a,id-b)"}), True),
+        ("RESTARTING", pin_to_address("10.0.0.1") | pin_to_labels({"ray.io/node-id": "!in(id-b,id-c)"}), False),
         ("ALIVE", pin_to_address("10.0.0.9"), False),
     ],
 )
@@ -207,6 +212,24 @@ class TestPins:
     def test_a_member_stays_on_the_node_that_has_its_directory(self) -> None:
         assert pin_of(TWO, A, RACKS, self.NODES) == pin_to_labels({"rack": "a"})
         assert pin_of(TWO, node("z"), RACKS, (*self.NODES, node("z"))) == pin_to_address(node("z").address)
+
+    def test_of_one_address_only_the_nodes_that_lack_the_directory_are_excluded(self) -> None:
+        same_disk, no_directory, other_directory, silent, later = (node(letter, C.address) for letter in "vwxyz")
+        own = 2, directory_id(2)
+        reports = [
+            report(C, own),
+            report(same_disk, own),
+            replace(report(silent), problem="did not answer", answered=False),
+            report(A),
+            report(no_directory, (1, directory_id(1))),
+            report(other_directory, (2, directory_id(2, 1))),
+        ]
+        assert pin_to_directory(TWO, C, None, reports[:4]) == pin_to_address(C.address)
+        assert pin_to_directory(TWO, C, RACKS, reports) == pin_to_labels({"rack": "c"})
+        pin = pin_to_directory(TWO, C, None, reports)
+        nodes = [*(each.node for each in reports), later]
+        assert [each for each in nodes if takes(each, pin)] == [C, same_disk, silent, later]
+        assert pin_in_words(pin) == "node:10.0.0.3"
 
     def test_labels_that_several_nodes_have_name_none_of_them(self) -> None:
         """Ray would choose, and open an empty directory on the other one."""

@@ -210,6 +210,8 @@ def test_without_a_configuration_the_voters_are_the_members_that_have_actors(ids
     assert lost_voters(state, Answers()) == ([] if dead == 1 else list(ids[:2]))
     survivor: Any = {"node": "head"}
     assert spread_before_the_loss(state, Answers(descriptions={ids[2]: survivor})) == dead + 1
+    survivor = {"node": f"10.0.0.{ids[0]}"}  # a node with a dead node's address is the same machine
+    assert spread_before_the_loss(state, Answers(descriptions={ids[2]: survivor})) == dead
 
 
 def test_recover_after_s_needs_some_seconds() -> None:
