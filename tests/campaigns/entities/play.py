@@ -31,7 +31,7 @@ from tests.support.cluster.three_nodes import NAME, Nodes
 from tests.support.cluster.world import PATIENCE_S, all_running, eventually, kill_process
 
 ADDRESSES: Final = {"a": "127.0.0.2", "b": "127.0.0.3"}
-"""A member is pinned to an address, so nodes with different disks need different addresses."""
+"""Nodes with one address would count as one machine, and Ray could put all members on one disk."""
 HOST_KILLS: Final = "kills of a host"
 LEADER_KILLS: Final = "kills of the leader"
 RESTORED_TIMERS: Final = "timers that waited in the archive"
