@@ -132,12 +132,14 @@ def delete_state(store: Client, key: str, *, unchanged_s: float = 0) -> bool:
     """Does what `delete_durable` describes. `unchanged_s` is for entities: a state that may have had a commit within
     so many seconds is kept, and the result is False."""
     keys, is_unchanged = ActorKeys(checked_key(key)), []
+    is_unused = [version_of(keys.head) == 0, version_of(keys.manifest) == 0]
     if unchanged_s:
         head = store.get_versioned(keys.head, consistency="linearizable")
         # The head has the time in whole seconds, rounded down.
         if head is not None and time.time() < ActorHead.decode(head).committed_s + 1 + unchanged_s:
             return False
-        is_unchanged = [version_of(keys.head) == (0 if head is None else head.version)]
+        # A new copy has a manifest and no head, so its age is unknown.
+        is_unchanged = is_unused if head is None else [version_of(keys.head) == head.version]
     with discovery.connect_again(store, allow_pickle=False) as reader:  # the values' classes need not be here
         # A message that another sender commits after this scan is for the next state, and stays.
         received = {
@@ -152,7 +154,6 @@ def delete_state(store: Client, key: str, *, unchanged_s: float = 0) -> bool:
         else:
             return False
         _log_lost(key, received, removed)
-        is_unused = [version_of(keys.head) == 0, version_of(keys.manifest) == 0]
         own = (name for each in (keys.own_mail, keys.data) for name, _ in reader.scan_iter(each, limit=KEYS_AT_ONCE))
         for step in in_steps((name, MISSING) for name in chain(names, own)):
             if not (removal := store.commit(compare=is_unused, then=step | {keys.guard: MISSING})).held:
