@@ -71,8 +71,5 @@ sessions = kv.entities(Session, "sessions", replace=True)  # deploys this file's
 serve.run(Chat.bind(store, sessions))
 print("serving; stored sessions:", len(sessions.ids()))  # one page: at most 1,000
 while True:  # deletes old sessions
-    last = None
-    while page := sessions.ids(start_after=last):
-        for last in page:
-            sessions.delete(last, unchanged_s=EXPIRE_S)
+    sessions.prune(unchanged_s=EXPIRE_S)
     time.sleep(EXPIRE_S / 10)

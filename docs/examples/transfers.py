@@ -19,7 +19,6 @@ class Account:
     def __init__(self, name):
         self.balance = 1000
         self.outcomes = kv.Table()  # by the transfer's id
-        self.open = 0  # credits sent minus credits received
 
     def transfer(self, transfer_id, receiver, amount):
         if transfer_id in self.outcomes:
@@ -29,16 +28,14 @@ class Account:
             return "refused"
         self.outcomes[transfer_id] = "made"
         self.balance -= amount
-        self.open += 1
         kv.send(kv.entities(Account, "accounts")[receiver].credit, amount)  # in the same commit
         return "made"
 
     def credit(self, amount):
         self.balance += amount
-        self.open -= 1
 
     def read(self):
-        return {"balance": self.balance, "open": self.open}
+        return self.balance
 
 
 def orders():
@@ -61,13 +58,8 @@ for transfer_id, sender, receiver, amount in orders():
     if len(outcomes) % 10 == 0:
         print(outcomes.count("made"), "made,", outcomes.count("skipped"), "skipped")
 
-while True:  # a credit arrives a moment after its transfer has returned
-    states = ray.get([accounts[name].read.remote() for name in NAMES])
-    if sum(state["open"] for state in states) == 0:
-        break
-    time.sleep(0.1)
-
-balances = [state["balance"] for state in states]
+accounts.wait_until_delivered()  # a credit arrives a moment after its transfer has returned
+balances = ray.get([accounts[name].read.remote() for name in NAMES])
 print("balances", balances, "sum", sum(balances))
 accounts.stop()
 kv.shutdown("bank")

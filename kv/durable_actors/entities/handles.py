@@ -9,11 +9,13 @@ from __future__ import annotations
 import contextlib
 import math
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, TypeVar
 
+from raft_actors.errors import Timeout
 from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, state_prefix
 from raft_actors.kv.durable_actors.entities.in_memory import MemoryRoute
@@ -21,8 +23,9 @@ from raft_actors.kv.durable_actors.entities.ray_route import RayRoute
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.inspection import delete_state
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, mail_prefix
 from raft_actors.kv.durable_actors.mail.addresses import Addressed
+from raft_actors.kv.durable_actors.mail.backlog import wait_until_none_is_due
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.waiting import is_on_event_loop, submit_once
 from raft_actors.kv.errors import InvalidArgument
@@ -71,6 +74,12 @@ def _checked_id(entity_id: str) -> str:
             "UTF-8"
         )
     return entity_id
+
+
+def _checked_age_s(unchanged_s: float) -> float:
+    if type(unchanged_s := plain(unchanged_s)) not in (int, float) or not 0 <= unchanged_s < math.inf:
+        raise InvalidArgument(f"unchanged_s={unchanged_s!r:.80} must be seconds, finite and at least 0")
+    return unchanged_s
 
 
 @dataclass(frozen=True)
@@ -123,7 +132,8 @@ class Entities:
 
         Args:
             entity_id: The entity's id.
-            unchanged_s: Delete the entity only if no call has changed it for this many seconds.
+            unchanged_s: Delete the entity only if no call has changed it for this many seconds. An entity that a copy
+                has created is kept until its first call.
 
         Returns:
             Whether a state was deleted.
@@ -131,10 +141,55 @@ class Entities:
         Raises:
             InvalidArgument: The id is invalid, or `unchanged_s` is not a finite number of at least 0.
         """
-        if type(unchanged_s := plain(unchanged_s)) not in (int, float) or not 0 <= unchanged_s < math.inf:
-            raise InvalidArgument(f"unchanged_s={unchanged_s!r:.80} must be seconds, finite and at least 0")
-        key = state_prefix(self.name) + _checked_id(entity_id)
+        key, unchanged_s = state_prefix(self.name) + _checked_id(entity_id), _checked_age_s(unchanged_s)
         return blocking(lambda: delete_state(self._route.store, key, unchanged_s=unchanged_s))
+
+    def prune(self, *, unchanged_s: float, timeout_s: float | None = None) -> int:
+        """Deletes each entity that no call has changed for `unchanged_s`, as `delete` does, and returns their number.
+
+        The entities are checked one at a time. An entity that changes between its check and its deletion is kept.
+        A timer or a message that waits for an entity does not keep the entity.
+
+        Args:
+            unchanged_s: Seconds of real time, which a test's `kv_clock` does not advance. 0 deletes every entity.
+            timeout_s: Seconds after which no further entity is checked, or None for no limit. A deletion that has
+                begun is completed.
+
+        Raises:
+            InvalidArgument: `unchanged_s` is not a finite number of at least 0.
+            Timeout: Some entities were not checked within `timeout_s`. The deletions so far remain in effect.
+        """
+        unchanged_s, store = _checked_age_s(unchanged_s), self._route.store
+        until_s, count, last = store._calls.until_s(timeout_s), 0, None
+        while page := self.ids(start_after=last):
+            for last in page:
+                if time.monotonic() >= until_s:
+                    raise Timeout(f"prune has timed out after deleting {count} entities: pass a larger timeout_s")
+                count += self.delete(last, unchanged_s=unchanged_s)
+        return count
+
+    def wait_until_delivered(self, *, timeout_s: float | None = 60.0) -> None:
+        """Waits until the due messages of `kv.send` to these entities have been applied, and those that they send here.
+
+        It returns after a moment at which no stored message to this collection was due. It does not wait for a message
+        whose delay is still running, for a message to another collection, or for a call that has yet to commit.
+        Beyond 2,000 stored messages or 8 MiB, it also needs two scans during which no timer is replaced or cancelled.
+
+        Args:
+            timeout_s: Seconds of real time, above 0, or None for no limit.
+
+        Raises:
+            Timeout: No such moment was seen within `timeout_s`, for example because a message's method keeps raising.
+        """
+        store, prefix = self._route.store, mail_prefix(state_prefix(self.name))
+        until_s = store._calls.until_s(timeout_s)
+        if not blocking(lambda: wait_until_none_is_due(store, prefix, until_s)):
+            raise Timeout(
+                f"messages to the entities {self.name!r} may still be due after {timeout_s:g} s, and none is lost: "
+                "check with `raft-kv doctor` that the store and the hosts run and that no message fails, then wait "
+                "again",
+                outcome="not_done",
+            )
 
     def stop(self) -> None:
         """Ends the hosts at once, so that open calls fail. The states and messages wait for the next `kv.entities`."""

@@ -3,6 +3,7 @@
 - addresses.py: what `kv.send` needs to know of an entity's method.
 - schedule.py: the order of deliveries, and the pauses after failures. It has no threads and no clock.
 - dispatcher.py: the threads that watch the stored messages, and start the deliveries.
+- backlog.py: waits until no message is due.
 
 Nothing here decides whether a message takes effect: calls/delivery.py does. See docs/internals/design/entities.md.
 """

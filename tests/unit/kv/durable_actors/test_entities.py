@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import pickle
 import sys
 import threading
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from raft_actors import analysis, kv
+from raft_actors.kv.durable_actors import inspection
 from raft_actors.kv.durable_actors.commit.expiring_calls import RECORD_TTL_S
-from raft_actors.kv.durable_actors.layout import ActorKeys
+from raft_actors.kv.durable_actors.layout import ActorKeys, StoredMessage
+from raft_actors.kv.durable_actors.mail import backlog
 from raft_actors.kv.testing import ManualClock
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.kv.recorded import recording_into
@@ -71,6 +76,16 @@ class Account:
 
     def add_later(self, amount: int) -> None:
         kv.send(self.add, amount, delay_s=600, timer="interest")
+
+    def relay(self, users: list[str]) -> None:
+        if not GATE.is_set():
+            raise ValueError("the gate is closed")
+        self.add()
+        if users:
+            kv.send(kv.entities(type(self), "bank")[users[0]].relay, users[1:])
+
+    def begin_relay(self, users: list[str]) -> None:
+        kv.send(self.relay, users)
 
     def send_to(self, method: str) -> None:
         kv.send(getattr(kv.entities(type(self), "bank")["bob"], method))
@@ -219,6 +234,123 @@ def test_ids_are_listed_by_pages_and_deleted(clock: ManualClock, store: kv.Clien
     clock.advance(600)
     assert bank.ids() == ["a/b", "ü"]
     assert get(bank["a"].add.remote()) == 1
+
+
+def test_prune_deletes_the_old_entities_of_every_page_but_none_that_changes_meanwhile(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    bank, other = kv.entities(Account, "bank"), kv.entities(Account, "bank2")
+    for entity in (*(bank[user] for user in "abcde"), other["x"]):
+        get(entity.add.remote())
+    assert bank.prune(unchanged_s=60) == 0
+    ages_s = iter({"a": 100, "b": 0, "c": 200, "d": 100, "e": 100}.values())
+
+    def time_of_next_check() -> float:
+        if (age_s := next(ages_s)) == 200:
+            get(bank["c"].add.remote())  # after the read of its head
+        return time.time() + age_s
+
+    monkeypatch.setattr(inspection, "time", SimpleNamespace(time=time_of_next_check))
+    monkeypatch.setitem(kv.types.Entities.ids.__kwdefaults__ or {}, "limit", 2)
+    assert bank.prune(unchanged_s=60) == 3
+    assert (bank.ids(), other.ids(), get(bank["c"].read.remote())) == (["b", "c"], ["x"], 2)
+
+
+def test_prune_keeps_a_copy_that_was_never_called(store: kv.Client) -> None:
+    bank = kv.entities(Account, "bank")
+    get(bank["ann"].add.remote())
+    kv.admin.copy_durable(store, ".entities/bank/ann", ".entities/bank/bob")
+    assert (bank.prune(unchanged_s=60), get(bank["bob"].read.remote())) == (0, 1)
+
+
+def test_prune_checks_its_arguments_and_stops_at_its_deadline() -> None:
+    bank = kv.entities(Account, "bank")
+    with pytest.raises(kv.InvalidArgument, match="unchanged_s=-1"):
+        bank.prune(unchanged_s=-1)
+    get(bank["ann"].add.remote())
+    with pytest.raises(kv.Timeout, match="after deleting 0 entities: pass a larger timeout_s"):
+        bank.prune(unchanged_s=0, timeout_s=1e-9)
+    assert bank.prune(unchanged_s=0, timeout_s=LONG_S) == 1
+
+
+@both_kinds
+@pytest.mark.parametrize("page_keys", [1, 2000])
+def test_the_wait_covers_a_chain_of_messages_but_no_later_timer(
+    cls: type, page_keys: int, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backlog, "KEYS_AT_ONCE", page_keys)
+    bank = kv.entities(cls, "bank")
+    GATE.set()
+    for user in "abc":
+        get(bank[user].add_later.remote(100))
+    get(bank["c"].begin_relay.remote(list("bac" * 5)))
+    bank.wait_until_delivered(timeout_s=LONG_S)
+    assert [get(bank[user].read.remote()) for user in "abc"] == [5, 5, 6]
+    bank.stop()
+    clock.advance(600)
+    with pytest.raises(kv.Timeout, match=r"that the store and the hosts run"):
+        bank.wait_until_delivered(timeout_s=0.05)
+    kv.entities(cls, "bank").wait_until_delivered(timeout_s=None)
+    assert [get(bank[user].read.remote()) for user in "abc"] == [105, 105, 106]
+
+
+def test_a_failing_message_times_out_the_wait_of_its_own_collection(clock: ManualClock) -> None:
+    bank = kv.entities(Account, "bank2")
+    get(bank["ann"].begin_relay.remote([]))
+    kv.entities(Account, "bank").wait_until_delivered(timeout_s=LONG_S)
+    began_s = time.monotonic()
+    with pytest.raises(kv.Timeout, match=r"may still be due after 0\.1 s"):
+        bank.wait_until_delivered(timeout_s=0.1)
+    assert 0.1 <= time.monotonic() - began_s < LONG_S
+    GATE.set()
+    clock.advance(1)
+    bank.wait_until_delivered(timeout_s=LONG_S)
+    assert get(bank["ann"].read.remote()) == 1
+
+
+def test_the_wait_outlasts_an_outage_and_needs_no_pause_of_a_few_timers(monkeypatch: pytest.MonkeyPatch) -> None:
+    def scan_after_a_change(*arguments: Any) -> Iterator[Any]:
+        if next(scan_numbers) == 0:
+            raise kv.errors.NoQuorum("no leader")
+        get(bank["ann"].add_later.remote(1))
+        return pages(*arguments)
+
+    bank, pages, scan_numbers = kv.entities(Account, "bank"), backlog._pages, itertools.count()
+    monkeypatch.setattr(backlog, "_pages", scan_after_a_change)
+    bank.wait_until_delivered(timeout_s=LONG_S)
+    assert next(scan_numbers) == 2
+
+
+@pytest.mark.parametrize("second_scan", ["misses it again", "misses it and finds a new timer", "finds it"])
+def test_the_wait_misses_no_chain_that_moves_to_a_page_already_read(
+    second_scan: str, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """There are no hosts. The test moves the chain's one message, which is always due."""
+
+    def key_of(user: str) -> str:
+        return ActorKeys(f".entities/bank/{user}").timer("t")
+
+    def scan_while_the_chain_moves(*arguments: Any) -> Iterator[Any]:
+        is_second = next(scan_numbers) == 1
+        if is_second and second_scan == "finds it":
+            yield from pages(*arguments)
+            return
+        store.commit(then={key_of("a"): kv.MISSING, key_of("z"): due})
+        yield next(scan := pages(*arguments))
+        store.commit(then={key_of("z"): kv.MISSING, key_of("a"): due})
+        if second_scan == "finds it":  # the first scan then sees a version above the message's
+            store.put(key_of("n"), timer)
+        elif is_second and second_scan.endswith("timer"):
+            store.put(key_of("o"), timer)
+        yield from scan
+
+    due, timer = (StoredMessage(due_ms, "add", b"", None).encode() for due_ms in (0, 2**60))
+    store.put_many({key_of("m"): timer, key_of("n"): timer})
+    pages, scan_numbers = backlog._pages, itertools.count()
+    monkeypatch.setattr(backlog, "KEYS_AT_ONCE", 1)
+    monkeypatch.setattr(backlog, "_pages", scan_while_the_chain_moves)
+    with pytest.raises(kv.Timeout):
+        kv.types.Entities("default", "bank").wait_until_delivered(timeout_s=0.2)
 
 
 def test_a_sleeping_entity_keeps_only_its_state(clock: ManualClock, store: kv.Client) -> None:
