@@ -6,10 +6,13 @@ Ray Data or Serve are in tests/integration/libraries/test_programs.py.
 
 from __future__ import annotations
 
+import contextlib
+import os
 import shutil
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
 from raft_actors import kv
@@ -114,6 +117,30 @@ def test_a_program_continues_on_a_new_cluster(
     line, word = skipped_at
     assert number_in(printed[line], word) >= finished
     assert printed[-1] == program.outputs[0][-1]
+
+
+@pytest.mark.slow_cluster
+def test_the_batch_job_continues_after_the_kill_of_a_driver_that_owns_its_cluster(tmp_path: Path) -> None:
+    """As on the page: the next run starts another Ray cluster at once, and finds the store on the same disk."""
+    program = Program("batch_job.py", tmp_path)
+    first, after_kill = program.outputs
+    environment = os.environ | {
+        "RAY_ADDRESS": "local",  # never a cluster that runs on the developer's machine
+        "RAY_DEFAULT_OBJECT_STORE_MAX_MEMORY_BYTES": str(100 * 2**20),
+        "RAFT_ACTORS_HOME": str(tmp_path / "home"),
+    }
+    old_cluster: list[psutil.Process] = []
+    try:
+        with program.killed_afterwards(environment) as driver:
+            assert driver.read(4) == first[:4]
+            old_cluster = psutil.Process(driver.pid).children(recursive=True)
+            assert any(process.name() == "raylet" for process in old_cluster)
+        skipping, *rest = program.run(environment)
+    finally:
+        for process in old_cluster:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
+    assert (skipping, rest) in [(after_kill[0], after_kill[1:]), ("skipping 4 of 6 files", after_kill[2:])]
 
 
 @pytest.mark.slow_cluster

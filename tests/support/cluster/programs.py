@@ -55,6 +55,7 @@ class Driver:
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
+        self.pid = process.pid
 
     def read(self, count: int) -> list[str]:
         """Lets the program print so many lines, and returns them."""
