@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 import pytest
+import ray
 
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.integration.libraries.guests import PROGRAM_S, check_program
@@ -33,8 +34,10 @@ pytestmark = pytest.mark.cluster
         pytest.param("python with_tune.py", ("tune",), id="tune"),
         pytest.param("python with_optuna.py", (), id="optuna under tune"),
         pytest.param("python with_train.py", ("train",), id="train"),
-        pytest.param(
-            "ray job submit --working-dir . -- python submitted.py", ("job-driver", "job-task"), id="submitted job"
+        pytest.param(  # without the address, the job may join another Ray (findings/ray-job-runs-on-the-last-ray.sh)
+            "ray job submit --working-dir . -- env RAY_ADDRESS={address} python submitted.py",
+            ("job-driver", "job-task"),
+            id="submitted job",
         ),
         pytest.param("jupyter execute notebook.ipynb", ("notebook", "notebook-task"), id="notebook"),
     ],
@@ -42,7 +45,7 @@ pytestmark = pytest.mark.cluster
 def test_a_program_can_use_and_start_a_store(
     command: str, starts: tuple[str, ...], whole_ray: None, tmp_path: Path
 ) -> None:
-    check_program(command, starts, tmp_path / "programs")
+    check_program(command.format(address=ray.get_runtime_context().gcs_address), starts, tmp_path / "programs")
 
 
 def test_the_guides_test_on_ray_starts_a_ray_of_its_own(tmp_path: Path) -> None:
