@@ -107,6 +107,7 @@ def _read_source(store: Client, key: str) -> tuple[ActorManifest, Changes, Chang
 
     All are read at one write. Otherwise a timer's effect could be copied with the timer, or neither of the two."""
     keys, attempts_left = ActorKeys(key), ATTEMPTS
+    store.count(keys.mail)  # in an outage this read raises at the client's timeout, and the watch only after a minute
     while True:
         try:
             with store.watch(keys.mail) as watch:

@@ -44,7 +44,14 @@ WITHOUT_TIMEOUT: Final = (
     "kv.read_durable",
     "kv.delete_durable",
     "kv.admin.copy_durable",
+    "kv.entities",
 )
+
+
+@kv.durable(store=NAME)
+class Session:
+    def __init__(self, user: str) -> None:
+        self.user = user
 
 
 def calls_of_a_newcomer(store: kv.Client, backup: str) -> Calls:
@@ -66,6 +73,7 @@ def calls_of_a_newcomer(store: kv.Client, backup: str) -> Calls:
         "kv.read_durable": lambda: kv.read_durable(store, "tracker"),
         "kv.delete_durable": lambda: kv.delete_durable(store, "tracker"),
         "kv.admin.copy_durable": lambda: kv.admin.copy_durable(store, "tracker", "copy"),
+        "kv.entities": lambda: kv.entities(Session, "sessions"),
         "Members.list": lambda: members.list(**within),
         "Members.add": lambda: members.add(node="rack=a", **within),
         "Members.wait_for_all": lambda: members.wait_for_all(**within),
