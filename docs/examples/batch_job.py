@@ -54,6 +54,6 @@ counts = ray.get(progress.read.remote())
 report.write_text(json.dumps(counts, sort_keys=True))
 print(sum(counts.values()), "words")
 
-ray.kill(progress)  # an actor cannot go on without its state
+ray.kill(progress)  # stop the actor before its saved state is deleted
 kv.delete_durable(store, job)  # only after the report is written
 kv.shutdown("batch")  # omit this if other jobs use the store
