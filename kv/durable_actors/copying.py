@@ -46,6 +46,7 @@ from raft_actors.kv.durable_actors.layout import (
 )
 from raft_actors.kv.errors import Conflict, HistoryGone, InvalidArgument, SizeLimitExceeded, StoreFull
 from raft_actors.kv.protocol.conditions import MISSING
+from raft_actors.kv.recipes.watch import PointInTimeRead
 
 ATTEMPTS: Final = 5
 """An actor that is still loading the previous copy can interrupt two attempts."""
@@ -107,12 +108,11 @@ def _read_source(store: Client, key: str) -> tuple[ActorManifest, Changes, Chang
 
     All are read at one write. Otherwise a timer's effect could be copied with the timer, or neither of the two."""
     keys, attempts_left = ActorKeys(key), ATTEMPTS
-    store.count(keys.mail)  # in an outage this read raises at the client's timeout, and the watch only after a minute
     while True:
         try:
-            with store.watch(keys.mail) as watch:
+            with PointInTimeRead(store._waiter, keys.mail) as mail_read:
                 manifest, stored, write_number = read_state(store, key, with_records=True)
-                mail = watch._state_at(write_number)
+                mail = mail_read.encoded_after(write_number)
         except HistoryGone:
             if not (attempts_left := attempts_left - 1):
                 raise

@@ -37,6 +37,7 @@ from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
 from raft_actors.kv.durable_actors.state.unpickling import readable_attributes
 from raft_actors.kv.errors import Conflict, InvalidArgument
 from raft_actors.kv.protocol.conditions import MISSING, version_of
+from raft_actors.kv.recipes.watch import PointInTimeRead
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
@@ -98,12 +99,9 @@ def read_generation(
 ) -> StateAtWrite | None:
     """Returns the attributes' generation by path, all from one moment, even while an instance writes. Returns None if
     the manifest has changed meanwhile. `with_records`: returns all generations, by "generation/path"."""
-    prefix, stored = keys.data if with_records else keys.prefix(manifest.fields_generation), {}
-    with store.watch(prefix) as watch:  # a watch reads all keys at one moment, which a scan does not
-        while not watch.synced:
-            change = next(watch)
-            stored[change.key] = change.value
-        write_number = watch._tracker.until
+    prefix = keys.data if with_records else keys.prefix(manifest.fields_generation)
+    with PointInTimeRead(store._waiter, prefix) as read:
+        stored, write_number = read.values(), read.write_number
     if read_manifest(store, keys) != manifest:
         return None
     for step in StagingArea(keys, manifest.fields_generation).remaining_steps(stored):

@@ -124,6 +124,12 @@ class Subscription:
         timeout_s = max(0.001, min(self._calls.timeout_s, self._until_s - time.monotonic()))
         return await self._waiter.call(request, timeout_s)
 
+    async def try_call(self, request: Request[T]) -> T | None:
+        """Like `call`, but returns None in an outage: the next wait for news raises if the outage lasts too long."""
+        with contextlib.suppress(ServiceUnavailable):
+            return await self.call(request)
+        return None
+
     async def receive(self) -> Delivery | None:
         """Returns the next news; None: there is a gap. Raises `Timeout`, `NoQuorum`, `Superseded`, `ClientClosed`."""
         while True:
@@ -207,6 +213,27 @@ class Subscription:
         if self._finalizer.alive:  # a watch that its user has closed stays stopped, and raises no error
             self._has_lost_client = True
             self.close()
+
+
+class ReadSubscription(Subscription):
+    """The subscription of a read, which never waits for a change. A healthy store answers each of its steps at once,
+    so each step raises at the client's timeout, as any other request does."""
+
+    async def try_call(self, request: Request[T]) -> T:
+        return await self.call(request)
+
+    async def until_fresh(self) -> list[News] | None:
+        self._until_s = time.monotonic() + self._calls.timeout_s
+        try:
+            return await super().until_fresh()
+        except Timeout:
+            raise Timeout(
+                f"the store did not answer a read within {self._calls.timeout_s:g} s: check the store with `raft-kv "
+                "status`, and try again",
+                outcome="not_done",
+            ) from None
+        finally:
+            self._until_s = math.inf
 
 
 class Notifications(Subscription):

@@ -11,9 +11,10 @@ the differences, including deleted keys, as ordinary changes. So a loop that ign
 resumes with `since` does not know which keys its reader has, and cannot compute those differences, so for such a watch
 a gap raises `HistoryGone`.
 
-`Watch` and `AsyncWatch` hand out the changes that `_ChangeTracker`, at the end of the file, works out. `wait_for_value`
-is separate, and follows one key with `_ValueWait`: read the key, subscribe, read again so that no change falls between
-the two, receive changes, and read a last time at the deadline.
+`Watch` and `AsyncWatch` hand out the changes that `_ChangeTracker`, at the end of the file, works out, and
+`PointInTimeRead` uses only its first state. `wait_for_value` is separate, and follows one key with `_ValueWait`: read
+the key, subscribe, read again so that no change falls between the two, receive changes, and read a last time at the
+deadline.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from raft_actors.kv.protocol.encoded import Encoded, Versioned
 from raft_actors.kv.protocol.requests import Requests
 from raft_actors.kv.protocol.values import opened, plain
 from raft_actors.kv.protocol.watch import Kind
-from raft_actors.kv.recipes.subscription import Subscription
+from raft_actors.kv.recipes.subscription import ReadSubscription, Subscription
 
 PAUSE_S: Final = 0.05
 """Seconds before `wait_for` repeats a read that has failed."""
@@ -163,17 +164,6 @@ class Watch(_Watch):
             raise StopIteration
         return self._take()
 
-    def _state_at(self, write_number: int) -> dict[str, Any]:
-        """Returns the keys and encoded values as they were after a write, in version order. The watch must have begun
-        before that write, must not have been read, and is used up. Raises `HistoryGone` after a gap."""
-        state: dict[str, Any] = {}
-        for change in (*self._ready, *self._calls.run(self._tracker.until_now())):
-            if change.version <= write_number:
-                state.pop(change.key, None)
-                if change.kind == "put":
-                    state[change.key] = change.value
-        return state
-
     def __enter__(self) -> Self:
         return self
 
@@ -203,6 +193,42 @@ class AsyncWatch(_Watch):
 
     async def __aexit__(self, *_: object) -> None:
         self.close()
+
+
+class PointInTimeRead:
+    """Reads all keys under a prefix as they were after one write, which a scan does not. For use in a `with` block."""
+
+    def __init__(self, waiter: Waiter, prefix: str) -> None:
+        self._calls = waiter.calls
+        self._subscription = ReadSubscription(waiter, _encode_prefix(self._calls.requests, prefix), math.inf)
+        self._tracker = _ChangeTracker(self._calls.requests, self._subscription)
+        try:
+            self._first_state = self._calls.run(self._tracker.begin())
+        except BaseException:
+            self._subscription.close()
+            raise
+        self.write_number: Final = self._tracker.until
+
+    def values(self) -> dict[str, Any]:
+        """Returns the keys and decoded values as they were after the write `write_number`."""
+        return {change.key: self._tracker.decoded(change).value for change in self._first_state}
+
+    def encoded_after(self, write_number: int) -> dict[str, Any]:
+        """Returns the keys and encoded values as they were after a later write, in version order. Call it only once.
+        Raises `HistoryGone` after a gap."""
+        state: dict[str, Any] = {}
+        for change in (*self._first_state, *self._calls.run(self._tracker.until_now())):
+            if change.version <= write_number:
+                state.pop(change.key, None)
+                if change.kind == "put":
+                    state[change.key] = change.value
+        return state
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._subscription.close()
 
 
 async def wait_for_value(waiter: Waiter, key: str, predicate: Callable[[Any], bool], until_s: float) -> Any:
@@ -388,9 +414,8 @@ class _ChangeTracker:
         last_changes: dict[str, tuple[int, bytes | None]] = {}
         start_after, more, until = None, True, 0
         while more:
-            try:
-                page = await self._subscription.call(self._requests.page(prefix, start_after, SCAN_LIMIT_DEFAULT))
-            except ServiceUnavailable:
+            page = await self._subscription.try_call(self._requests.page(prefix, start_after, SCAN_LIMIT_DEFAULT))
+            if page is None:
                 return None
             state.update(page.items)
             start_after, more = next(reversed(state), None), page.more

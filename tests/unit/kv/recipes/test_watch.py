@@ -18,12 +18,14 @@ from contextlib import ExitStack, closing
 from itertools import islice
 from types import FrameType
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv.config import Limits
+from raft_actors.kv.durable_actors import inspection
 from raft_actors.kv.protocol import watch as watch_messages
 from raft_actors.kv.protocol.commands import encode_append, encode_get, encode_put, encode_skip
 from raft_actors.kv.protocol.requests import Requests
@@ -581,6 +583,42 @@ class TestBeginning:
             values.append(api.next(changes).value)
         assert values == list(range(count))
         assert (api.next(changes).key, changes.synced) == ("job/later", True)
+
+
+class TestPointInTimeRead:
+    """A watch would wait for a minute in these outages, which is longer than a test may take."""
+
+    @pytest.fixture
+    def store(self, servers: WatchedServers) -> Iterator[kv.Client]:
+        with kv.Client("test", timeout_s=0.5, make_client=lambda: GroupClient("test", servers)) as given:
+            yield given
+
+    @pytest.mark.parametrize("read", [kv.read_durable, lambda store, key: kv.admin.copy_durable(store, key, "copy")])
+    def test_a_read_of_a_durable_actor_raises_at_the_clients_timeout(
+        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch, read: Any
+    ) -> None:
+        monkeypatch.setattr(inspection, "read_manifest", lambda *_: Mock(fields_generation="0" * 12))
+        servers.silence(0, 1, 2)
+        with pytest.raises(kv.Timeout, match=r"did not answer a read within 0\.5 s"):
+            read(store, "actor")
+
+    def test_a_failed_page_is_not_retried(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(subscription.Subscription, "call", Mock(side_effect=kv.NoQuorum("no leader")))
+        with pytest.raises(kv.NoQuorum, match="no leader"):
+            watch.PointInTimeRead(store._waiter, "")
+
+    def test_the_timeout_applies_to_each_step_and_not_to_the_time_between(
+        self, store: kv.Client, servers: WatchedServers
+    ) -> None:
+        store.put("a", 1)
+        with watch.PointInTimeRead(store._waiter, "") as early, watch.PointInTimeRead(store._waiter, "") as late:
+            version = store.put("b", 2)
+            store.delete("a")
+            time.sleep(0.6)
+            assert (early.values(), list(early.encoded_after(version))) == ({"a": 1}, ["a", "b"])
+            servers.silence(0, 1, 2)
+            with pytest.raises(kv.Timeout):
+                late.encoded_after(version)
 
 
 class TestManyWatchers:
