@@ -85,7 +85,7 @@ def start_and_write(
     given = {option: public[option] for option, value in passed.items() if value is not None}
     how: Began = "running"
     index = None
-    with progress_of_start(options.group, on_progress) as report, _naming_overload():
+    with progress_of_start(options.group, on_progress, lambda: rebuilt_as or how) as report, _naming_overload():
         phases = PhaseReporter(report)
         while index is None:  # repeats if the group loses its majority before the write commits
             began = start_group(options, given, deadline, phases)

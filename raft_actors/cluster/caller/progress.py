@@ -5,7 +5,7 @@ A start without an `on_progress` is silent for `QUIET_S`, and then prints whole 
 a notebook alike:
 
     store 'jobs' after 3 s: starting members: 2 of 3 ready
-    store 'jobs' after 5 s: ready
+    store 'jobs' after 5 s: ready (resumed)
 """
 
 from __future__ import annotations
@@ -74,10 +74,13 @@ def refreshing(show: Callable[[str, float], None]) -> Iterator[Callable[[str], N
 
 
 @contextmanager
-def progress_of_start(group: str, on_progress: Callable[[str], None] | None) -> Iterator[Callable[[str], None]]:
+def progress_of_start(
+    group: str, on_progress: Callable[[str], None] | None, began: Callable[[], str]
+) -> Iterator[Callable[[str], None]]:
     """Yields the caller's `on_progress`, or else a callback that prints a slow start's progress to stderr.
 
     The lines bypass `logging`, which by default shows only warnings, and a slow start is no reason for an alert.
+    `began` is called after the block, so that the last line tells a new store from one that has its data again.
     """
     if on_progress is not None:
         yield on_progress
@@ -97,4 +100,4 @@ def progress_of_start(group: str, on_progress: Callable[[str], None] | None) -> 
         report(STARTING_KEEPER)
         yield report
     if log.phase:
-        write("ready", time.monotonic() - began_s)
+        write(f"ready ({began()})", time.monotonic() - began_s)

@@ -61,7 +61,7 @@ def start_as_task(start: Callable[..., T], *code: object, name: str, on_progress
 
     paths = given["storage_path"], to_options(restore=given["restore"])["restore_from"]
     packages = packages_of(*code, for_buckets=any(is_uri(str(each)) for each in paths))
-    with progress_of_start(name, on_progress) as report:
+    with progress_of_start(name, on_progress, lambda: began) as report:
         handle, began = run_as_task(call, timeout_s, on_progress=report, packages=packages, timed_out=StartTimeout)
     handle.began = began
     return handle  # type: ignore[no-any-return]

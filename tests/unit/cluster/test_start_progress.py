@@ -28,7 +28,7 @@ def start(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Ca
     monkeypatch.setattr(group, "connect", Mock())
 
     def started(wait: Callable[..., object], **options: Any) -> object:
-        monkeypatch.setattr(first_write, "start_group", wait)
+        monkeypatch.setattr(first_write, "start_group", lambda *args: (wait(*args), "created")[1])
         machine: Any = object
         return kv.start("s", **options) if request.param == "store" else raft_actors.start("s", machine, **options)
 
@@ -71,7 +71,7 @@ def test_a_start_prints_its_progress_only_once_it_is_slow(
     assert stderr.getvalue().splitlines() == [
         *(f"store 's' after {now_s} s: starting the keeper" for now_s in (3, 8, 23)),
         "store 's' after 23 s: waiting for a leader",
-        "store 's' after 23 s: ready",
+        "store 's' after 23 s: ready (created)",
     ]
 
 
