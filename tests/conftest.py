@@ -6,6 +6,7 @@ import functools
 import gc
 import os
 import secrets
+import signal
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,6 +22,11 @@ from tests.support.s3 import CREDENTIALS, S3, options_for, s3_server
 for variable in [name for name in os.environ if name.startswith(("AWS_", "AZURE_", "GOOGLE_"))]:
     del os.environ[variable]
 os.environ.update(azurite.CREDENTIALS if SERVER == "azurite" else CREDENTIALS)
+
+# A shell script's background job ignores SIGINT. So would Ray's workers, and `ray.cancel` would then do nothing
+# (findings/ray-cancel-does-nothing-in-a-background-job.sh).
+if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 if as_macos.VARIABLE in os.environ:
     as_macos.imitate()
