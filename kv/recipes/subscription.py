@@ -32,7 +32,7 @@ from raft_actors.errors import (
     Superseded,
     Timeout,
 )
-from raft_actors.kv.calls import POLL_S, Late, Mailbox, Waiter
+from raft_actors.kv.calls import POLL_S, Late, Mailbox, Waiter, left_s
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.protocol.watch import WAIT_QUEUE, News
 from raft_actors.kv.recipes.lease import HeldLease
@@ -223,17 +223,19 @@ class ReadSubscription(Subscription):
         return await self.call(request)
 
     async def until_fresh(self) -> list[News] | None:
-        self._until_s = time.monotonic() + self._calls.timeout_s
+        until_s, timeout_s = self._until_s, min(self._calls.timeout_s, left_s(self._until_s))
+        self._until_s = time.monotonic() + timeout_s
+        self.inbox.call_timeout_s = timeout_s / 2  # leaves time to ask another member if one is frozen
         try:
             return await super().until_fresh()
         except Timeout:
             raise Timeout(
-                f"the store did not answer a read within {self._calls.timeout_s:g} s: check the store with `raft-kv "
+                f"the store did not answer a read within {timeout_s:g} s: check the store with `raft-kv "
                 "status`, and try again",
                 outcome="not_done",
             ) from None
         finally:
-            self._until_s = math.inf
+            self._until_s = until_s
 
 
 class Notifications(Subscription):

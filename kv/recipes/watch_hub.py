@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import queue
 import threading
@@ -89,6 +90,8 @@ class WatchInbox:
     """Every change up to this number has been delivered; None: the starting number is not known yet. Not updated while
     the inbox shares the hub's position."""
     is_one_key: bool = False
+    call_timeout_s: float = math.inf
+    """Seconds after which the hub asks another member for this reader's fresh news, if sooner than by default."""
     is_awaited: bool = False
     """Whether the reader is waiting for an item, so that `leave` must wake it."""
     refreshes_asked: int = 0
@@ -364,9 +367,8 @@ class Hub:
             self._not_before_s = now_s + (PAUSE_S[0] if readers.by_topic else POLL_S)
             return
         member = MemberId(members[self._member_position % len(members)])
-        is_fresh = self._abandoned_count > 1 or any(
-            asked > inbox.refreshes_served for inbox, asked in readers.catching_up.items()
-        )
+        refreshing = [inbox for inbox, asked in readers.catching_up.items() if asked > inbox.refreshes_served]
+        is_fresh = self._abandoned_count > 1 or bool(refreshing)
         # A member that has the topics of the last call gets only the edits, and that call's number as `base`. Any other
         # member gets all topics, and a `base` of 0.
         base = self._call_number if member == self._member_with_topics else 0
@@ -375,7 +377,8 @@ class Hub:
         removed = tuple(topic for topic, is_added in edits.items() if not is_added)
         readers.edits, self._member_with_topics = {}, member
         number = self._call_number = self._call_number + 1
-        self._call = _Call(number, now_s + HOLD_MS / 1000 + LATE_S, is_fresh, len(members))
+        timeout_s = min([HOLD_MS / 1000 + LATE_S, *(inbox.call_timeout_s for inbox in refreshing)])
+        self._call = _Call(number, now_s + timeout_s, is_fresh, len(members))
         data = encode_call(WatchCall(self._process, number, base, is_fresh, readers.positions(), added, removed))
         client.call(member, "watch", data, lambda answer: self._messages.put(partial(self._answered, number, answer)))
 

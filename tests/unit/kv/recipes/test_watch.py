@@ -602,6 +602,15 @@ class TestPointInTimeRead:
         with pytest.raises(kv.Timeout, match=r"did not answer a read within 0\.5 s"):
             read(store, "actor")
 
+    @pytest.mark.long
+    def test_a_read_leaves_a_silent_server_within_its_timeout(self, servers: WatchedServers) -> None:
+        with kv.Client("test", timeout_s=3, make_client=lambda: GroupClient("test", servers)) as store:
+            store.put("a", 1)
+            with watch.PointInTimeRead(store._waiter, ""):
+                servers.silence(servers.asked[-1])
+            with watch.PointInTimeRead(store._waiter, "") as read:
+                assert read.values() == {"a": 1}
+
     def test_a_failed_page_is_not_retried(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(subscription.Subscription, "call", Mock(side_effect=kv.NoQuorum("no leader")))
         with pytest.raises(kv.NoQuorum, match="no leader"):
