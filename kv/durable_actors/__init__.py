@@ -12,7 +12,7 @@ The files at the top are what users or stored data depend on:
 - copying.py: copying a state.
 - layout.py: an actor's keys in the store. stored_names.py: the functions that stored pickles call.
 - probing.py: the hook of `kv.testing.assert_survives_crashes`.
-- advice.py: the warnings about a class, each logged once.
+- advice.py: the warnings about a class, each logged once. time_of_day.py: the clock of timers and ages.
 
 Each folder imports only from the folders below it in this list:
 

@@ -44,6 +44,7 @@ from raft_actors.kv.durable_actors.layout import (
     is_marked,
     new_generation,
 )
+from raft_actors.kv.durable_actors.time_of_day import time_of_day_s
 from raft_actors.kv.errors import Conflict, HistoryGone, InvalidArgument, SizeLimitExceeded, StoreFull
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.recipes.watch import PointInTimeRead
@@ -239,7 +240,9 @@ class _Copy(OutsideWriter):
     def _released_head(self) -> Changes:
         """The head still names the actor's instance, which has not lost. But the value is one that no instance writes,
         so an instance that looks for the outcome of its own commit cannot take this write for that commit."""
-        return {} if self.head is None else {self.keys.head: head_from_outside(self.head, RELEASED)}
+        if self.head is None:
+            return {}
+        return {self.keys.head: head_from_outside(self.head, RELEASED, time_of_day_s(self._store))}
 
     def _remove_unused(self) -> None:
         """Removes the generations that the manifest does not name."""

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import time
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Any, Final, NamedTuple
@@ -35,6 +34,7 @@ from raft_actors.kv.durable_actors.lists import inner_table
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
 from raft_actors.kv.durable_actors.state.unpickling import readable_attributes
+from raft_actors.kv.durable_actors.time_of_day import time_of_day_ms
 from raft_actors.kv.errors import Conflict, InvalidArgument
 from raft_actors.kv.protocol.conditions import MISSING, version_of
 from raft_actors.kv.recipes.watch import PointInTimeRead
@@ -143,7 +143,7 @@ def delete_state(store: Client, key: str, *, unchanged_s: float = 0) -> bool:
     if unchanged_s:
         head = store.get_versioned(keys.head, consistency="linearizable")
         # The head has the time in whole seconds, rounded down.
-        if head is not None and time.time() < ActorHead.decode(head).committed_s + 1 + unchanged_s:
+        if head is not None and time_of_day_ms(store) / 1000 < ActorHead.decode(head).committed_s + 1 + unchanged_s:
             return False
         # A new copy has a manifest and no head, so its age is unknown.
         is_unchanged = is_unused if head is None else [version_of(keys.head) == head.version]

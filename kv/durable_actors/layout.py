@@ -194,7 +194,7 @@ class ActorHead(NamedTuple):
             raise damaged("head") from None
 
 
-def head_from_outside(found: Versioned[Any], ending: str) -> str:
+def head_from_outside(found: Versioned[Any], ending: str, now_s: int) -> str:
     """Returns a value for the head that names the same instance as `found`, and that no instance writes.
 
     `ending` is `MARKED` or `RELEASED`. `began` loses its leading zeros, so that even a full store accepts the value. A
@@ -203,7 +203,7 @@ def head_from_outside(found: Versioned[Any], ending: str) -> str:
         instance, actor, began, serial, _ = ActorHead.decode(found)
     except ValueUnreadable:
         instance, actor, began, serial = "-", _NO_ACTOR, 1, 0
-    return f"{instance} {actor} {began:x} {int(time.time()) % SERIALS:08x}{serial:08x}{ending}"
+    return f"{instance} {actor} {began:x} {now_s % SERIALS:08x}{serial:08x}{ending}"
 
 
 def is_marked(head: Versioned[Any] | None) -> bool:

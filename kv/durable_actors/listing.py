@@ -39,9 +39,9 @@ from raft_actors.kv.durable_actors.layout import (
     mail_prefix,
     target_of_message,
 )
-from raft_actors.kv.durable_actors.mail.dispatcher import time_of_day_ms
 from raft_actors.kv.durable_actors.mail.schedule import OVERDUE_MS
 from raft_actors.kv.durable_actors.state.snapshots import read_index
+from raft_actors.kv.durable_actors.time_of_day import time_of_day_ms
 from raft_actors.kv.protocol.encoded import Versioned
 from raft_actors.network.actors import connection, head_timeout
 from raft_actors.network.ray_internals import ActorTableRow, actor_rows

@@ -16,9 +16,9 @@ from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import MailChange
 from raft_actors.kv.durable_actors.layout import ActorKeys, StoredMessage
 from raft_actors.kv.durable_actors.mail.addresses import Addressed
-from raft_actors.kv.durable_actors.mail.dispatcher import time_of_day_ms
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.state.unsaveable import Unsaveable
+from raft_actors.kv.durable_actors.time_of_day import time_of_day_ms
 from raft_actors.kv.errors import InvalidArgument, TypeMismatch
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.values import plain

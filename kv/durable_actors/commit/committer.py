@@ -39,6 +39,7 @@ from raft_actors.kv.durable_actors.monitoring.measuring import CommitMeasurement
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.sharing import SharedSnapshot
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, open_all
+from raft_actors.kv.durable_actors.time_of_day import time_of_day_s
 from raft_actors.kv.errors import StoreFull
 
 CALLS_AT_ONCE: Final = 1000
@@ -375,7 +376,7 @@ class Committer:
         def write_with(update: RecordsUpdate, *, may_overdraw: bool = False) -> RecordsUpdate:
             records = {self._records_prefix + path: value for path, value in update.changes.items()}
             began_s = time.monotonic()
-            self.current.committed_s = int(time.time())
+            self.current.committed_s = time_of_day_s(self.current.store)
             write_atomically(self.current, self._area, changes | records, items, may_overdraw=may_overdraw)
             if self.current.meter.observers:
                 self.current.meter.committed(

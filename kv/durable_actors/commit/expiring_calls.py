@@ -38,9 +38,10 @@ class ExpiringCalls(RememberedCalls):
     """The endings of an entity's committed calls, by id. Not thread-safe."""
 
     def __init__(
-        self, settings: DurableSettings, stored: Mapping[str, Any], now_s: float, committed_s: int | None
+        self, settings: DurableSettings, stored: Mapping[str, Any], now_s: float, committed_s: int | None, woke_s: int
     ) -> None:
-        """Create it after `stored` was read. `committed_s`: the head's time of the last commit; None: a new state."""
+        """Create it after `stored` was read. `committed_s`: the head's time of the last commit; None: a new state.
+        `woke_s`: the present time, by the clock of `committed_s`."""
         self._horizon_s = 0.0 if committed_s is None else min(time.time() - RECORD_TTL_S, committed_s)
         self._committed_s: float = committed_s or 0
         """No record in memory was committed after this time of day."""
@@ -48,7 +49,7 @@ class ExpiringCalls(RememberedCalls):
         """The value of `_committed_s` for each record of task ids, by the record's number."""
         self._partial_records: dict[str, CallsRecord] = {}
         """The records that hold only a partial ending, by its task id."""
-        slept_s = 0.0 if committed_s is None else max(0.0, time.time() - committed_s)
+        slept_s = 0.0 if committed_s is None else max(0, woke_s - committed_s)
         super().__init__(settings, stored, now_s, slept_s=slept_s)
 
     def may_have_forgotten(self, sent_s: float) -> bool:

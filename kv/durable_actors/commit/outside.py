@@ -23,6 +23,7 @@ from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.commit.lease import timing_of
 from raft_actors.kv.durable_actors.commit.rounds import add_changes
 from raft_actors.kv.durable_actors.layout import MARKED, ActorKeys, head_from_outside, is_marked
+from raft_actors.kv.durable_actors.time_of_day import time_of_day_s
 from raft_actors.kv.errors import Conflict, VersionMismatch
 from raft_actors.kv.protocol.encoded import Versioned
 from raft_actors.kv.protocol.values import decode_listed
@@ -105,7 +106,7 @@ class OutsideWriter:
         """Step 1. A missing head needs no mark, because its remover has waited for the last lease."""
         if self.head is None:
             return
-        mark = {self.keys.head: head_from_outside(self.head, MARKED)}
+        mark = {self.keys.head: head_from_outside(self.head, MARKED, time_of_day_s(self._store))}
         with self.transaction() as transaction:
             transaction._may_overdraw = True  # a head of release 1.0.0, or a damaged one, is shorter than its mark
             add_changes(

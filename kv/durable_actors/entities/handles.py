@@ -151,7 +151,7 @@ class Entities:
         A timer or a message that waits for an entity does not keep the entity.
 
         Args:
-            unchanged_s: Seconds of real time, which a test's `kv_clock` does not advance. 0 deletes every entity.
+            unchanged_s: Seconds. An entity may be kept for one second longer, except that 0 deletes every entity.
             timeout_s: Seconds after which no further entity is checked, or None for no limit. A deletion that has
                 begun is completed.
 
@@ -173,7 +173,6 @@ class Entities:
 
         It returns after a moment at which no stored message to this collection was due. It does not wait for a message
         whose delay is still running, for a message to another collection, or for a call that has yet to commit.
-        Beyond 2,000 stored messages or 8 MiB, it also needs two scans during which no timer is replaced or cancelled.
 
         Args:
             timeout_s: Seconds of real time, above 0, or None for no limit.

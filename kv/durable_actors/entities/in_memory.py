@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import queue
 import threading
-import time
 import uuid
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator
 from concurrent.futures import Future, wait
@@ -132,7 +131,8 @@ class MemoryRoute(CollectionRoute):
     def submit(self, plan: CollectionPlan, entity_id: str, method: str, arguments: Arguments) -> Any:
         if (host := self._hosts.get(plan.generation)) is None:
             raise self.no_hosts()
-        call = entity_id, method, pickled_copy(arguments), CallIdentity(uuid.uuid4().hex, time.time())
+        # Nothing retries a call in memory, so the call needs no time by which to judge a retry.
+        call = entity_id, method, pickled_copy(arguments), CallIdentity(uuid.uuid4().hex, sent_s=None)
         if plan.methods[method] != "stream":
             return LocalAnswer(host.begin(host.residents.call(*call)))
 

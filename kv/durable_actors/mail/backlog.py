@@ -1,13 +1,15 @@
-"""Waits for a moment at which no stored message under a prefix is due. It only reads, and holds one page at a time.
+"""Waits for a moment at which no stored message under a prefix is due. It only reads.
 
 The commit that applies a message also stores the messages that its method has sent. So a chain of messages has a stored
 key at every moment until its end. But a scan reads each page at another moment, and misses a chain that moves from a
-later page to an earlier one. docs/internals/design/entities.md has the safety argument.
+later page to an earlier one. So the wait also follows the writes during its scan, which the store reports as *news*.
+docs/internals/design/entities.md has the safety argument.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Iterator
 from typing import Final
@@ -16,7 +18,9 @@ from raft_actors.errors import ServiceUnavailable, Timeout
 from raft_actors.kv.calls import left_s
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, StoredMessage
-from raft_actors.kv.durable_actors.mail.dispatcher import time_of_day_ms
+from raft_actors.kv.durable_actors.time_of_day import time_of_day_ms
+from raft_actors.kv.protocol.encoded import Encoded
+from raft_actors.kv.recipes.subscription import ReadSubscription
 
 FIRST_PAUSE_S: Final = 0.01
 PAUSE_S_MAX: Final = 0.5
@@ -35,26 +39,32 @@ def wait_until_none_is_due(store: Client, prefix: str, until_s: float) -> bool:
 
 
 def _proves_none_due(store: Client, prefix: str, until_s: float) -> bool:
-    newest = page_count = 0
-    for page in _pages(store, prefix, until_s):
-        if any(is_due for _, is_due in page):
+    """Each message that is stored at the end of the second news was in a page, or was written in that news."""
+    with ReadSubscription(store._waiter, prefix.encode(), until_s) as subscription:
+        subscription.begin()
+        if store._calls.run(subscription.until_fresh()) is None:
             return False
-        newest, page_count = max([newest, *(version for version, _ in page)]), page_count + 1
-    if page_count == 1:
-        return True
-    # A key that is read after the count, with a version from before the count, was among the counted keys.
-    stored_count = store.count(prefix, timeout_s=left_s(until_s))
-    messages = (message for page in _pages(store, prefix, until_s) for message in page)
-    return stored_count == sum(version <= newest and not is_due for version, is_due in messages)
+        first_due_ms = math.inf
+        for page in _pages(store, prefix, until_s):
+            first_due_ms = min([first_due_ms, *(_due_ms(store, message) for message in page)])
+            if first_due_ms <= time_of_day_ms(store):
+                return False
+        if (news := store._calls.run(subscription.until_fresh())) is None:
+            return False
+    written = (Encoded(value) for each in news for *_, value in each.changes if value is not None)
+    return min([first_due_ms, *(_due_ms(store, message) for message in written)]) > time_of_day_ms(store)
 
 
-def _pages(store: Client, prefix: str, until_s: float) -> Iterator[list[tuple[int, bool]]]:
-    """Yields each message's version, and whether the message is due. Raises `ServiceUnavailable` at the deadline."""
+def _due_ms(store: Client, message: Encoded) -> int:
+    return StoredMessage.summary_of(store._requests.decode_one_of(message)).due_ms
+
+
+def _pages(store: Client, prefix: str, until_s: float) -> Iterator[list[Encoded]]:
+    """Yields the stored messages. Raises `ServiceUnavailable` at the deadline."""
     start_after = None
     while time.monotonic() < until_s:
         page = store._calls.wait(store._requests.page(prefix, start_after, KEYS_AT_ONCE), left_s(until_s))
-        now_ms, decode = time_of_day_ms(store), store._requests.decode_one_of
-        yield [(x.version, StoredMessage.summary_of(decode(x.value)).due_ms <= now_ms) for x in page.items.values()]
+        yield [found.value for found in page.items.values()]
         if not page.more:
             return
         start_after = next(reversed(page.items))

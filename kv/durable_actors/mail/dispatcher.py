@@ -26,9 +26,9 @@ from raft_actors.kv.durable_actors.errors import MessageFailed
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, StoredMessage, target_of_message
 from raft_actors.kv.durable_actors.mail.schedule import DueMessage, Schedule
 from raft_actors.kv.durable_actors.scheduling.waiting import submit_once
+from raft_actors.kv.durable_actors.time_of_day import stand_in_of, time_of_day_ms
 from raft_actors.kv.protocol.conditions import MISSING, version_of
 from raft_actors.kv.recipes.watch import Change, Watch
-from raft_actors.kv.stand_ins import StandIn
 from raft_actors.network.actors import connection
 from raft_actors.network.disconnecting import IN_USE, before_disconnect
 
@@ -41,15 +41,6 @@ SLEEP_S_MAX: Final = 1.0
 SETTLE_POLL_S: Final = 0.01
 
 _RUNNING: Final[set[Dispatcher]] = set()
-
-
-def time_of_day_ms(store: Client) -> int:
-    """Returns the milliseconds since 1970, by the test's clock if the store is in memory."""
-    return time.time_ns() // 1_000_000 if (stand_in := _stand_in(store)) is None else stand_in.time_of_day_ms()
-
-
-def _stand_in(store: Client) -> StandIn | None:
-    return None if store._scope is None else store._scope.stand_in
 
 
 def is_waiting(store: Client, message: DueMessage) -> bool:
@@ -94,7 +85,7 @@ class Dispatcher:
         self._is_closed = False
         self._ended_count = 0
         """How many deliveries have ended."""
-        self._needs_ray = (stand_in := _stand_in(store)) is None
+        self._needs_ray = (stand_in := stand_in_of(store)) is None
         self._ended_connection: str | None = None
         """The connection to Ray whose end has closed this dispatcher."""
         self._alarms = set() if stand_in is None else stand_in.alarms

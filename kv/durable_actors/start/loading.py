@@ -15,7 +15,6 @@ Each step is safe to repeat, and every write compares the head. So after any fai
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
@@ -38,6 +37,7 @@ from raft_actors.kv.durable_actors.layout import (
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.start.inheritance import question
 from raft_actors.kv.durable_actors.start.versions import require_compatible
+from raft_actors.kv.durable_actors.time_of_day import time_of_day_s
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Versioned
 
@@ -94,7 +94,7 @@ class Loader:
             # An entity's horizon relies on `committed_s`, so no commit may get between this read and `take`.
             head_version = 0 if head is None else head.version
         owner = None if head is None else ActorHead.decode(head)
-        committed_s = int(time.time()) if owner is None or manifest is None else owner.committed_s
+        committed_s = time_of_day_s(self.current.store) if owner is None or manifest is None else owner.committed_s
         is_own = self.current.has_begun or (owner is not None and owner.actor == self.host.actor_id)
         if self.asks and not is_own and manifest is not None and manifest.job != self.host.job():
             raise question(self.class_name, self.current.key)

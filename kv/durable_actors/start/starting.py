@@ -51,6 +51,7 @@ from raft_actors.kv.durable_actors.start.loading import Loader, StoredState
 from raft_actors.kv.durable_actors.start.versions import CreatedState, fit, has_to_migrate
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
 from raft_actors.kv.durable_actors.state.unpickling import readable_attributes
+from raft_actors.kv.durable_actors.time_of_day import time_of_day_s
 from raft_actors.kv.errors import StoreFull, TypeMismatch
 from raft_actors.kv.protocol.type_rules import register_types
 
@@ -337,7 +338,8 @@ class ObjectBuilder:
         if not self.current.is_entity:
             return RememberedCalls(self._settings, stored.records, time.monotonic())
         committed_s = self.current.committed_s if stored.exists else None
-        return ExpiringCalls(self._settings, stored.records, time.monotonic(), committed_s)
+        woke_s = time_of_day_s(self.current.store)
+        return ExpiringCalls(self._settings, stored.records, time.monotonic(), committed_s, woke_s)
 
     def _next_manifest(self, created: CreatedState, stored: StoredState) -> ActorManifest:
         old = stored.manifest
@@ -371,7 +373,7 @@ class ObjectBuilder:
         if must_write_manifest or manifest != old:
             writes[keys.manifest] = manifest.encode()
         if manifest.version != old.version:
-            self.current.committed_s = int(time.time())
+            self.current.committed_s = time_of_day_s(self.current.store)
         # What `__init__` has enqueued or recorded belongs to the state that it has created. So it is committed only by
         # the start that creates the state, and dropped at a restart.
         unsent = None if stored.exists else live.unsent

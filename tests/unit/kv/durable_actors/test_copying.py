@@ -254,9 +254,9 @@ def test_a_first_start_cannot_commit_the_staged_keys_that_a_copy_has_removed(
 def test_an_actor_does_not_take_the_copy_for_its_unanswered_commit(rig: DurableRig, store: kv.Client) -> None:
     shop("source").add("new")
     target = shop()
-    with mock.patch("time.time", return_value=1e9):  # the head's time does not tell the two apart
-        rig.writes.append(lambda send: answer_lost(lambda: (send(), copy())))
-        call("a", target.add, "a")
+    # The test's clock stands still, so the head's time does not tell the two apart.
+    rig.writes.append(lambda send: answer_lost(lambda: (send(), copy())))
+    call("a", target.add, "a")
     assert (call("b", target.add, "b"), orders(store)) == (3, ["new", "a", "b"])
 
 

@@ -11,7 +11,6 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -22,6 +21,7 @@ from raft_actors.kv.durable_actors.commit import staging
 from raft_actors.kv.durable_actors.commit.expiring_calls import RECORD_TTL_S
 from raft_actors.kv.durable_actors.layout import ActorKeys, StoredMessage
 from raft_actors.kv.durable_actors.mail import backlog
+from raft_actors.kv.durable_actors.time_of_day import time_of_day_ms
 from raft_actors.kv.testing import ManualClock
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.kv.recorded import recording_into
@@ -277,30 +277,35 @@ def test_a_killed_deletion_of_a_large_entity_leaves_keys_until_its_repeat_or_the
 
 
 def test_prune_deletes_the_old_entities_of_every_page_but_none_that_changes_meanwhile(
-    monkeypatch: pytest.MonkeyPatch,
+    clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    bank, other = kv.entities(Account, "bank"), kv.entities(Account, "bank2")
+    def time_of_next_check(store: kv.Client) -> int:
+        if next(checked) == "c":
+            get(bank["c"].add.remote())  # after the read of its head
+        return time_of_day_ms(store)
+
+    bank, other, checked = kv.entities(Account, "bank"), kv.entities(Account, "bank2"), iter("abcde")
     for entity in (*(bank[user] for user in "abcde"), other["x"]):
         get(entity.add.remote())
+    clock.advance(59)
     assert bank.prune(unchanged_s=60) == 0
-    ages_s = iter({"a": 100, "b": 0, "c": 200, "d": 100, "e": 100}.values())
-
-    def time_of_next_check() -> float:
-        if (age_s := next(ages_s)) == 200:
-            get(bank["c"].add.remote())  # after the read of its head
-        return time.time() + age_s
-
-    monkeypatch.setattr(inspection, "time", SimpleNamespace(time=time_of_next_check))
+    get(bank["b"].add.remote())
+    clock.advance(2)
+    monkeypatch.setattr(inspection, "time_of_day_ms", time_of_next_check)
     monkeypatch.setitem(kv.types.Entities.ids.__kwdefaults__ or {}, "limit", 2)
     assert bank.prune(unchanged_s=60) == 3
     assert (bank.ids(), other.ids(), get(bank["c"].read.remote())) == (["b", "c"], ["x"], 2)
 
 
-def test_prune_keeps_a_copy_that_was_never_called(store: kv.Client) -> None:
+@pytest.mark.parametrize("replaces_a_state", [False, True])
+def test_prune_keeps_a_new_copy(replaces_a_state: bool, clock: ManualClock, store: kv.Client) -> None:
     bank = kv.entities(Account, "bank")
     get(bank["ann"].add.remote())
+    if replaces_a_state:
+        get(bank["bob"].read.remote())
+    clock.advance(3600)
     kv.admin.copy_durable(store, ".entities/bank/ann", ".entities/bank/bob")
-    assert (bank.prune(unchanged_s=60), get(bank["bob"].read.remote())) == (0, 1)
+    assert (bank.prune(unchanged_s=60), bank.ids(), get(bank["bob"].read.remote())) == (1, ["bob"], 1)
 
 
 def test_prune_checks_its_arguments_and_stops_at_its_deadline() -> None:
@@ -348,7 +353,7 @@ def test_a_failing_message_times_out_the_wait_of_its_own_collection(clock: Manua
     assert get(bank["ann"].read.remote()) == 1
 
 
-def test_the_wait_outlasts_an_outage_and_needs_no_pause_of_a_few_timers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_wait_outlasts_an_outage_and_needs_no_pause_of_the_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     def scan_after_a_change(*arguments: Any) -> Iterator[Any]:
         if next(scan_numbers) == 0:
             raise kv.errors.NoQuorum("no leader")
@@ -356,14 +361,15 @@ def test_the_wait_outlasts_an_outage_and_needs_no_pause_of_a_few_timers(monkeypa
         return pages(*arguments)
 
     bank, pages, scan_numbers = kv.entities(Account, "bank"), backlog._pages, itertools.count()
+    get(bank["bob"].add_later.remote(1))
+    monkeypatch.setattr(backlog, "KEYS_AT_ONCE", 1)
     monkeypatch.setattr(backlog, "_pages", scan_after_a_change)
     bank.wait_until_delivered(timeout_s=LONG_S)
     assert next(scan_numbers) == 2
 
 
-@pytest.mark.parametrize("second_scan", ["misses it again", "misses it and finds a new timer", "finds it"])
 def test_the_wait_misses_no_chain_that_moves_to_a_page_already_read(
-    second_scan: str, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+    store: kv.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """There are no hosts. The test moves the chain's one message, which is always due."""
 
@@ -371,22 +377,13 @@ def test_the_wait_misses_no_chain_that_moves_to_a_page_already_read(
         return ActorKeys(f".entities/bank/{user}").timer("t")
 
     def scan_while_the_chain_moves(*arguments: Any) -> Iterator[Any]:
-        is_second = next(scan_numbers) == 1
-        if is_second and second_scan == "finds it":
-            yield from pages(*arguments)
-            return
-        store.commit(then={key_of("a"): kv.MISSING, key_of("z"): due})
         yield next(scan := pages(*arguments))
         store.commit(then={key_of("z"): kv.MISSING, key_of("a"): due})
-        if second_scan == "finds it":  # the first scan then sees a version above the message's
-            store.put(key_of("n"), timer)
-        elif is_second and second_scan.endswith("timer"):
-            store.put(key_of("o"), timer)
         yield from scan
 
     due, timer = (StoredMessage(due_ms, "add", b"", None).encode() for due_ms in (0, 2**60))
-    store.put_many({key_of("m"): timer, key_of("n"): timer})
-    pages, scan_numbers = backlog._pages, itertools.count()
+    store.put_many({key_of("m"): timer, key_of("n"): timer, key_of("z"): due})
+    pages = backlog._pages
     monkeypatch.setattr(backlog, "KEYS_AT_ONCE", 1)
     monkeypatch.setattr(backlog, "_pages", scan_while_the_chain_moves)
     with pytest.raises(kv.Timeout):

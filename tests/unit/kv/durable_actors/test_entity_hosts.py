@@ -32,7 +32,7 @@ from raft_actors.kv.durable_actors.entities.residents import Displaced, Resident
 from raft_actors.kv.durable_actors.hosts.host import LocalHost
 from raft_actors.kv.durable_actors.monitoring.metrics import COLLECTION_METRICS
 from raft_actors.kv.durable_actors.scheduling import pool
-from raft_actors.kv.durable_actors.start import loading
+from raft_actors.kv.durable_actors.start import loading, starting
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.kv.durable import DurableRig, Exited, Gate, answer_lost, die, down, full, on_a_loop, passes, settle
 from tests.support.kv.recorded import recording_into
@@ -117,8 +117,10 @@ class World:
 @pytest.fixture
 def world(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     world = World(rig)
-    for module in (committer, expiring_calls, loading):
+    for module in (committer, expiring_calls):
         monkeypatch.setattr(module, "time", world)
+    for module in (committer, loading, starting):
+        monkeypatch.setattr(module, "time_of_day_s", lambda _: int(world.time()))
     GATE.clear()
     yield world
     GATE.set()

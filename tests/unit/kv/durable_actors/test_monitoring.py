@@ -39,6 +39,7 @@ from raft_actors.kv.durable_actors.layout import SERIALS, ActorKeys
 from raft_actors.kv.durable_actors.monitoring import notes
 from raft_actors.kv.durable_actors.monitoring.metrics import ACTOR_METRICS, ActorMetrics
 from raft_actors.kv.durable_actors.monitoring.notes import NotesWriter
+from raft_actors.kv.durable_actors.time_of_day import time_of_day_s
 from raft_actors.kv.protocol import commands
 from raft_actors.network import ray_internals
 from tests.support.kv.advised import durable
@@ -120,14 +121,16 @@ class TestTheListing:
 
     def test_only_a_committed_change_moves_the_last_commit(self, store: kv.Client, rig: DurableRig) -> None:
         shelf = Shelf()
-        with mock.patch("time.time", return_value=1e9):
-            shelf.set(count=1)
+        rig.clock.advance(100)
+        shelf.set(count=1)
+        committed_s = time_of_day_s(store)
+        rig.clock.advance(100)
         rig.writes += [full, full]  # the second try asks for the overdraft
         with pytest.raises(kv.StoreFull):
             shelf.set(count=2)
         shelf.set()
         Shelf().set()
-        assert kv.list_durable(store)[0].last_commit == datetime.fromtimestamp(1e9, UTC)
+        assert kv.list_durable(store)[0].last_commit == datetime.fromtimestamp(committed_s, UTC)
 
     def test_the_head_keeps_the_size_that_it_had_in_release_1_0_0(self, store: kv.Client) -> None:
         stored = json.loads(Path(__file__).with_name("state_of_1.0.0.json").read_text())
