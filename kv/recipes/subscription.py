@@ -231,7 +231,7 @@ class ReadSubscription(Subscription):
         except Timeout:
             raise Timeout(
                 f"the store did not answer a read within {timeout_s:g} s: check the store with `raft-kv "
-                "status`, and try again",
+                "status`, and try again, with a larger timeout_s if the store is only slow",
                 outcome="not_done",
             ) from None
         finally:

@@ -51,7 +51,8 @@ def _proves_none_due(store: Client, prefix: str, until_s: float) -> bool:
                 return False
         if (news := store._calls.run(subscription.until_fresh())) is None:
             return False
-    written = (Encoded(value) for each in news for *_, value in each.changes if value is not None)
+    last_values = {key: value for each in news for _, key, _, _, value in each.changes}
+    written = (Encoded(value) for value in last_values.values() if value is not None)
     return min([first_due_ms, *(_due_ms(store, message) for message in written)]) > time_of_day_ms(store)
 
 

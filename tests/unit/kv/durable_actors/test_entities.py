@@ -353,14 +353,19 @@ def test_a_failing_message_times_out_the_wait_of_its_own_collection(clock: Manua
     assert get(bank["ann"].read.remote()) == 1
 
 
-def test_the_wait_outlasts_an_outage_and_needs_no_pause_of_the_timers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_wait_outlasts_an_outage_and_needs_no_pause_of_the_messages(
+    store: kv.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def scan_after_a_change(*arguments: Any) -> Iterator[Any]:
         if next(scan_numbers) == 0:
             raise kv.errors.NoQuorum("no leader")
         get(bank["ann"].add_later.remote(1))
-        return pages(*arguments)
+        yield from pages(*arguments)
+        store.put(delivered, StoredMessage(0, "add", b"", None).encode())
+        store.delete(delivered)
 
     bank, pages, scan_numbers = kv.entities(Account, "bank"), backlog._pages, itertools.count()
+    delivered = ActorKeys(".entities/bank/eve").timer("t")
     get(bank["bob"].add_later.remote(1))
     monkeypatch.setattr(backlog, "KEYS_AT_ONCE", 1)
     monkeypatch.setattr(backlog, "_pages", scan_after_a_change)
