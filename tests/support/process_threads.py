@@ -7,6 +7,7 @@ import os
 
 from raft_actors.kv.durable_actors.calls import watchdog
 from raft_actors.kv.durable_actors.commit import live
+from raft_actors.kv.durable_actors.entities import handles
 from raft_actors.network import disconnecting
 from raft_actors.serve import blocking
 from tests.support.kv.waiters import until
@@ -43,8 +44,17 @@ def end_durable_objects() -> None:
     watchdog.check_now()
 
 
+def end_the_routes_to_entities() -> None:
+    """A process keeps one client for each collection that it has called."""
+    while handles._ROUTES:
+        _, (_, route) = handles._ROUTES.popitem()
+        if "store" in vars(route):  # else the route has never connected
+            route.store.close()
+
+
 def end_the_drivers_threads() -> None:
     """For the end of a file of tests on Ray, which is like the end of a program."""
     end_durable_objects()
+    end_the_routes_to_entities()
     end_the_loop_of_blocking_calls()
     disconnecting.run_hooks()
