@@ -196,7 +196,9 @@ class AsyncWatch(_Watch):
 
 
 class PointInTimeRead:
-    """Reads all keys under a prefix as they were after one write, which a scan does not. For use in a `with` block."""
+    """Reads all keys under a prefix at one point in time. A scan, in contrast, reads each page at another time.
+
+    Use it in a `with` block."""
 
     def __init__(self, waiter: Waiter, prefix: str) -> None:
         self._calls = waiter.calls

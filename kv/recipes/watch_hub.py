@@ -91,7 +91,7 @@ class WatchInbox:
     the inbox shares the hub's position."""
     is_one_key: bool = False
     call_timeout_s: float = math.inf
-    """Seconds after which the hub asks another member for this reader's fresh news, if sooner than by default."""
+    """Seconds that a member has to answer this reader's refresh. The hub's own limit applies too."""
     is_awaited: bool = False
     """Whether the reader is waiting for an item, so that `leave` must wake it."""
     refreshes_asked: int = 0

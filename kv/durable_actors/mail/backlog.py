@@ -39,7 +39,7 @@ def wait_until_none_is_due(store: Client, prefix: str, until_s: float) -> bool:
 
 
 def _proves_none_due(store: Client, prefix: str, until_s: float) -> bool:
-    """Each message that is stored at the end of the second news was in a page, or was written in that news."""
+    """Scans the messages, and then checks the writes since the scan began. Every stored message is in one or both."""
     with ReadSubscription(store._waiter, prefix.encode(), until_s) as subscription:
         subscription.begin()
         if store._calls.run(subscription.until_fresh()) is None:

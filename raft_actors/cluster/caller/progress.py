@@ -80,7 +80,7 @@ def progress_of_start(
     """Yields the caller's `on_progress`, or else a callback that prints a slow start's progress to stderr.
 
     The lines bypass `logging`, which by default shows only warnings, and a slow start is no reason for an alert.
-    `began` is called after the block, so that the last line tells a new store from one that has its data again.
+    `began` is called after the block. It returns the outcome for the last line, such as "created" or "resumed".
     """
     if on_progress is not None:
         yield on_progress
