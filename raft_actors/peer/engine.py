@@ -29,7 +29,7 @@ from raft_actors.core.messages import Envelope
 from raft_actors.core.outbox import Outbox, Outgoing
 from raft_actors.core.state import State
 from raft_actors.core.step import step
-from raft_actors.core.types import LogIndex, MemberId, RequestId, Role, RpcId, WriteClass, WriteSeq
+from raft_actors.core.types import DirectoryId, LogIndex, MemberId, RequestId, Role, RpcId, WriteClass, WriteSeq
 from raft_actors.peer.archiving import ArchiveControl
 from raft_actors.peer.capacity import Capacity
 from raft_actors.peer.environment import Ports
@@ -206,6 +206,15 @@ class PeerEngine:
         else:
             self.snapshots.want(number, self.state.commit_index)  # clients learn what is applied before we do
             self._ports.tick_soon()
+
+    def renew_unreadable_snapshot(self, index: LogIndex, asker: DirectoryId, why: str) -> bool:
+        """Renew a snapshot whose file could not be read for `asker`. Returns False if that is impossible, because
+        the application needs this very file. The process must then end."""
+        # A detached application may still have the state. If it lacks the state, it asks for the file itself.
+        if self.feed.epoch is None and not self.state.configurations.in_force.find_directory(asker):
+            return False
+        self.snapshots.unreadable(index, why)
+        return True
 
     def ask(self, question_id: int, question: Callable[..., events.Question]) -> None:
         """Handle another process's question, supplying its id and time. Calls `answered`, now or later."""

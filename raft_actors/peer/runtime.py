@@ -361,10 +361,7 @@ class Runtime:
             raise
 
     def _renew_or_fail(self, request: SliceRequest, why: str, engine: PeerEngine) -> None:
-        # A detached application may still have the state. If it lacks the state, it asks for the file itself.
-        if engine.feed.epoch is not None or engine.state.configurations.in_force.find_directory(request.asker):
-            engine.snapshots.unreadable(request.index, why)
-        else:
+        if not engine.renew_unreadable_snapshot(request.index, request.asker, why):
             self._failed(why, StorageFailed(why))
 
     def renew_snapshot(self, after: LogIndex) -> bool:

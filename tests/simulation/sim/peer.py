@@ -165,7 +165,7 @@ class TimedPeer(PeerProcess, Process):
             return super().read_slice(request)
         except (SnapshotDamaged, OSError) as damage:
             self.world.log_event(self.name, str(damage))
-            if not self.engine.snapshot_unreadable(request.index, str(damage)):
+            if not self.engine.renew_unreadable_snapshot(request.index, request.asker, str(damage)):
                 self._timeline.after(0, self, self.member.disk_failed)
             return None
 

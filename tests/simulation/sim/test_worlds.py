@@ -12,6 +12,7 @@ import re
 import subprocess
 import sys
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -20,13 +21,15 @@ from raft_actors.core.effects import DropReason, Effect, Reject
 from raft_actors.core.events import Event, RequestReceived
 from raft_actors.core.state import State
 from raft_actors.core.step import step
+from raft_actors.core.types import DirectoryId
+from raft_actors.protocol.slices import SliceRequest
 from tests.simulation.group.checks import Violation
 from tests.simulation.sim.collector import each_world
 from tests.simulation.sim.nemesis import Nemesis
 from tests.simulation.sim.options import FAULTS, FILE_FAULTS, draw
 from tests.simulation.sim.seeds import run_unit
 from tests.simulation.sim.watch import MUST_BE_SEEN, Watch
-from tests.simulation.sim.world import Simulation, WorldFailed
+from tests.simulation.sim.world import STILL_HAPPENINGS, Simulation, WorldFailed
 from tests.support.model.store import CASES
 
 EVENTS = 400
@@ -123,6 +126,38 @@ def test_a_permanently_stopped_machine_does_not_restart() -> None:
     machine.start_peer()
     machine.start_server()
     assert (machine.peer, machine.application) == (None, None)
+
+
+@pytest.mark.parametrize(
+    ("is_attached", "is_asked_by_member", "ends"), [(True, False, False), (False, True, False), (False, False, True)]
+)
+def test_a_damaged_snapshot_ends_a_peer_only_if_its_server_needs_the_file(
+    is_attached: bool, is_asked_by_member: bool, ends: bool
+) -> None:
+    """The nemesis damages only members that are down, so a drawn world almost never reads a damaged slice."""
+    drawn = draw(random.Random(1))
+    three = replace(drawn, members=3, places=3, learners=0, administered=False)
+    config = replace(drawn.config, snapshot_log_bytes=2)
+    world = Simulation(1, options=replace(three, files=True, faults=("isolate",), config=config))
+    world.run(EVENTS)
+    member, other, _ = world.members.values()
+    peer, state = member.peer, member.engine.state
+    assert member.disk.damage_snapshot()
+    if not is_attached:
+        peer.application_gone(peer.link)
+    request = SliceRequest(
+        cluster_id=state.cluster_id,
+        asker=other.directory_id if is_asked_by_member else DirectoryId(bytes(16)),
+        term=state.snapshot.last.term,
+        index=state.snapshot.last.index,
+        offset=0,
+        bytes_max=2**20,
+        by_reference=False,
+    )
+    assert peer.read_slice(request) is None
+    world.timeline.after(1, None, world.timeline.halt)
+    assert world.timeline.play(STILL_HAPPENINGS)
+    assert (member.peer is not peer) == ends
 
 
 def test_every_kind_of_fault_has_its_method_and_is_drawn_by_some_seed() -> None:
