@@ -1,13 +1,18 @@
-"""Tests that the workers that the tests' fork server creates (tests/support/cluster/workers) get unique Ray ids."""
+"""Tests that the workers that the tests' fork server creates (tests/support/cluster/workers) get the right Ray ids."""
 
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
+from pathlib import Path
 
 import psutil
 import pytest
 import ray
 from ray._raylet import UniqueID
+
+from tests.support.cluster.world import eventually, forkservers
 
 pytestmark = pytest.mark.cluster
 
@@ -26,3 +31,21 @@ def test_forks_of_one_process_generate_different_ids(ray_cluster: None) -> None:
     assert len(set(parents)) < len(workers)
     assert all("forkserver.py" in " ".join(psutil.Process(parent).cmdline()) for parent in parents)
     assert len(set(numbers)) == len(workers)
+
+
+SHORT_JOB = """
+import sys, ray
+ray.init(sys.argv[1], runtime_env={"env_vars": {"RAFT_ACTORS_TEST_FORKSERVERS": sys.argv[2]}})
+ray.get(ray.remote(lambda: None).options(num_cpus=0).remote())
+"""
+
+
+def test_a_fork_does_not_belong_to_the_job_that_used_the_server_first(ray_cluster: None) -> None:
+    """Ray 2.56 would end such a worker once that job has finished, and wait a minute before it starts the next one."""
+    address = ray.get_runtime_context().gcs_address
+    with forkservers(1) as server:
+        eventually(Path(server).exists)
+        subprocess.run([sys.executable, "-c", SHORT_JOB, address, server], check=True, timeout=60)
+        worker = Worker.options(runtime_env={"env_vars": {"RAFT_ACTORS_TEST_FORKSERVERS": server}}).remote()
+        parent, _ = ray.get(worker.drawn.remote(), timeout=60)
+        assert server in psutil.Process(parent).cmdline()
