@@ -198,7 +198,7 @@ class AsyncWatch(_Watch):
 class PointInTimeRead:
     """Reads all keys under a prefix at one point in time. A scan, in contrast, reads each page at another time.
 
-    Use it in a `with` block."""
+    The read is a context manager."""
 
     def __init__(self, waiter: Waiter, prefix: str) -> None:
         self._calls = waiter.calls

@@ -210,7 +210,8 @@ class PeerEngine:
     def renew_unreadable_snapshot(self, index: LogIndex, asker: DirectoryId, why: str) -> bool:
         """Renew a snapshot whose file could not be read for `asker`. Returns False if that is impossible, because
         the application needs this very file. The process must then end."""
-        # A detached application may still have the state. If it lacks the state, it asks for the file itself.
+        # A detached application may still have the state in memory, so a member's request is no reason to end.
+        # An application without the state asks for the file itself, under an id that is no member's.
         if self.feed.epoch is None and not self.state.configurations.in_force.find_directory(asker):
             return False
         self.snapshots.unreadable(index, why)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -34,8 +35,8 @@ def test_forks_of_one_process_generate_different_ids(ray_cluster: None) -> None:
 
 
 SHORT_JOB = """
-import sys, ray
-ray.init(sys.argv[1], runtime_env={"env_vars": {"RAFT_ACTORS_TEST_FORKSERVERS": sys.argv[2]}})
+import json, sys, ray
+ray.init(sys.argv[1], runtime_env=json.loads(sys.argv[2]))
 ray.get(ray.remote(lambda: None).options(num_cpus=0).remote())
 """
 
@@ -45,7 +46,8 @@ def test_a_fork_does_not_belong_to_the_job_that_used_the_server_first(ray_cluste
     address = ray.get_runtime_context().gcs_address
     with forkservers(1) as server:
         eventually(Path(server).exists)
-        subprocess.run([sys.executable, "-c", SHORT_JOB, address, server], check=True, timeout=60)
-        worker = Worker.options(runtime_env={"env_vars": {"RAFT_ACTORS_TEST_FORKSERVERS": server}}).remote()
+        runtime_env = {"env_vars": {"RAFT_ACTORS_TEST_FORKSERVERS": server}}
+        subprocess.run([sys.executable, "-c", SHORT_JOB, address, json.dumps(runtime_env)], check=True, timeout=60)
+        worker = Worker.options(runtime_env=runtime_env).remote()
         parent, _ = ray.get(worker.drawn.remote(), timeout=60)
         assert server in psutil.Process(parent).cmdline()
