@@ -255,6 +255,40 @@ def count_with_blocks(coroutines: Iterable[object]) -> Counter[int]:
     return +blocks  # without the counts of 0 and below
 
 
+def awaited_lock(coroutine: object) -> asyncio.Lock | None:
+    """Returns the lock in whose `acquire` this suspended coroutine or async generator waits."""
+    frame = _innermost_frame(coroutine)
+    return frame.f_locals["self"] if frame is not None and frame.f_code is asyncio.Lock.acquire.__code__ else None
+
+
+def awaited_tasks(task: asyncio.Task[Any], coroutine: object) -> set[Any]:
+    """Returns the tasks for which a suspended task waits: directly, or in `gather`, `wait`, `wait_for` or a
+    `TaskGroup`. `coroutine`: what the task runs."""
+    future = getattr(task, "_fut_waiter", None)
+    found = [future, *getattr(future, "_children", ())]
+    if (frame := _innermost_frame(coroutine)) is not None and frame.f_globals["__name__"].startswith("asyncio."):
+        for value in frame.f_locals.values():
+            members = getattr(value, "_tasks", ()) if isinstance(value, asyncio.TaskGroup) else value
+            found += members if isinstance(members, set) else [members]
+    return {each for each in found if isinstance(each, asyncio.Task)}
+
+
+def _innermost_frame(coroutine: object) -> FrameType | None:
+    """Follows the chain of `await`s, and returns the frame of the last coroutine in it."""
+    frame = None
+    while coroutine is not None and not isinstance(coroutine, asyncio.Future):
+        if isinstance(coroutine, CoroutineType):
+            frame, coroutine = coroutine.cr_frame, coroutine.cr_await
+        elif isinstance(coroutine, AsyncGeneratorType):
+            coroutine = coroutine.ag_await
+        elif isinstance(coroutine, GeneratorType):
+            coroutine = coroutine.gi_yieldfrom
+        else:  # such as the result of `asend`, which does not show its generator
+            inner = (x for x in gc.get_referents(coroutine) if isinstance(x, CoroutineType | AsyncGeneratorType))
+            coroutine = next(inner, None)
+    return frame
+
+
 def _lock_id(manager: object) -> int:
     """Returns the id under which a block is counted. A block on an asyncio condition holds the condition's lock."""
     return id(lock_of(manager) if isinstance(manager, asyncio.Condition) else manager)

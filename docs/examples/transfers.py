@@ -26,9 +26,9 @@ class Account:
         if amount > self.balance:
             self.outcomes[transfer_id] = "refused"  # or the next run could make this transfer
             return "refused"
+        kv.send(kv.entities(Account, "accounts")[receiver].credit, amount)  # first, because this line can raise
         self.outcomes[transfer_id] = "made"
-        self.balance -= amount
-        kv.send(kv.entities(Account, "accounts")[receiver].credit, amount)  # in the same commit
+        self.balance -= amount  # in the same commit as the message
         return "made"
 
     def credit(self, amount):

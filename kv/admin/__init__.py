@@ -5,6 +5,7 @@
   and `recover_from_archive` uses the store's archive.
 - Examine or delete a store's archive, without Ray: `inspect_archive`, `verify_archive`, `delete_archive`.
 - Copy the state of one durable actor, to roll the actor back: `copy_durable`.
+- Examine or repair the messages of `kv.send`: `list_messages`, `repeat_message`, `remove_message`.
 
 Example:
     from raft_actors import kv
@@ -34,5 +35,9 @@ if TYPE_CHECKING:
     from raft_actors.kv.admin.backup import restore_snapshot as restore_snapshot
     from raft_actors.kv.admin.backup import save_snapshot as save_snapshot
     from raft_actors.kv.durable_actors.copying import copy_durable as copy_durable
+    from raft_actors.kv.durable_actors.mail.repairing import Message as Message
+    from raft_actors.kv.durable_actors.mail.repairing import list_messages as list_messages
+    from raft_actors.kv.durable_actors.mail.repairing import remove_message as remove_message
+    from raft_actors.kv.durable_actors.mail.repairing import repeat_message as repeat_message
 else:
     __getattr__, __dir__, __all__ = lazy_exports(globals())

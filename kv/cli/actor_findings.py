@@ -2,14 +2,15 @@
 
 There are two sources, and neither needs the actors to answer. `start_findings` reads the restarts that the actors have
 reported to Ray's head, and finds crash loops and failed loads. `stored_findings` reads what the actors have written
-to the store: their warnings, which release they run, and the messages that wait in a collection of entities.
+to the store: their warnings, which release they run, and the messages that have failed or cannot be delivered.
 """
 
 from __future__ import annotations
 
+import shlex
 import time
-from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -17,7 +18,8 @@ from raft_actors import __version__, kv
 from raft_actors.cluster.start_reports import WINDOW_S, StartReport, read_reports
 from raft_actors.errors import HeadUnreachable, RaftActorsError
 from raft_actors.kv.cli.render import ago, cell
-from raft_actors.kv.durable_actors.layout import ActorNotes, LoggedWarning
+from raft_actors.kv.durable_actors.collection_keys import CollectionPlan
+from raft_actors.kv.durable_actors.layout import ENTITIES, ActorNotes, LoggedWarning
 from raft_actors.kv.durable_actors.listing import (
     ListedActor,
     ListedCollection,
@@ -25,6 +27,7 @@ from raft_actors.kv.durable_actors.listing import (
     listed_collections,
     running_other_releases,
 )
+from raft_actors.kv.durable_actors.mail.repairing import scan_messages
 from raft_actors.network.actors import head_timeout
 
 EVENT_S: Final = 3600
@@ -32,6 +35,11 @@ EVENT_S: Final = 3600
 DEAD_S: Final = 86_400
 """Seconds for which the failed load of an actor that is now dead is still shown: long enough for a nightly job."""
 KEYS_NAMED: Final = 3
+MESSAGE_KINDS_NAMED: Final = 10
+_FAILED: Final = "They have failed after a change, and do not run again: repeat or remove them"
+_RAISING: Final = "They raise, and will run again: look for the cause in the actor's log, or remove them"
+_NO_COLLECTION: Final = "That collection does not exist: create it with kv.entities, or remove them"
+_NO_METHOD: Final = "The deployed class has no such ordinary method: deploy a class that has it, or remove them"
 
 
 def start_findings(group: str, timeout_s: float) -> tuple[list[str], list[str]]:
@@ -69,22 +77,79 @@ def _loop_text(report: StartReport) -> str:
 
 
 def stored_findings(group: str, timeout_s: float) -> tuple[list[str], list[str]]:
-    """Returns the problems (actors of another release, dead hosts and overdue messages) and the risks (failing
-    messages, the actors' warnings, and a check that did not finish in time)."""
+    """Returns the problems (actors of another release, dead hosts, and messages that are overdue or have no target) and
+    the risks (failing and failed messages, the actors' warnings, and a check that did not finish in time)."""
     until_s = time.monotonic() + timeout_s
     actors, collections, unread = list[ListedActor](), list[ListedCollection](), []
+    messages = _MessageFindings()
     try:
         with kv.connect(group, connect_timeout_s=timeout_s, allow_pickle=False) as store, head_timeout(timeout_s):
             actors += listed_actors(store, until_s=until_s)  # an error keeps those that were read before it
             collections += listed_collections(store, until_s=until_s)
+            if not messages.read(store, {each.name: each.plan for each in collections}, until_s):
+                unread = ["there are too many messages to check in time: run `raft-kv messages` to see the failed ones"]
     except RaftActorsError as failure:
-        unread = [f"the warnings of some durable actors could not be read: {failure}"]
+        unread = [f"the warnings and messages of some durable actors could not be read: {failure}"]
     with head_timeout(max(until_s - time.monotonic(), 0.001)):
         problems, risks = other_release_problems(running_other_releases(group, actors)), list[str]()
     for collection in collections:
         _add_collection_findings(collection, problems, risks)
     notes = [(x.key, x.notes) for x in actors] + [(x.key, host.notes) for x in collections for host in x.hosts]
-    return problems, [*risks, *_sentences(notes), *unread]
+    return [*problems, *messages.problems()], [*risks, *messages.risks(), *_sentences(notes), *unread]
+
+
+class _MessageFindings:
+    """Counts the messages that need an operator, by their collection or actor, their method and their fault."""
+
+    def __init__(self) -> None:
+        self._counts = Counter[tuple[str, str, str]]()
+        self._examples: dict[tuple[str, str, str], kv.admin.Message] = {}
+
+    def read(self, store: kv.Client, plans: Mapping[str, CollectionPlan], until_s: float) -> bool:
+        """Returns whether all messages were read in time. `plans`: by the collection's name."""
+        for message in scan_messages(store, None, timeout_s=max(until_s - time.monotonic(), 0.001)):
+            if time.monotonic() >= until_s:
+                return False
+            name = message.target.split("/")[1] if message.target.startswith(ENTITIES) else None
+            if (fault := _fault_of(message, name, plans)) is not None:
+                kind = message.target if name is None else ENTITIES + name, message.method, fault
+                self._counts[kind] += message.count
+                self._examples.setdefault(kind, message)
+        return True
+
+    def problems(self) -> list[str]:
+        return self._sentences((_NO_COLLECTION, _NO_METHOD))
+
+    def risks(self) -> list[str]:
+        return self._sentences((_FAILED, _RAISING))
+
+    def _sentences(self, faults: tuple[str, ...]) -> list[str]:
+        kinds = [kind for kind, _ in self._counts.most_common() if kind[2] in faults]
+        sentences = []
+        for key, method, fault in kinds[:MESSAGE_KINDS_NAMED]:
+            example, count = self._examples[key, method, fault], self._counts[key, method, fault]
+            error = "" if example.last_error is None else f", with {cell(example.last_error)}"
+            sentences.append(
+                f"{key!r} has messages to {cell(method)}, {count} in all, such as for {example.target!r}{error}. "
+                f"{fault} with `raft-kv messages {shlex.quote(key)}`"
+            )
+        if len(kinds) > MESSAGE_KINDS_NAMED:
+            sentences.append(
+                f"{len(kinds) - MESSAGE_KINDS_NAMED} more methods have such messages: see `raft-kv messages`"
+            )
+        return sentences
+
+
+def _fault_of(message: kv.admin.Message, collection: str | None, plans: Mapping[str, CollectionPlan]) -> str | None:
+    if message.is_failed:
+        return _FAILED
+    if collection is None:  # a collection's hosts count their own failing messages
+        return _RAISING if message.attempts else None
+    if collection not in plans:
+        return _NO_COLLECTION
+    # A plan lists no private methods. The hosts log a message to a missing one.
+    is_known = plans[collection].methods.get(message.method) == "call" or message.method.startswith("_")
+    return None if is_known else _NO_METHOD
 
 
 def _add_collection_findings(collection: ListedCollection, problems: list[str], risks: list[str]) -> None:
@@ -98,8 +163,8 @@ def _add_collection_findings(collection: ListedCollection, problems: list[str], 
         )
     if collection.failing:
         risks.append(
-            f"{name} has messages that have failed and will run again, {collection.failing} in all: look for the cause "
-            "in the logs of its hosts"
+            f"{name} has messages that have raised and will run again, {collection.failing} in all: look for the cause "
+            f"in the logs of its hosts, or remove them with `raft-kv messages {shlex.quote(collection.key)}`"
         )
 
 

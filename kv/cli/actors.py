@@ -1,4 +1,4 @@
-"""The `raft-kv` commands that show, copy and delete the stored state of durable actors."""
+"""The `raft-kv` commands that show, copy and delete the stored state of durable actors, and repair their messages."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from raft_actors.kv.durable_actors.listing import describe_actors, listed_actors
 
 COLUMNS: Final = ("key", "class_name", "version", "status", "restarts", "size", "quota_use", "last_commit")
 COLLECTION_COLUMNS: Final = ("live", "sleeping", "overdue", "failing")
+MESSAGE_COLUMNS: Final = ("target", "id", "method", "timer", "status", "count", "due", "attempts", "last_error")
 
 
 @click.command(cls=DataCommand)
@@ -110,6 +111,77 @@ def _description(store: kv.Client, key: str, output: str) -> str:
     return "\n\n".join([*tables, *(f"Logged {ago(each.time_s)}: {cell(each.text)}" for each in warnings)])
 
 
+@click.command(cls=YesNoDataCommand)
+@command_options
+@click.argument("key", required=False)
+@click.option("--arguments", "shows_arguments", is_flag=True, help="Also print each message's sender and arguments.")
+@click.option(
+    "--repeat",
+    "repeated_id",
+    metavar="ID",
+    help="Let this failed message of the target KEY run once more. The changes of its failed run have stayed.",
+)
+@click.option(
+    "--remove", "removed_id", metavar="ID", help="Remove this message of the target KEY, and print its arguments."
+)
+@pickle_option
+def messages(
+    common: Common,
+    key: str | None,
+    shows_arguments: bool,
+    repeated_id: str | None,
+    removed_id: str | None,
+    allow_pickle: bool,
+) -> None:
+    """List, repeat or remove the messages of kv.send.
+
+    KEY is the key of a durable actor, of an entity or of a collection, such as .entities/NAME. Without KEY, all
+    messages are listed. A message is `failed` if its method has raised after a change, and then runs again only with
+    --repeat. Any other message is `waiting`. Equal failed messages share a row, whose count a repeat or a removal
+    lowers by one. Arguments may be secrets, so only --arguments and --remove print them.
+
+    Exit code: 0 on success, 1 if there is no such message, 2 after any other error.
+    """
+    if (repeated_id, removed_id) != (None, None) and (key is None or None not in (repeated_id, removed_id)):
+        raise click.UsageError("Pass the message's target as KEY, and either --repeat or --remove.")
+    with common.store(allow_pickle=allow_pickle) as store:
+        try:
+            if key is not None and repeated_id is not None:
+                kv.admin.repeat_message(store, key, repeated_id)
+                say(f"The message will run again as soon as {key!r} does.")
+                return
+            if key is not None and removed_id is not None:
+                found, shows_arguments = [_remove_message(store, key, removed_id)], True
+            else:
+                found = kv.admin.list_messages(store, key, with_arguments=shows_arguments)
+        except kv.errors.NotFound:
+            raise No(
+                f"{key!r} has no such message, which may have just taken effect. Run `raft-kv messages` to list each "
+                "message's target and id."
+            ) from None
+    common.show([_message_row(each) for each in found], MESSAGE_COLUMNS + ("sender", "arguments") * shows_arguments)
+
+
+def _remove_message(store: kv.Client, key: str, message_id: str) -> kv.admin.Message:
+    try:
+        removed = kv.admin.remove_message(store, key, message_id)
+    except kv.errors.OperationError as failure:
+        if "removed" in failure.details:
+            say(f"If the message is gone, these were its arguments: {cell(to_json_types(failure.removed.arguments))}")
+        raise
+    say("Removed this message:")
+    return removed
+
+
+def _message_row(message: kv.admin.Message) -> dict[str, Any]:
+    row = {name: getattr(message, name) for name in message.__dataclass_fields__}
+    row["status"] = "failed" if row.pop("is_failed") else "waiting"
+    row["due"] = message.due and message.due.strftime("%Y-%m-%dT%H:%M:%SZ")
+    if type(arguments := row.pop("arguments")) is tuple:
+        arguments = {"args": list(arguments[0]), "kwargs": arguments[1]}
+    return row if arguments is None else row | {"arguments": to_json_types(arguments)}
+
+
 @click.command("copy-actor", cls=DataCommand)
 @command_options
 @click.argument("source")
@@ -126,4 +198,4 @@ def copy_actor(common: Common, source: str, target: str, from_store: str | None)
     say(f"Copied the state of durable actor {source!r} to {target!r}.")
 
 
-COMMANDS: Final = (actors, actor, copy_actor)
+COMMANDS: Final = (actors, actor, messages, copy_actor)

@@ -63,7 +63,8 @@ POLL_S: Final = 0.1
 SECTIONS: Final[Mapping[str, Sequence[str]]] = {
     "Start and stop": ("demo", "start", "list", "shutdown"),
     "Keys and values": ("get", "put", "append", "delete", "scan", "count", "delete-prefix", "watch", "quota"),
-    "Locks, queues and durable actors": ("names", "locks", "unlock", "queue", "actors", "actor", "copy-actor"),
+    "Locks and queues": ("names", "locks", "unlock", "queue"),
+    "Durable actors": ("actors", "actor", "messages", "copy-actor"),
     "Monitoring": ("status", "top", "doctor", "bench"),
     "Members": ("member", "move-leader", "restart-member"),
     "Import and export": ("load", "dump"),

@@ -83,7 +83,7 @@ class HostStatus(NamedTuple):
     overdue: int
     """The number of messages that have been due for over a minute."""
     failing: int
-    """The number of messages whose last delivery has failed."""
+    """The number of messages that will run again, because their last delivery has raised."""
     notes: ActorNotes
 
     def encode(self) -> list[Any]:

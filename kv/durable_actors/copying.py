@@ -128,7 +128,7 @@ def _require_only_own(key: str, mail: Iterable[str]) -> None:
     if any(name.startswith(others_mail) for name in mail):
         raise DurableActorError(
             f"a message of another sender waits for {key!r:.80}, so nothing was replaced: let the collection's hosts "
-            "deliver it, and copy again",
+            "deliver it, or if it has failed, repeat or remove it with `raft-kv messages`. Then copy again",
             outcome="not_done",
         )
 

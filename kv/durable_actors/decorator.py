@@ -307,7 +307,8 @@ def enqueue(
     """Adds an item to a queue, in the same commit as the changes that the running code has made so far.
 
     This function returns at once and is not awaited. If the queue is full at the commit, the actor's call raises `Full`
-    and its changes are undone. What `__init__` enqueues is added only at the start that creates the state.
+    and its changes are undone. An error of this function undoes them too, unless the method catches the error. What
+    `__init__` enqueues is added only at the start that creates the state.
 
     Args:
         actor: The durable object, usually `self`.
@@ -320,24 +321,29 @@ def enqueue(
         DurableActorError: `actor` is not a durable object.
     """
     live = run(_live_object(actor, Blocking()))
-    run(nested.enqueue(live, OutgoingItem(queue, live.current.encode_item(item), key, delay_s), "kv.enqueue"))
+    run(nested.enqueue(live, lambda: OutgoingItem(queue, live.current.encode_item(item), key, delay_s), "kv.enqueue"))
 
 
 def send(method: object, /, *args: Any, delay_s: float = 0, timer: str | None = None, **kwargs: Any) -> None:
     """Sends a message: a later call of a method, which is committed with the running code's changes.
 
     The message takes effect exactly once, also after a crash, so it serves as a durable timer and as a safe call of an
-    entity. The target's due messages run in the order of their commits, and each runs alone, like an `exclusive`
-    method. The result is dropped. If the method raises without having changed anything, it runs again after 1 s,
-    doubling up to an hour, and later messages overtake it.
+    entity. The target's due messages run in the order of their due times, and then of their commits. Each runs alone,
+    like an `exclusive` method, and its result is dropped.
 
-    This function returns at once and is not awaited. What `__init__` or `__setstate__` sends is sent only at the start
-    that creates the state. A thread of the actor sends to an entity from inside `with kv.atomic(self):`.
+    If the message's method raises without a change, it runs again after 1 s, doubling up to an hour, and later messages
+    overtake it. If it raises after a change, the changes stay, and the message is kept as failed until you repeat or
+    remove it (`kv.admin.list_messages`). A `kv.send` counts as a change.
+
+    This function returns at once and is not awaited. If it raises, and the sending method does not catch the error,
+    that method's uncommitted changes are undone. What `__init__` or `__setstate__` sends is sent only at the start that
+    creates the state, except that a named timer which `__init__` sets to a further method is set once at the next load.
+    A thread of the actor sends to an entity from inside `with kv.atomic(self):`.
 
     Args:
         method: A method of `self`, or of an entity in the same store. It is neither a generator nor `resumable`.
         *args: The method's arguments. They are copied now, and cannot hold an `ObjectRef`.
-        delay_s: Seconds from now until the message is due, by the time of day.
+        delay_s: Seconds from now until the message is due, by the time of day. A negative delay is 0.
         timer: A name for a message to `self`, of at most 200 bytes. The message replaces a waiting one of that name.
         **kwargs: The method's keyword arguments.
 
@@ -353,7 +359,7 @@ def send(method: object, /, *args: Any, delay_s: float = 0, timer: str | None = 
             kv.send(self.remind, delay_s=600, timer="idle")
     """
     live = _sender("kv.send", getattr(method, "__self__", None))
-    run(nested.enqueue(live, sending.new_message(live, method, (args, kwargs), delay_s, timer), "kv.send"))
+    run(nested.enqueue(live, lambda: sending.new_message(live, method, (args, kwargs), delay_s, timer), "kv.send"))
 
 
 def cancel_timer(name: str) -> None:
@@ -370,7 +376,7 @@ def cancel_timer(name: str) -> None:
         InvalidArgument: The name is not a str of 1 to 200 bytes.
     """
     live = _sender("kv.cancel_timer")
-    run(nested.enqueue(live, sending.cancellation(live, name), "kv.cancel_timer"))
+    run(nested.enqueue(live, lambda: sending.cancellation(live, name), "kv.cancel_timer"))
 
 
 def _sender(function: str, owner: object = None) -> LiveObject:
@@ -411,8 +417,9 @@ class atomic:
     before it continues. Inside a sync method, an `exclusive` method or another block, the block is part of that. The
     exception is the outermost block of a sync `resumable` method, which commits. A generator must not yield in a block.
 
-    An exception undoes nothing. If the commit is rejected, leaving the block raises the store's error. If the actor has
-    loaded its state again since the thread or task was started, the block raises `Conflict`, and the thread should end.
+    An exception undoes nothing, unless it comes from `send` or `enqueue`. If the commit is rejected, leaving the block
+    raises the store's error. If the actor has loaded its state again since the thread or task was started, the block
+    raises `Conflict`, and the thread should end.
 
     Example:
         def _poll(self):  # runs in a thread

@@ -66,6 +66,5 @@ class MigrationFailed(DurableActorError):
     """The stored state does not fit the class, and no migration has made it fit. The state is unchanged."""
 
 
-class MessageFailed(DurableActorError):
-    """A message has had no effect, by its own fault: for example, its method has raised. Only the dispatcher gets this
-    error, and lets later messages overtake."""
+class MessageChanged(DurableActorError):
+    """The commit of a delivery was rejected, because someone else had just changed or removed the message."""

@@ -193,7 +193,8 @@ def _commit_after_lease(store: Client, key: str, changes: dict[str, Any]) -> dic
 def _log_lost(key: str, received: dict[str, StoredMessage], removed: dict[str, int]) -> None:
     """Logs the messages of other senders that a commit has removed. Their arguments may be secret, and are left out."""
     for message in (received[name] for name, number in removed.items() if number and name in received):
-        LOG.warning("the deletion of %r has removed a message from %r to %s", key, message.sender, message.method)
+        what = "a message" if message.equal_count == 1 else f"{message.equal_count} equal messages"
+        LOG.warning("the deletion of %r has removed %s from %r to %s", key, what, message.sender, message.method)
 
 
 def checked_key(key: str) -> str:

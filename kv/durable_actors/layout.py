@@ -24,6 +24,7 @@ For example, the actor "jobs/counter" has these keys. docs/internals/formats.md#
         s/t/idle                the timer "idle", which the actor has sent to itself
         s/m/17f3...             a message without a name, which the actor has sent to itself
         o/17f3...               a message from another sender
+        s/f/9c2e..., o/f/9c2e...    a *failed* message, whose method has raised after a change
 
 A *generation* is a key prefix with a random name, and is unrelated to the archive's generations. A state that is
 created after a deletion gets new generations, so leftover keys of the old state are never read as part of the new
@@ -35,6 +36,7 @@ These formats only grow: a reader ignores what it does not know, and rejects a m
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 import secrets
 import time
@@ -49,7 +51,7 @@ from raft_actors.errors import IncompatibleVersion
 from raft_actors.kv.errors import ValueUnreadable
 from raft_actors.kv.protocol.encoded import Versioned
 
-FORMAT: Final = 4
+FORMAT: Final = 5
 """The format number that this release writes into a manifest."""
 MANIFESTS: Final = ".durable/actors/"
 UNNAMED: Final = ".unnamed/"
@@ -119,9 +121,15 @@ class ActorKeys:
         return f"{self.own_mail}t/{name}"
 
     def new_message(self, *, is_own: bool) -> str:
-        """Returns a key that no other message has. Its time only sorts a listing: versions order the deliveries."""
+        """Returns a key that no other message has. Its time only sorts a listing."""
         prefix = f"{self.own_mail}m/" if is_own else self.others_mail
         return f"{prefix}{time.time_ns():016x}{os.urandom(8).hex()}"
+
+    def failed_message(self, message: StoredMessage) -> str:
+        """Returns the key under which this message is kept as failed. Equal messages have the same key."""
+        identity = repr((message.method, message.sender, message.timer)).encode() + message.data
+        prefix = self.own_mail if message.sender is None else self.others_mail
+        return f"{prefix}f/{hashlib.sha256(identity).hexdigest()[:32]}"
 
 
 def _quoted(key: str) -> str:
@@ -141,6 +149,21 @@ def mail_prefix(key_prefix: str) -> str:
 def target_of_message(message_key: str) -> str:
     """Returns the key of the actor for which a message waits."""
     return unquote(message_key.removeprefix(MAIL).partition("/")[0], errors="surrogatepass")
+
+
+def id_of_message(message_key: str) -> str:
+    """Returns what tells the message from the others of its target, such as "s/t/idle"."""
+    return message_key.removeprefix(MAIL).partition("/")[2]
+
+
+def timer_of_message(message_key: str) -> str | None:
+    """Returns None if the key is not that of a named timer."""
+    path = id_of_message(message_key)
+    return path.removeprefix("s/t/") if path.startswith("s/t/") else None
+
+
+def is_failed_message(message_key: str) -> bool:
+    return id_of_message(message_key).startswith(("s/f/", "o/f/"))
 
 
 def attribute_of(path: str, holders: Mapping[str, str]) -> str:
@@ -228,6 +251,9 @@ class ActorManifest:
     """The Ray cluster whose actor has created the state; None: it is not known."""
     job: str | None = None
     """The job whose actor has last started with the state, as `Host.job` names it; None: before release 2.0.0."""
+    sent_by_init: tuple[str, ...] = ()
+    """The methods to which any `__init__` of this state has sent a message (start/init_messages.py). Unknown below
+    format 5."""
     format: int = FORMAT
 
     def encode(self) -> dict[str, Any]:
@@ -241,6 +267,7 @@ class ActorManifest:
             "initial": self.initial,
             **({} if self.cluster is None else {"cluster": self.cluster}),
             **({} if self.job is None else {"job": self.job}),
+            **({"sent_by_init": self.sent_by_init} if self.sent_by_init else {}),
         }
 
     @staticmethod
@@ -258,7 +285,7 @@ class ActorManifest:
                     "1.0.0, which converts the state, or remove the state with kv.delete_durable"
                 )
             case {
-                "format": 2 | 3 | 4 as number,
+                "format": 2 | 3 | 4 | 5 as number,
                 "initial": dict(initial),
                 "class": str(class_name),
                 "version": int(version),
@@ -274,6 +301,7 @@ class ActorManifest:
                     replaced=tuple(each for each in value.get("replaced", ()) if each != _NO_ACTOR),
                     cluster=value.get("cluster"),
                     job=value.get("job"),
+                    sent_by_init=tuple(value.get("sent_by_init", ())),
                     format=number,
                 )
             case _:
@@ -370,25 +398,45 @@ class StoredMessage(NamedTuple):
     sender: str | None
     """The sender's key; None: the actor has sent the message to itself."""
 
+    sent_ms: int = 0
+    """When the message was sent, by its sender's clock; 0: by release 2.0.0."""
+    timer: str | None = None
+    """The timer's name, if the message has failed and so has left the key with that name."""
+    attempts: int = 0
+    """How often the method has raised, or could not be committed."""
+    attempt_ms: int = 0
+    """When the last of these attempts has ended."""
+    error: str | None = None
+    """What the last attempt has raised."""
+    equal_count: int = 1
+    """For how many equal messages a failed message stands."""
+
     def encode(self) -> list[Any]:
-        return list(self)
+        return list(self if self.attempts or self.timer else self[:5])
 
     @staticmethod
     def decode(value: Any) -> StoredMessage:
         """Raises `ValueUnreadable`."""
         match value:
-            case [int(due_ms), str(method), bytes(data), str() | None as sender, *_]:
-                return StoredMessage(due_ms, method, data, sender)
+            case [int(), str(), bytes(), str() | None, int(), str() | None, int(), int(), str() | None, int(), *_]:
+                return StoredMessage(*value[:10])
+            case [int(due_ms), str(method), bytes(data), str() | None as sender, *rest]:
+                return StoredMessage(due_ms, method, data, sender, rest[0] if rest and type(rest[0]) is int else 0)
             case _:
                 raise damaged("messages")
 
     @staticmethod
-    def summary_of(value: Any) -> StoredMessage:
-        """Returns the message without its arguments. A damaged one is due at once, and has the method "?"."""
+    def decode_leniently(value: Any) -> StoredMessage:
+        """A damaged message is due at once, has no arguments, and has the method "?"."""
         try:
-            return StoredMessage.decode(value)._replace(data=b"")
+            return StoredMessage.decode(value)
         except ValueUnreadable:
             return StoredMessage(0, "?", b"", None)
+
+    @staticmethod
+    def summary_of(value: Any) -> StoredMessage:
+        """Returns the message without its arguments, which may be large."""
+        return StoredMessage.decode_leniently(value)._replace(data=b"")
 
 
 class LoggedWarning(NamedTuple):

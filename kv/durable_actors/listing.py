@@ -36,6 +36,7 @@ from raft_actors.kv.durable_actors.layout import (
     ActorNotes,
     StoredMessage,
     data_prefix,
+    is_failed_message,
     mail_prefix,
     target_of_message,
 )
@@ -95,7 +96,7 @@ class DurableState:
     overdue: int | None = field(default=None, compare=False)
     """How many messages have been due for over a minute. For hosts that are not running, at most 2,000 are counted."""
     failing: int | None = field(default=None, compare=False)
-    """How many messages have failed and will run again, or wait for an entity that cannot take a call."""
+    """How many messages have raised and will run again, or wait for an entity that cannot take a call."""
 
 
 class ListedActor(NamedTuple):
@@ -277,12 +278,12 @@ def _read_collection(store: Client, name: str, plan: CollectionPlan, until_s: fl
 
 
 def _overdue_targets(store: Client, name: str, until_s: float | None) -> Iterator[str]:
-    """Yields an entity's id for each overdue message among the collection's first ones. A message without a delay has
-    no time, and counts as overdue."""
+    """Yields an entity's id for each overdue message among the collection's first ones."""
     prefix, overdue_ms = state_prefix(name), time_of_day_ms(store) - OVERDUE_MS
     messages = store.scan_iter(mail_prefix(prefix), limit=KEYS_AT_ONCE, timeout_s=_left_s(until_s))
     for key, value in islice(messages, KEYS_AT_ONCE):
-        if StoredMessage.summary_of(value).due_ms < overdue_ms:
+        message = StoredMessage.summary_of(value)
+        if (message.due_ms or message.sent_ms) < overdue_ms and not is_failed_message(key):
             yield target_of_message(key).removeprefix(prefix)
 
 

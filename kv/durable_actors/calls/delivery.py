@@ -5,44 +5,70 @@ A delivery has no call id. The message's key takes that role, in these steps und
 1. If an uncommitted checkpoint changes the key, do nothing, and begin once more after that checkpoint's commit. The
    checkpoint may be the one that has created the message. Any later one has applied, replaced or cancelled it.
 2. Read the key. If it is missing or has another version, do nothing.
-3. Run the method, and delete the key in the same checkpoint as the method's changes.
+3. Run the method, and delete the key in the same checkpoint as the method's changes. Their commit requires that the key
+   still has that version, because an operator may remove the message meanwhile.
 
 Step 1 has to precede step 2. Otherwise a commit could leave the queue between the two, and both would miss it.
+
+No caller gets the method's exception, so the store keeps it:
+
+    the method                                   its changes    the message
+    returns, or ends its Ray actor               stay           is deleted
+    raises after a change                        stay           is kept as *failed*, in the same commit
+    raises without a change                      -              gets one more attempt, and runs again after a pause
+    has changes that cannot be committed         are undone     the same
+    is cancelled at a lock, without a change     -              keeps its place (lock_waits.py)
+
 docs/internals/design/entities.md has the safety argument.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
-from typing import Any, Final
+import os
+import traceback
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final, TypeVar
 
+from raft_actors.errors import RaftActorsError
 from raft_actors.kv.calls import discard_coroutine, run
-from raft_actors.kv.durable_actors.advice import log_error, without_secrets
+from raft_actors.kv.durable_actors.advice import log_error, warn_once
 from raft_actors.kv.durable_actors.calls import nested
 from raft_actors.kv.durable_actors.calls.lifecycle import NO_STORE
+from raft_actors.kv.durable_actors.calls.lock_waits import LockWaits
 from raft_actors.kv.durable_actors.commit.live import LiveObject, live_object_of
 from raft_actors.kv.durable_actors.commit.owner import MailChange
-from raft_actors.kv.durable_actors.errors import MessageFailed
-from raft_actors.kv.durable_actors.layout import StoredMessage, target_of_message
-from raft_actors.kv.durable_actors.mail.schedule import DueMessage
-from raft_actors.kv.durable_actors.scheduling.actor_call import ENDINGS, ActorCall
+from raft_actors.kv.durable_actors.commit.rounds import EncodedCommit
+from raft_actors.kv.durable_actors.errors import MessageChanged
+from raft_actors.kv.durable_actors.hosts.ray_objects import ACTOR_EXITS
+from raft_actors.kv.durable_actors.layout import StoredMessage, timer_of_message
+from raft_actors.kv.durable_actors.mail.schedule import OVERDUE_MS, DueMessage
+from raft_actors.kv.durable_actors.scheduling.actor_call import BodyEnding, is_a_crash
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Latch, Suspending, submit_once
 from raft_actors.kv.durable_actors.settings import Method
+from raft_actors.kv.durable_actors.time_of_day import time_of_day_ms
 from raft_actors.kv.errors import InvalidArgument, StoreFull
 from raft_actors.kv.protocol.conditions import MISSING
-from raft_actors.kv.protocol.encoded import Versioned
+
+T = TypeVar("T")
+
+ERROR_BYTES_MAX: Final = 250
+"""The most bytes of the error in a stored message."""
 
 
 class MessageDelivery:
-    """One delivery. `DurableInstance.deliver` calls its `method`."""
+    """One delivery. Its `method` may run several times, if other calls' commits are rejected."""
 
-    def __init__(self, due: DueMessage, *, is_async: bool) -> None:
-        """`is_async`: whether the target's class is."""
-        self._due = due
-        self._call: ActorCall | None = None
-        """The latest run of the call."""
-        self.has_met_uncommitted_change = False
-        """Whether the latest run has ended at step 1."""
+    def __init__(
+        self, due: DueMessage, has_queue: Callable[[], bool], *, is_async: bool, has_own_process: bool
+    ) -> None:
+        """`has_queue`: see `DurableInstance.deliver`. `is_async`: whether the target's class is. `has_own_process`:
+        whether the target is a Ray actor."""
+        self._due, self._has_queue, self._has_own_process = due, has_queue, has_own_process
+        self._latest: _Run | None = None
         # A delivery that does nothing must not check the head: after a deletion, that would create the state again.
         self.method: Final = Method(
             name=f"{due.method} (message)",
@@ -54,19 +80,34 @@ class MessageDelivery:
             is_delivery=True,
         )
 
-    def raise_if_at_fault(self) -> None:
-        """After a failed call: raises `MessageFailed` if the method's own changes were unsaveable or rejected."""
-        rejection = None if self._call is None else self._call.failure
-        if rejection is not None and not isinstance(rejection, (*NO_STORE, StoreFull)):
-            raise self._failed(rejection) from rejection
-
-    def _failed(self, cause: Exception) -> MessageFailed:
-        self._log("the message to %s of %r has failed without an effect, and will run again: %s", cause)
-        return MessageFailed(f"the message has failed with {without_secrets(cause)}: see the log", outcome="not_done")
-
-    def _log(self, text: str, failure: Exception) -> None:
-        """No caller gets the exception, so the log needs its traceback."""
-        log_error(text, self._due.method, target_of_message(self._due.key), failure, exc_info=failure)
+    async def run(self, waiter: CallWaiter, call: Callable[[], Awaitable[BodyEnding]]) -> bool:
+        """Serves `DurableInstance.deliver`. `call`: makes a call of `method`."""
+        try:
+            ending = await call()
+            # The watch can report a new message before its sender has the commit's answer. The first call has waited
+            # for that answer. Without a second call, the next message would overtake this one.
+            if self._latest is not None and self._latest.has_met_uncommitted_change:
+                ending = await call()
+            ending.unwrap()
+        except MessageChanged:
+            return True
+        except BaseException as failure:
+            if self._latest is None or (cause := self._latest.own_fault(failure)) is None:
+                raise
+            if not (self._has_own_process and isinstance(failure, SystemExit)):
+                await self._latest.store_attempt(waiter, cause)
+                return True
+            with contextlib.suppress(RaftActorsError):  # the process has to exit in any case
+                await self._latest.store_attempt(waiter, cause)
+            raise
+        finally:
+            latest, self._latest = (
+                self._latest,
+                None,
+            )  # `method` refers to this delivery, which must not keep the object
+        if latest is not None and latest.failure is not None:
+            await latest.report(waiter, latest.failure)
+        return latest is None or not latest.keeps_place
 
     def _run_sync(self, actor: object) -> None:
         run(self._run_async(actor))
@@ -74,54 +115,194 @@ class MessageDelivery:
     async def _run_async(self, actor: object) -> None:
         live = live_object_of(actor)
         assert live is not None
-        self._call, key, store = live.scheduler.call, self._due.key, live.current.store
-        self.has_met_uncommitted_change = live.is_changing_mail(key)
+        mutex, has_queue = live.scheduler.mutex, self._has_queue
+        live.scheduler.call.blocks_calls = lambda: mutex.has_waiters or has_queue()
+        self._latest = _Run(live, self._due, has_own_process=self._has_own_process)
+        await self._latest.apply()
+
+
+class _Run:
+    """The steps of a delivery on one object, and what has become of the message."""
+
+    _message: StoredMessage
+    """Set in step 2."""
+
+    def __init__(self, live: LiveObject, due: DueMessage, *, has_own_process: bool) -> None:
+        self._live, self._due, self._has_own_process = live, due, has_own_process
+        self._call, self._store = live.scheduler.call, live.current.store
+        self.has_met_uncommitted_change = False
+        """Whether the run has ended at step 1."""
+        self._has_begun = False
+        self.failure: BaseException | None = None
+        """What the method has raised, if that is the message's own fault."""
+        self._is_kept_as_failed = False
+        self.keeps_place = False
+
+    # -- under the mutex ----------------------------------------------------------------------------------------------
+
+    async def apply(self) -> None:
+        self.has_met_uncommitted_change = self._live.is_changing_mail(self._due.key)
         if self.has_met_uncommitted_change:
             return
-        if self.method.is_async:
-            found = await store.aio.get_versioned(key, consistency="linearizable")
-        else:
-            found = store.get_versioned(key, consistency="linearizable")
-        if found is not None and found.version == self._due.version:
-            await self._apply(live, found)
-
-    async def _apply(self, live: LiveObject, found: Versioned[Any]) -> None:
-        """Step 3. As with `kv.once`, a method that raises runs again only if it has changed nothing."""
+        if (found := await self._read(self._due.key)) is None or found.version != self._due.version:
+            return
+        self._message, self._has_begun = StoredMessage.decode_leniently(found.value), True
         # Even a method that raises checks the head. It may have raised only because the object is out of date.
-        live.require_commit()
+        self._live.require_commit()
+        lock_waits = LockWaits(self._live)
         try:
-            await self._invoke(live, StoredMessage.decode(found.value))
-        except ENDINGS as failure:
-            if not (nested.has_changed(live) or live.scheduler.call.has_changed):
-                if isinstance(failure, Exception):
-                    raise self._failed(failure) from failure
-                raise
-            if isinstance(failure, asyncio.CancelledError) and self._is_cancelled_from_outside():
-                live.committer.close()  # the event loop ends: as in a crash, half of the method must not take effect
-                raise
-            self._delete_key(live, found)
-            if not isinstance(failure, Exception):  # such as an exit
-                raise
-            self._log("the message to %s of %r has raised after a change, and will not run again: %s", failure)
+            with lock_waits if self._live.is_async else contextlib.nullcontext():
+                await self._invoke(StoredMessage.decode(found.value))
+        except GeneratorExit:  # the garbage collector closes this coroutine
+            raise
+        except BaseException as failure:
+            await self._handle(failure, has_met_lock=lock_waits.has_cancelled)
         else:
-            self._delete_key(live, found)
+            self._delete_key()
 
-    def _is_cancelled_from_outside(self) -> bool:
-        """A method may also raise `CancelledError` by itself, if it awaits a task that it has cancelled."""
-        return self.method.is_async and (task := asyncio.current_task()) is not None and task.cancelling() > 0
+    async def _read(self, key: str) -> Any:
+        if self._live.is_async:
+            return await self._store.aio.get_versioned(key, consistency="linearizable")
+        return self._store.get_versioned(key, consistency="linearizable")
 
-    async def _invoke(self, live: LiveObject, message: StoredMessage) -> None:
+    async def _invoke(self, message: StoredMessage) -> None:
         """Raises what the method does. A new version of the class may also lack the method."""
-        args, kwargs = live.codec.decode(message.data)
-        result = getattr(live.actor, message.method)(*args, **kwargs)
-        if inspect.iscoroutine(result) and self.method.is_async:
+        method = getattr(self._live.actor, message.method)
+        args, kwargs = self._live.codec.decode(message.data)
+        result = method(*args, **kwargs)
+        if inspect.iscoroutine(result) and self._live.is_async:
             await result
         elif discard_coroutine(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
             raise InvalidArgument(
                 f"{message.method} has returned a coroutine or a generator, which has not run: let it do the work"
             )
 
-    def _delete_key(self, live: LiveObject, found: Versioned[Any]) -> None:
-        if not live.is_changing_mail(self._due.key):  # a timer's method may have set that timer again
-            size_bytes = len(live.current.store.encode(found.value).data)
-            live.enqueue(MailChange(self._due.key, MISSING, -size_bytes))
+    async def _handle(self, failure: BaseException, *, has_met_lock: bool) -> None:
+        """Follows the table at the head of this file. What this method raises is treated as in any call."""
+        live = self._live
+        if is_a_crash(failure) or live.is_send_error(failure):  # both undo the call's changes
+            self.failure = failure
+            raise failure
+        if self._has_own_process and isinstance(failure, ACTOR_EXITS):
+            self._delete_key()  # or the message would end the next actor too
+            raise failure
+        has_changed = nested.has_changed(live) or self._call.has_changed
+        if isinstance(failure, asyncio.CancelledError) and _is_cancelled_from_outside(live):
+            if has_changed:  # the event loop ends: as in a crash, half of the method must not take effect
+                live.committer.close()
+            raise failure
+        if has_changed:
+            await self._keep_as_failed(failure)
+        elif has_met_lock:
+            self.keeps_place = True
+            self._warn_if_starved()
+            return
+        self.failure = failure
+
+    def _delete_key(self) -> None:
+        size_bytes = len(self._store.encode(self._message.encode()).data)
+        self._live.enqueue(removal := MailChange(self._due.key, MISSING, -size_bytes, self._due.version))
+        items = self._live.unsent.items
+        if len(items) > 1:  # a timer's method may have set that timer again, and the last change of a key counts
+            items[:] = [removal, *items[:-1]]
+
+    async def _keep_as_failed(self, failure: BaseException) -> None:
+        """Adds the message to the equal failed ones. An operator may lower their count before the commit."""
+        live, message = self._live, self._with_attempt(failure)
+        message = message._replace(timer=message.timer or timer_of_message(self._due.key))
+        key = live.current.keys.failed_message(message)
+        try:
+            await live.committer.drain(Suspending() if live.is_async else Blocking())  # it may change the count too
+            found = await self._read(key)
+            count = 1 if found is None else StoredMessage.summary_of(found.value).equal_count + 1
+            value = self._store.encode(message._replace(equal_count=count).encode())
+        except BaseException as cause:  # the changes must not be committed while the message still waits
+            self._call.failure = cause if isinstance(cause, Exception) else None
+            live.committer.close(self._call.failure)
+            raise
+        self._delete_key()
+        # The error's bytes do not count, so that a full store takes the failed message in place of the waiting one.
+        size_bytes = len(self._store.encode(self._message.encode()).data)
+        live.enqueue(MailChange(key, value, size_bytes, 0 if found is None else found.version))
+        self._is_kept_as_failed = True
+
+    def _warn_if_starved(self) -> None:
+        due_ms = self._message.due_ms or self._message.sent_ms
+        if due_ms and time_of_day_ms(self._store) > due_ms + OVERDUE_MS:
+            warn_once(
+                "%s of %r is over a minute late, and still meets an asyncio.Lock that other calls or tasks hold. The "
+                "later messages wait too: hold the lock for shorter times, or let the method do without it",
+                self._call.name,
+                self._live.current.key,
+            )
+
+    # -- after the call -----------------------------------------------------------------------------------------------
+
+    def own_fault(self, raised: BaseException) -> BaseException | None:
+        """The call has raised. Returns the cause if that is the message's own fault, and not its target's."""
+        if (rejection := self._call.failure) is None:
+            is_send_error = isinstance(raised, Exception) and self._live.is_send_error(self.failure)  # raised as a copy
+            return self.failure if raised is self.failure or is_send_error else None
+        is_of_the_store = isinstance(rejection, (*NO_STORE, StoreFull))
+        return rejection if self._has_begun and not is_of_the_store else None
+
+    async def report(self, waiter: CallWaiter, failure: BaseException) -> None:
+        """The call is committed, and the method has raised."""
+        if not self._is_kept_as_failed:
+            await self.store_attempt(waiter, failure)
+            return
+        self._log(
+            "the message to %s of %r has raised after a change. The change stays, and the message is kept as failed: "
+            "repeat or remove it with `raft-kv messages`. So that a periodic timer outlasts an error, let its method "
+            "take its lock, if any, and then call kv.send before its other work. The error: %s",
+            failure,
+        )
+
+    async def store_attempt(self, waiter: CallWaiter, failure: BaseException) -> None:
+        """Counts the attempt in the message's key, unless the key has changed. The dispatcher sees that write, and
+        lets the message pause. The write is no part of the state, so a discarded object can make it too."""
+        self._log("the message to %s of %r has failed without an effect, and will run again: %s", failure)
+        key, value = self._due.key, self._with_attempt(failure).encode()
+        commit = EncodedCommit.of(self._store, {key: self._due.version}, {key: value})
+        await _blocking(waiter, partial(commit.send, self._store, may_overdraw=True))
+
+    def _with_attempt(self, failure: BaseException) -> StoredMessage:
+        message, now_ms = self._message, time_of_day_ms(self._store)
+        return message._replace(
+            sent_ms=message.sent_ms or now_ms,
+            attempts=message.attempts + 1,
+            attempt_ms=now_ms,
+            error=_error_text(failure),
+        )
+
+    def _log(self, text: str, failure: BaseException) -> None:
+        """No caller gets the exception, so the log needs its traceback."""
+        log_error(text, self._due.method, self._live.current.key, _error_text(failure), exc_info=failure)
+
+
+def _is_cancelled_from_outside(live: LiveObject) -> bool:
+    """A method may also raise `CancelledError` by itself, if it awaits a cancelled task."""
+    return live.is_async and (task := asyncio.current_task()) is not None and task.cancelling() > 0
+
+
+def _error_text(failure: BaseException) -> str:
+    """Returns, for example, "KeyError (wallet.py:31)". The text of another library's exception may hold a password,
+    which must not reach the store and its backups."""
+    text = type(failure).__name__
+    frames = [(x.f_globals.get("__name__", ""), x.f_code, line) for x, line in traceback.walk_tb(failure.__traceback__)]
+    if users := [(code, line) for module, code, line in frames if not module.startswith(("raft_actors.", "asyncio."))]:
+        text += f" ({os.path.basename(users[-1][0].co_filename)}:{users[-1][1]})"
+    if isinstance(failure, RaftActorsError) or (isinstance(failure, AttributeError) and not users):
+        text += f": {failure}"
+    return text.encode(errors="replace")[:ERROR_BYTES_MAX].decode(errors="ignore")
+
+
+async def _blocking(waiter: CallWaiter, job: Callable[[], T]) -> T:
+    """Runs a job that blocks: in this thread, or beside its event loop."""
+    if waiter.may_call_store:
+        return job()
+    future, ended = submit_once(job), Latch()
+    future.add_done_callback(lambda _: ended.open())
+    await waiter.wait(ended)
+    result: T = future.result()
+    return result

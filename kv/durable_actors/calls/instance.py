@@ -42,10 +42,10 @@ from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.mail.schedule import DueMessage
 from raft_actors.kv.durable_actors.monitoring.measuring import CallEvents
 from raft_actors.kv.durable_actors.scheduling.actor_call import (
-    ENDINGS,
     ActorCall,
     BodyEnding,
     StreamItems,
+    is_a_crash,
     replay,
 )
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, copy_arguments, identify
@@ -147,20 +147,15 @@ class DurableInstance(ObjectLifecycle):
                     return reply
         return ending
 
-    async def deliver(self, waiter: CallWaiter, message: DueMessage) -> None:
-        """Applies a message, unless it is no longer waiting (delivery.py). Raises `MessageFailed` if the message is at
-        fault, and otherwise what any call can raise."""
-        delivery = MessageDelivery(message, is_async=self._is_async)
-        try:
-            ending = await self.call(waiter, delivery.method, (), {})
-            # The watch can report a new message before its sender has the commit's answer. The first call has waited
-            # for that answer. Without a second call, the next message would overtake this one.
-            if delivery.has_met_uncommitted_change:
-                ending = await self.call(waiter, delivery.method, (), {})
-        except Exception:
-            delivery.raise_if_at_fault()
-            raise
-        ending.unwrap()
+    async def deliver(self, waiter: CallWaiter, message: DueMessage, has_queue: Callable[[], bool] = bool) -> bool:
+        """Applies a message, unless it is no longer waiting (delivery.py). Returns False if the message has met a lock,
+        and has to keep its place. Raises what any call can raise, unless the message itself is at fault.
+
+        `has_queue`: returns whether calls wait for this instance outside of it, as in an entity's host."""
+        if self._host.takes_one_call_at_a_time():  # Ray keeps the waiting calls, and does not show them
+            has_queue = lambda: True  # noqa: E731
+        delivery = MessageDelivery(message, has_queue, is_async=self._is_async, has_own_process=self.has_own_process)
+        return await delivery.run(waiter, lambda: self.call(waiter, delivery.method, (), {}))
 
     def _adopt(self, live: LiveObject) -> None:
         super()._adopt(live)
@@ -203,6 +198,8 @@ class DurableInstance(ObjectLifecycle):
                 return ending  # the call was stopped from outside, and not because its object was discarded
             if call.failure is not None and call.commit.has_part and not call.stage.has_run:
                 return ending  # a repeat of a committed call, which must not fail as not done
+            if live.is_send_error(call.failure) and not call.has_committed_part:
+                return ending  # it has that error, with the method's traceback
             resumes = method.is_resumable and call.commit.has_part and isinstance(call.failure, NO_STORE)
             if (call.failure is not None and not resumes) or call.has_sent_items:
                 raise _final_error(call)
@@ -342,7 +339,9 @@ class DurableInstance(ObjectLifecycle):
         except ObjectDiscarded:
             return BodyEnding(failure=call.error())
         except BaseException as failure:
-            if not _is_a_crash(failure):
+            if isinstance(failure, Exception) and live.is_send_error(failure):
+                live.undo(call, failure)
+            if not is_a_crash(failure):
                 return BodyEnding(failure=failure).copy()
             live.committer.close()
             raise
@@ -366,12 +365,6 @@ class DurableInstance(ObjectLifecycle):
 
 _STOPS: Final = (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit)
 """A call that ends with one of these never runs again."""
-
-
-def _is_a_crash(failure: BaseException) -> bool:
-    """Whether the body was abandoned half-way. At a SIGTERM, Ray raises `SystemExit(1)` wherever the body is; the code
-    of `exit_actor` is 0."""
-    return bool(failure.code) if isinstance(failure, SystemExit) else not isinstance(failure, ENDINGS)
 
 
 def _may_run_again(call: ActorCall, recorded: RecordedEnding) -> bool:

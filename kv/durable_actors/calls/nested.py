@@ -12,10 +12,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
 
+from raft_actors.errors import RaftActorsError
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls.progress import commit_block
 from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
@@ -126,10 +127,18 @@ def has_changed(live: LiveObject) -> bool:
         return True
 
 
-async def enqueue(live: LiveObject, item: Outgoing, name: str) -> None:
-    """`name`: the public function that the code has called."""
-    with await _begin_hold(live, Blocking(), name):
-        live.enqueue(item)
+async def enqueue(live: LiveObject, build: Callable[[], Outgoing], name: str) -> None:
+    """Adds a queue item or a message to the running code's changes. `name`: the public function that it has called.
+
+    Suppose that a transfer subtracts 10, and then cannot send the credit. The debit alone must not be committed, so an
+    error that is raised here, and that ends the call, undoes the call's changes (`LiveObject.undo`)."""
+    try:
+        item = build()
+        with await _begin_hold(live, Blocking(), name):
+            live.enqueue(item)
+    except RaftActorsError as failure:
+        live.send_errors.add(failure)
+        raise
 
 
 class InnerBlock:
@@ -145,10 +154,11 @@ class InnerBlock:
         call.open_blocks += 1
 
     async def end(self, failure: BaseException | None) -> None:
-        """Commits if this block has to, even after an ordinary exception, but not after one such as Ctrl-C. Raises
-        `ObjectDiscarded`."""
+        """Commits if this block has to, even after an ordinary exception, but not after one such as Ctrl-C, or after an
+        error of `kv.send`. Raises `ObjectDiscarded`."""
         try:
-            if self._commits and self._call.is_open and isinstance(failure, Exception | None):
+            may_commit = isinstance(failure, Exception | None) and not self._live.is_send_error(failure)
+            if self._commits and self._call.is_open and may_commit:
                 await commit_block(self._live, self._call)
         finally:
             self._call.open_blocks -= 1
@@ -178,10 +188,15 @@ class AtomicBlock:
 
         - No exception, or an ordinary one: a failed commit raises the store's error, or `Conflict`.
         - A cancellation, Ctrl-C or an exit: the block commits too, but a failed commit does not hide that exception.
+        - An error of `kv.send`: no commit. Background work is undone at once, and a call unless it catches the error.
         - Anything else, such as `GeneratorExit`: the block makes no commit."""
         block = ActorCall(self._name)
         with self._hold:
             if not isinstance(failure, (*ENDINGS, type(None))):
+                return
+            if isinstance(failure, Exception) and self._live.is_send_error(failure):
+                if (call := self._live.scheduler.call).is_background:
+                    self._live.undo(call, failure)
                 return
             # A snapshot can see the open `async with` blocks of a task only while the task is suspended. So another
             # task takes the snapshot.

@@ -32,7 +32,7 @@ DELIVER: Final = "__kv_deliver__"
 LOOP_POLL_S: Final = 0.05
 """Seconds between checks whether the event loop of a delivery has been closed, which nothing announces."""
 
-_Deliver: TypeAlias = Callable[[CallWaiter, DueMessage], Coroutine[Any, Any, None]]
+_Deliver: TypeAlias = Callable[[CallWaiter, DueMessage], Coroutine[Any, Any, bool]]
 
 
 class OwnMail:
@@ -51,7 +51,7 @@ class OwnMail:
     def follow(self, live: LiveObject) -> None:
         """Called with each new object of the instance."""
         self._live = weakref.ref(live)
-        live.on_own_mail = partial(self._start, live.current)
+        live.on_own_mail = partial(self._start, live.current, type(live.actor))
         if live.current.has_own_mail:
             live.on_own_mail()
 
@@ -60,35 +60,35 @@ class OwnMail:
         if self._dispatcher is not None and self._dispatcher.needs_successor() and (live := self._live()) is not None:
             live.on_own_mail()
 
-    def _start(self, current: CurrentInstance) -> None:
+    def _start(self, current: CurrentInstance, cls: type) -> None:
         with self._lock:
             if self._dispatcher is None or self._dispatcher.needs_successor():
                 self._dispatcher = Dispatcher(
-                    current.store, current.keys.own_mail, self._begin_delivery, is_blocked=self._is_loop_blocked
+                    current.store, current.keys.own_mail, cls, self._begin_delivery, is_blocked=self._is_loop_blocked
                 )
 
     def _close(self) -> None:
         if self._dispatcher is not None:
             self._dispatcher.close()
 
-    def _begin_delivery(self, message: DueMessage) -> Future[None]:
+    def _begin_delivery(self, message: DueMessage) -> Future[bool]:
         if self._is_on_ray:
             return ray_host.call_own_actor(DELIVER, message)
         return submit_once(partial(self._deliver_here, message))
 
     # -- outside Ray --------------------------------------------------------------------------------------------------
 
-    def _deliver_here(self, message: DueMessage) -> None:
-        """Blocks until the delivery has ended."""
+    def _deliver_here(self, message: DueMessage) -> bool:
+        """Blocks until the delivery has ended, and returns its result."""
         if (deliver := self._deliver()) is None or (live := self._live()) is None:
-            return
+            return True
         try:
             if live.is_async:
-                _run_on(live.scheduler.loop, partial(deliver, Suspending(), message))
-            else:
-                run(deliver(Blocking(), message))
+                return _run_on(live.scheduler.loop, partial(deliver, Suspending(), message))
+            return run(deliver(Blocking(), message))
         except ActorReplaced:  # the later object has a dispatcher of its own
             self._close()
+            return True
 
     def _is_loop_blocked(self) -> bool:
         """Whether the object's event loop is open, and cannot run while the asking thread waits."""
@@ -96,10 +96,10 @@ class OwnMail:
         return loop is not None and not loop.is_closed() and (loop is cpython.running_loop() or not loop.is_running())
 
 
-def _run_on(loop: asyncio.AbstractEventLoop | None, delivery: Callable[[], Coroutine[Any, Any, None]]) -> None:
+def _run_on(loop: asyncio.AbstractEventLoop | None, delivery: Callable[[], Coroutine[Any, Any, bool]]) -> bool:
     """Runs a delivery on the loop. If that loop ends first, as after each `asyncio.run`, uses a new one instead."""
     if loop is not None:
-        ended: Future[asyncio.Task[None]] = Future()
+        ended: Future[asyncio.Task[bool]] = Future()
         with contextlib.suppress(RuntimeError):  # the loop is closed
             loop.call_soon_threadsafe(lambda: loop.create_task(delivery()).add_done_callback(ended.set_result))
         while not (ended.done() or loop.is_closed()):

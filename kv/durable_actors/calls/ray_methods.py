@@ -140,8 +140,8 @@ async def confirm(facade: object, waiter: CallWaiter, object_id: str | None) -> 
     return None if instance is None else await instance.confirm(waiter, object_id)
 
 
-async def deliver(facade: object, waiter: CallWaiter, message: DueMessage) -> None:
-    await INSTANCES[id(facade)].deliver(waiter, message)
+async def deliver(facade: object, waiter: CallWaiter, message: DueMessage) -> bool:
+    return await INSTANCES[id(facade)].deliver(waiter, message)
 
 
 def before_exit(facade: object) -> None:

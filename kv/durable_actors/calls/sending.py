@@ -11,6 +11,7 @@ import math
 from typing import Any, Final
 
 from raft_actors.kv import stand_ins
+from raft_actors.kv.durable_actors.calls.delivery import ERROR_BYTES_MAX
 from raft_actors.kv.durable_actors.calls.methods import WRAPPED
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import MailChange
@@ -19,12 +20,14 @@ from raft_actors.kv.durable_actors.mail.addresses import Addressed
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.state.unsaveable import Unsaveable
 from raft_actors.kv.durable_actors.time_of_day import time_of_day_ms
-from raft_actors.kv.errors import InvalidArgument, TypeMismatch
+from raft_actors.kv.errors import InvalidArgument, SizeLimitExceeded, TypeMismatch
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.values import plain
 
 TIMER_BYTES_MAX: Final = 200
 DELAY_S_MAX: Final = 100 * 366 * 86_400
+FAILURE_BYTES_MAX: Final = ERROR_BYTES_MAX + TIMER_BYTES_MAX + 50
+"""The most bytes by which a stored message grows if its method raises (delivery.py)."""
 
 
 def new_message(
@@ -40,18 +43,24 @@ def new_message(
         raise InvalidArgument(
             "timer= names only a message to `self`: leave it out, or send to a method of the entity that sets the timer"
         )
-    if type(delay_s := plain(delay_s)) not in (int, float) or not 0 <= delay_s <= DELAY_S_MAX:
-        raise InvalidArgument(f"delay_s={delay_s!r:.80} must be seconds, from 0 to a hundred years")
+    if type(delay_s := plain(delay_s)) not in (int, float) or not delay_s <= DELAY_S_MAX:
+        raise InvalidArgument(f"delay_s={delay_s!r:.80} must be seconds, at most a hundred years")
     try:
         data = live.codec.encode(arguments, is_state=False)
     except Unsaveable as failure:
         raise TypeMismatch(
             f"the arguments of the message to {name} cannot be saved ({failure.reason}): pass plain data"
         ) from failure.__cause__
-    due_ms = time_of_day_ms(store) + math.ceil(delay_s * 1000) if delay_s else 0
-    value = store.encode(StoredMessage(due_ms, name, data, None if is_own else current.key).encode())
+    sent_ms = time_of_day_ms(store)
+    due_ms = sent_ms + math.ceil(delay_s * 1000) if delay_s > 0 else 0
+    value = store.encode(StoredMessage(due_ms, name, data, None if is_own else current.key, sent_ms).encode())
+    if len(value.data) > (bytes_max := store._requests.limits.value_bytes_max - FAILURE_BYTES_MAX):
+        raise SizeLimitExceeded(
+            f"the message to {name} has {len(value.data)} bytes, and may have {bytes_max}: store the large argument "
+            "under a key of its own, and send that key"
+        )
     key = ActorKeys(target).new_message(is_own=is_own) if timer is None else _timer_key(live, timer)
-    return MailChange(store._requests.key(key), value, len(value.data))
+    return MailChange(store._requests.key(key), value, len(value.data), method=name)
 
 
 def cancellation(live: LiveObject, timer: str) -> MailChange:

@@ -30,6 +30,7 @@ from collections.abc import Callable, Collection, Iterator
 from functools import cached_property
 from typing import Any, Final
 
+from raft_actors.errors import RaftActorsError
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.commit.committer import Committer, StateCheckpoint
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, MailChange, Outgoing
@@ -100,6 +101,8 @@ class LiveObject:
         """The nested async `once` methods that are running, by id."""
         self.on_own_mail: Callable[[], None] = lambda: None
         """Called when the object sends a message to itself."""
+        self.send_errors: Final = weakref.WeakSet[BaseException]()
+        """The errors that `kv.send`, `kv.cancel_timer` and `kv.enqueue` have raised in this object's code."""
         self._settings = settings
         self._deferred_changes: Changes = {}
         """Changes that the start could not write into a full store (see `open`). They join the next real change."""
@@ -423,6 +426,20 @@ class LiveObject:
         ):
             self.current.has_own_mail = True
             self.on_own_mail()
+
+    def is_send_error(self, failure: BaseException | None) -> bool:
+        """Whether this is one of `send_errors`, or a group that holds one, as from an `asyncio.TaskGroup`."""
+        if isinstance(failure, ExceptionGroup):
+            return any(map(self.is_send_error, failure.exceptions))
+        return isinstance(failure, RaftActorsError) and failure in self.send_errors
+
+    def undo(self, call: ActorCall, failure: Exception) -> None:
+        """Discards the object if the running call has changes that no checkpoint holds. The call then gets the error,
+        as if its commit had been rejected."""
+        self.snapshot(call)
+        if call in self.unsent.authors and not self.is_discarded:
+            StateCheckpoint(authors={call}).blame(failure)
+            self.committer.close(failure)
 
     def is_changing_mail(self, key: str) -> bool:
         """Whether a change that is not committed yet stores or removes the message with this key."""

@@ -52,7 +52,7 @@ from raft_actors.kv.durable_actors.commit.lease import timing_of
 from raft_actors.kv.durable_actors.commit.outside import HeadReader
 from raft_actors.kv.durable_actors.commit.rounds import EncodedCommit, add_changes
 from raft_actors.kv.durable_actors.commit.shared_parts import SharedParts, StoreClients
-from raft_actors.kv.durable_actors.errors import ActorReplaced
+from raft_actors.kv.durable_actors.errors import ActorReplaced, MessageChanged
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import SERIALS, ActorHead, ActorKeys, new_instance_id
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter
@@ -101,6 +101,10 @@ class MailChange(NamedTuple):
     """`MISSING` removes the message."""
     size_bytes: int
     """By how much the change grows the store, as far as that is known; negative if it frees space."""
+    if_version: int | None = None
+    """The version that the key must have at the commit; None: any."""
+    method: str | None = None
+    """The method of a message that is sent."""
 
 
 Outgoing: TypeAlias = OutgoingItem | MailChange
@@ -363,15 +367,23 @@ class CurrentInstance:
         self.outwait_earlier_leases()
         items = [each for each in outgoing if isinstance(each, OutgoingItem)]
         changes, outage = {**changes, **_mail_by_key(outgoing)}, None
+        mail_versions = {x.key: x.if_version for x in outgoing if type(x) is MailChange and x.if_version is not None}
         while True:
             head = self._next_head()
             try:
                 if items:
-                    self._transact(head, changes, items, may_overdraw=may_overdraw)
+                    self._transact(mail_versions, head, changes, items, may_overdraw=may_overdraw)
                 else:
-                    versions = self._if_head_unchanged()
+                    versions = self._if_head_unchanged() | mail_versions
                     self._commit_if(versions, head, changes, may_overdraw=may_overdraw, may_share=self.is_entity)
                 self.last_op_id = LAST_OP_ID.get()
+            except HeadChanged:
+                if not mail_versions:
+                    raise
+                self.compare()  # raises `HeadChanged` unless the failed condition was that of a message
+                raise MessageChanged(
+                    "a message was removed or changed while its method ran, so that run was undone: try again"
+                ) from None
             except OperationError as failure:
                 self.last_op_id = LAST_OP_ID.get()
                 if failure.outcome == "not_done":
@@ -385,7 +397,13 @@ class CurrentInstance:
         return {self.keys.head: self._last_applied.version}
 
     def _transact(
-        self, head: str, changes: Mapping[str, Any], items: Sequence[OutgoingItem], *, may_overdraw: bool
+        self,
+        versions: Mapping[str, int],
+        head: str,
+        changes: Mapping[str, Any],
+        items: Sequence[OutgoingItem],
+        *,
+        may_overdraw: bool,
     ) -> None:
         """Commits through a transaction, because `store.commit` takes no queue items."""
         began_s = self._timing.now_s()
@@ -393,6 +411,8 @@ class CurrentInstance:
             with self.store.transaction() as transaction:
                 transaction._may_overdraw = may_overdraw
                 transaction.put(self.keys.head, head, if_version=self._last_applied.version)
+                for key, version in versions.items():
+                    transaction._count_written_key(key, version)
                 add_changes(transaction, changes)
                 for queue, value, item_key, delay_s in items:
                     handle = self.store.queue(queue) if isinstance(queue, str) else queue
@@ -431,7 +451,7 @@ class CurrentInstance:
 
 
 def _mail_by_key(outgoing: Sequence[Outgoing]) -> dict[str, Any]:
-    """Returns the last change of each message. Their order gives the keys the versions that order the deliveries."""
+    """Returns the last change of each message. Their order gives the keys the versions that order deliveries."""
     mail: dict[str, Any] = {}
     for each in outgoing:
         if isinstance(each, MailChange):

@@ -25,6 +25,7 @@ import math
 import os
 import time
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Final
 
 from raft_actors.kv import cpython
@@ -110,7 +111,8 @@ class WriteBehindObject(LiveObject):
         """Whether the method's calls will probably wait for their commit. The first guess comes from the method's
         code."""
         if (known := self._method_needs_commit.get(method.name)) is None:
-            guess = method.is_delivery or method.once_by is not None or cpython.uses_name(method.function, "enqueue")
+            uses = partial(cpython.uses_name, method.function)
+            guess = method.is_delivery or method.once_by is not None or uses("enqueue") or (uses("kv") and uses("send"))
             known = self._method_needs_commit.setdefault(method.name, guess)
         return known
 

@@ -172,7 +172,8 @@ class Entities:
         """Waits until the due messages of `kv.send` to these entities have been applied, and those that they send here.
 
         It returns after a moment at which no stored message to this collection was due. It does not wait for a message
-        whose delay is still running, for a message to another collection, or for a call that has yet to commit.
+        whose delay is still running, for a failed message, for a message to another collection, or for a call that has
+        yet to commit.
 
         Args:
             timeout_s: Seconds of real time, above 0, or None for no limit.
@@ -185,8 +186,8 @@ class Entities:
         if not blocking(lambda: wait_until_none_is_due(store, prefix, until_s)):
             raise Timeout(
                 f"messages to the entities {self.name!r} may still be due after {timeout_s:g} s, and none is lost: "
-                "check with `raft-kv doctor` that the store and the hosts run and that no message fails, then wait "
-                "again",
+                "check with `raft-kv doctor` that the store and the hosts run and that no message's method keeps "
+                "raising, then wait again",
                 outcome="not_done",
             )
 
@@ -249,7 +250,10 @@ class EntityMethod(Addressed):
 
     def _address(self) -> tuple[str, str, str]:
         collection = self._entity._collection
-        if self._plan(collection._route).methods[self._name] != "call":
+        plan = collection._route.plan_for_message(self._name)
+        if plan is not None and self._name not in plan.methods:
+            raise self._no_method(plan)
+        if plan is not None and plan.methods[self._name] != "call":
             raise InvalidArgument(
                 f"{self._name} is a generator or has @kv.resumable, and a message must take effect in one commit: send "
                 "the message to an ordinary method"
@@ -260,11 +264,14 @@ class EntityMethod(Addressed):
         """Returns a plan that has this method. The method may be newer than the route's copy of the plan."""
         plan = route.plan(is_fresh=is_fresh)
         if self._name not in plan.methods and self._name not in (plan := route.plan(is_fresh=True)).methods:
-            raise InvalidArgument(
-                f"the deployed {plan.class_name} has no method {self._name!r}, so nothing was done: correct the name, "
-                "or deploy the newer class with kv.entities(..., replace=True)"
-            )
+            raise self._no_method(plan)
         return plan
+
+    def _no_method(self, plan: CollectionPlan) -> InvalidArgument:
+        return InvalidArgument(
+            f"the deployed {plan.class_name} has no method {self._name!r}, so nothing was done: correct the name, or "
+            "deploy the newer class with kv.entities(..., replace=True)"
+        )
 
     def __repr__(self) -> str:
         return f"{self._entity!r}.{self._name}"

@@ -127,18 +127,21 @@ class Residents:
         return Dispatcher(
             self.shared.clients().store,
             mail_prefix(self._prefix),
+            self._cls,
             lambda message: asyncio.run_coroutine_threadsafe(self._deliver(message), loop),
             lambda key: self._plan.host_of(key.removeprefix(self._prefix)) == index,
         )
 
-    async def _deliver(self, message: DueMessage) -> None:
+    async def _deliver(self, message: DueMessage) -> bool:
         entity_id = target_of_message(message.key).removeprefix(self._prefix)
         if entity_id not in self._residents:  # a message that is gone must not wake its entity, or create it
             waits = self.shared.pool.submit(lambda: is_waiting(self.shared.clients().store, message))
             if not await asyncio.wrap_future(waits):
-                return
+                return True
         async with self._using(entity_id, NO_CALL) as (instance, _):
-            await self._run(lambda waiter: instance.deliver(waiter, message))
+            resident = self._residents[entity_id]
+            has_queue = bool if self._plan.is_async else lambda: resident.open_calls > 1
+            return await self._run(lambda waiter: instance.deliver(waiter, message, has_queue))
 
     def _method(self, name: str, *, is_stream: bool) -> Method:
         """The caller has checked the name, but perhaps against the plan of an earlier class."""

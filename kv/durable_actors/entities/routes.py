@@ -19,6 +19,7 @@ from raft_actors.errors import RaftActorsError
 from raft_actors.kv import discovery
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan, status_prefix
+from raft_actors.kv.durable_actors.commit.owner import OUTAGES
 from raft_actors.kv.durable_actors.commit.rounds import EncodedCommit
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.layout import new_generation
@@ -30,6 +31,8 @@ REFRESH_S: Final = 10.0
 TRUSTED_S: Final = 40.0
 """An older copy of the plan is read again before it is used."""
 REFRESH_TIMEOUT_S: Final = 2.0
+UNCHECKED_S: Final = 1.0
+"""Seconds after an unanswered check for which messages go unchecked, so that 100 messages wait for one timeout."""
 
 
 class CollectionRoute(ABC):
@@ -42,6 +45,7 @@ class CollectionRoute(ABC):
         self._plan: CollectionPlan | None = None
         self._read_s = -math.inf
         """When the last read of the plan began, whether or not it succeeded."""
+        self._unchecked_until_s = -math.inf
 
     @cached_property
     def store(self) -> Client:
@@ -58,6 +62,25 @@ class CollectionRoute(ABC):
         elif age_s > REFRESH_S:
             self._begin_read(REFRESH_TIMEOUT_S).add_done_callback(self._learn_if_read)
         if (plan := self._plan) is None:
+            raise self.no_hosts()
+        return plan
+
+    def plan_for_message(self, method: str) -> CollectionPlan | None:
+        """Returns the plan against which `kv.send` checks its target, or None if the store does not answer. An outage
+        must not fail the sender, whose commit may well succeed. Raises `DurableActorError` if there is no plan."""
+        if (plan := self._plan) is not None and plan.methods.get(method) == "call":
+            with contextlib.suppress(*OUTAGES):
+                plan = self.plan()
+            if plan.methods.get(method) == "call":
+                return plan
+        if time.monotonic() < self._unchecked_until_s:
+            return None
+        try:  # only a plan that was just read may reject the message
+            self._learn(plan := _decoded(self._begin_read(discovery.TIMEOUT_S)))
+        except OUTAGES:
+            self._unchecked_until_s = time.monotonic() + UNCHECKED_S
+            return None
+        if plan is None:
             raise self.no_hosts()
         return plan
 

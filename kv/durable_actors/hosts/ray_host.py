@@ -50,8 +50,12 @@ def find_actor(name: str, namespace: str | None) -> Any:
 
 
 def call_own_actor(method: str, argument: object) -> Future[Any]:
-    """Calls the actor of this process through Ray, from any thread. Such a handle does not keep the actor alive."""
-    future: Future[Any] = getattr(runtime_context().current_actor, method).remote(argument).future()
+    """Calls the actor of this process through Ray, from any thread. Such a handle does not keep the actor alive.
+
+    The call has no retries. A process that exits waits for its own calls, so after `exit_actor` it would wait for ever
+    for the retry of this one."""
+    own_method = getattr(runtime_context().current_actor, method)
+    future: Future[Any] = own_method.options(max_task_retries=0).remote(argument).future()
     return future
 
 

@@ -4,6 +4,7 @@
 - schedule.py: the order of deliveries, and the pauses after failures. It has no threads and no clock.
 - dispatcher.py: the threads that watch the stored messages, and start the deliveries.
 - backlog.py: waits until no message is due.
+- repairing.py: lists the stored messages for an operator, and repeats or removes one.
 
 Nothing here decides whether a message takes effect: calls/delivery.py does. See docs/internals/design/entities.md.
 """

@@ -10,5 +10,5 @@ class Addressed(ABC):
 
     @abstractmethod
     def _address(self) -> tuple[str, str, str]:
-        """Returns the store's name, the state's key and the method's name. Raises `InvalidArgument` for a generator or
-        a resumable method."""
+        """Returns the store's name, the state's key and the method's name. Raises `InvalidArgument` for a missing,
+        generator or resumable method, and `DurableActorError` for a missing collection, unless the store is silent."""

@@ -17,7 +17,7 @@ from typing import Final
 from raft_actors.errors import ServiceUnavailable, Timeout
 from raft_actors.kv.calls import left_s
 from raft_actors.kv.client import Client
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, StoredMessage
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, StoredMessage, is_failed_message
 from raft_actors.kv.durable_actors.time_of_day import time_of_day_ms
 from raft_actors.kv.protocol.encoded import Encoded
 from raft_actors.kv.recipes.subscription import ReadSubscription
@@ -52,7 +52,11 @@ def _proves_none_due(store: Client, prefix: str, until_s: float) -> bool:
         if (news := store._calls.run(subscription.until_fresh())) is None:
             return False
     last_values = {key: value for each in news for _, key, _, _, value in each.changes}
-    written = (Encoded(value) for value in last_values.values() if value is not None)
+    written = (
+        Encoded(value)
+        for key, value in last_values.items()
+        if value is not None and not is_failed_message(key.decode())
+    )
     return min([first_due_ms, *(_due_ms(store, message) for message in written)]) > time_of_day_ms(store)
 
 
@@ -61,11 +65,11 @@ def _due_ms(store: Client, message: Encoded) -> int:
 
 
 def _pages(store: Client, prefix: str, until_s: float) -> Iterator[list[Encoded]]:
-    """Yields the stored messages. Raises `ServiceUnavailable` at the deadline."""
+    """Yields the stored messages, except the failed ones. Raises `ServiceUnavailable` at the deadline."""
     start_after = None
     while time.monotonic() < until_s:
         page = store._calls.wait(store._requests.page(prefix, start_after, KEYS_AT_ONCE), left_s(until_s))
-        yield [found.value for found in page.items.values()]
+        yield [found.value for key, found in page.items.items() if not is_failed_message(key)]
         if not page.more:
             return
         start_after = next(reversed(page.items))

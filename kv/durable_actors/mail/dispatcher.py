@@ -17,13 +17,19 @@ import time
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
 from functools import partial
+from itertools import islice
 from typing import Final
 
 from raft_actors.client.shared_client import before_exit
 from raft_actors.kv.client import Client
-from raft_actors.kv.durable_actors.advice import log_error
-from raft_actors.kv.durable_actors.errors import MessageFailed
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, StoredMessage, target_of_message
+from raft_actors.kv.durable_actors.advice import log_error, warn_of_event
+from raft_actors.kv.durable_actors.layout import (
+    KEYS_AT_ONCE,
+    ActorKeys,
+    StoredMessage,
+    is_failed_message,
+    target_of_message,
+)
 from raft_actors.kv.durable_actors.mail.schedule import DueMessage, Schedule
 from raft_actors.kv.durable_actors.scheduling.waiting import submit_once
 from raft_actors.kv.durable_actors.time_of_day import stand_in_of, time_of_day_ms
@@ -64,17 +70,20 @@ class Dispatcher:
         self,
         store: Client,
         prefix: str,
-        deliver: Callable[[DueMessage], Future[None]],
+        cls: type,
+        deliver: Callable[[DueMessage], Future[bool]],
         is_mine: Callable[[str], bool] = bool,
         *,
         is_blocked: Callable[[], bool] = bool,
     ) -> None:
         """Does not block.
 
-        `deliver`: starts a delivery without blocking. Its future fails with `MessageFailed` if the message is at fault.
+        `cls`: the targets' class.
+        `deliver`: starts a delivery without blocking. Its future gives False if the message has to keep its place.
         `is_mine`: whether this dispatcher serves the target with that key.
         `is_blocked`: whether deliveries stand still while the asking thread waits. Only a test's clock asks."""
-        self._store, self._prefix = store, prefix
+        self._store, self._prefix, self._cls = store, prefix, cls
+        self._seen_methods: set[str] = set()
         self._deliver, self._is_mine, self._is_blocked = deliver, is_mine, is_blocked
         self._changed = threading.Condition()
         self._schedule = Schedule()
@@ -141,27 +150,44 @@ class Dispatcher:
             vanished = set(self._schedule.versions())  # what an earlier watch has reported, and this one has not
         while not watch.synced:
             vanished.discard((change := next(watch)).key)
-            self._note(change)
+            self._note([change])
         with self._changed:
             for key in vanished:
                 self._schedule.remove(key)
             self.is_synced = True
             self._changed.notify_all()
         while not self._is_closed and (later := next(watch, None)) is not None:
-            self._note(later)
+            # Changes that arrive together are noted together, because the last of them may be due first.
+            self._note([later, *islice(watch, len(watch._ready))])
 
-    def _note(self, change: Change) -> None:
-        if not self._is_mine(target_of_message(change.key)):
-            return
+    def _note(self, changes: list[Change]) -> None:
         with self._changed:
-            if change.kind == "put":
-                message = StoredMessage.summary_of(change.value)
-                due_ms = message.due_ms or time_of_day_ms(self._store)
-                self._schedule.put(change.key, change.version, message.method, due_ms)
-            else:
-                self._schedule.remove(change.key)
+            for change in (each for each in changes if self._has_to_deliver(each.key)):
+                if change.kind != "put":
+                    self._schedule.remove(change.key)
+                    continue
+                stored = StoredMessage.summary_of(change.value)
+                self._check_method(change.key, stored.method)
+                # A new dispatcher follows a restart or a deployment, which may have cured a method that raises.
+                now_ms, skips_pause = time_of_day_ms(self._store), not self.is_synced
+                self._schedule.put(change.key, change.version, stored, now_ms, skips_pause=skips_pause)
             if self.is_synced:
                 self._changed.notify_all()
+
+    def _has_to_deliver(self, key: str) -> bool:
+        return self._is_mine(target_of_message(key)) and not is_failed_message(key)
+
+    def _check_method(self, key: str, method: str) -> None:
+        """Reports a method that a deployment has removed now, and not only when its first message is due."""
+        if method not in self._seen_methods and not hasattr(self._cls, method):
+            warn_of_event(
+                "a message to %s waits for %r, but the class %s has no such method: deploy a class that has the "
+                "method, or remove the message with `raft-kv messages`",
+                method,
+                target_of_message(key),
+                self._cls.__name__,
+            )
+        self._seen_methods.add(method)
 
     # -- the thread that delivers -------------------------------------------------------------------------------------
 
@@ -186,21 +212,22 @@ class Dispatcher:
                 self._changed.wait(None if next_ms is None else min((next_ms - now_ms) / 1000, SLEEP_S_MAX))
             return None
 
-    def _note_ending(self, message: DueMessage, delivery: Future[None]) -> None:
-        self._note_outcome(message, CancelledError() if delivery.cancelled() else delivery.exception())
+    def _note_ending(self, message: DueMessage, delivery: Future[bool]) -> None:
+        failure = CancelledError() if delivery.cancelled() else delivery.exception()
+        self._note_outcome(message, delivery.result() if failure is None else failure)
 
-    def _note_outcome(self, message: DueMessage, failure: BaseException | None) -> None:
+    def _note_outcome(self, message: DueMessage, outcome: bool | BaseException) -> None:
         target = target_of_message(message.key)
-        if not (isinstance(failure, MessageFailed | None) or self._is_closed):  # the target logs a failed message
-            log_error("the messages for %r wait, because it cannot take a call: %s", target, failure)
+        if isinstance(outcome, BaseException) and not self._is_closed:
+            log_error("the messages for %r wait, because it cannot take a call: %s", target, outcome)
         with self._changed:
             now_ms = time_of_day_ms(self._store)
-            if failure is None:
-                self._schedule.note_delivered(target, now_ms)
-            elif isinstance(failure, MessageFailed):
-                self._schedule.note_message_failed(target, now_ms)
-            else:
+            if isinstance(outcome, BaseException):
                 self._schedule.note_target_failed(target, now_ms)
+            elif outcome:
+                self._schedule.note_delivered(target, now_ms)
+            else:
+                self._schedule.note_target_busy(target, now_ms)
             self._ended_count += 1
             self._changed.notify_all()
 
@@ -230,7 +257,7 @@ class Dispatcher:
             page = self._store._calls.wait(request)
             versions |= {key: found.version for key, found in page.items.items()}
             if not page.more:
-                return {key: version for key, version in versions.items() if self._is_mine(target_of_message(key))}
+                return {key: version for key, version in versions.items() if self._has_to_deliver(key)}
 
     def _is_quiet(self, stored: dict[str, int]) -> bool:
         """Whether the schedule has exactly these messages, and no delivery is left to wait for."""

@@ -1,11 +1,16 @@
 """Decides which message is delivered next. A message's *target* is the state whose method it calls.
 
-Suppose that messages 1 and 2 for Bob are due. 1 is delivered first, because it was committed first, and 2 waits until
-that delivery has ended. The ending decides what follows:
+A target's due messages run one at a time, by their due times and then by their commits. A message without a delay is
+due when it was sent. Senders' clocks differ, so such messages never wait for a time, and keep the order of their
+commits among themselves. Each target therefore has two queues, and the earlier of their first messages is next.
+
+Suppose that message 1 for Bob is being delivered, and message 2 is due too. The ending decides what follows:
 
     the delivery of 1          message 1                                   message 2
     succeeds                   waits for the report of its removal         is next
-    fails by its own fault     is due again after 1 s, 2 s, ... an hour    is next, and so overtakes
+    fails by its own fault     is stored again with one more attempt,      is next, and so overtakes
+                               and is due after 1 s, 2 s, ... an hour
+    meets a lock               is next, after 1 s                          keeps its place
     fails for another reason   is next, after 1 s, 2 s, ... 30 s           keeps its place
 
 Each known message is in one place: the timeline, its target's queue, or an open delivery. A removed message stays in
@@ -17,10 +22,11 @@ from __future__ import annotations
 import heapq
 import sys
 from collections import OrderedDict, deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raft_actors.kv.durable_actors.layout import target_of_message
+from raft_actors.kv.durable_actors.layout import StoredMessage, target_of_message
 
 OPEN_MAX: Final = 256
 """The most deliveries at a time."""
@@ -48,8 +54,10 @@ class DueMessage(NamedTuple):
 class _Entry:
     message: DueMessage
     due_ms: int
-    pause_ms: int = 0
-    """The pause after the message's last failure; 0: it has not failed."""
+    order_ms: int
+    """The time that orders the message among its target's: the due time, or the end of the pause after an attempt."""
+    is_delayed: bool
+    has_attempts: bool
 
     def __lt__(self, other: _Entry) -> bool:
         """A lower version means an earlier commit."""
@@ -60,10 +68,27 @@ class _Entry:
 class _Target:
     """A target with due messages. It is ready, or paused, or has an open delivery."""
 
-    queue: list[_Entry] = field(default_factory=list)
-    """A heap of the due messages, by version."""
+    delayed: list[tuple[int, _Entry]] = field(default_factory=list)
+    """A heap of the due messages that have waited for a time, by that time and then by version."""
+    undelayed: list[tuple[int, _Entry]] = field(default_factory=list)
+    """A heap of the others, by version alone."""
     pause_ms: int = 0
     """The pause after the last delivery; 0: that delivery has reached the target."""
+
+    def add(self, entry: _Entry) -> None:
+        if entry.is_delayed:
+            heapq.heappush(self.delayed, (entry.order_ms, entry))
+        else:
+            heapq.heappush(self.undelayed, (0, entry))
+
+    def take(self, is_stored: Callable[[_Entry], bool]) -> _Entry | None:
+        """Removes and returns the next message, if there is one."""
+        for heap in (self.delayed, self.undelayed):
+            while heap and not is_stored(heap[0][1]):
+                heapq.heappop(heap)
+        if not (heaps := [heap for heap in (self.delayed, self.undelayed) if heap]):
+            return None
+        return heapq.heappop(min(heaps, key=lambda heap: (heap[0][1].order_ms, heap[0][1])))[1]
 
 
 class Schedule:
@@ -87,13 +112,24 @@ class Schedule:
 
     # -- what the store holds -----------------------------------------------------------------------------------------
 
-    def put(self, key: str, version: int, method: str, due_ms: int) -> None:
-        """Adds a message, in place of any earlier one with this key."""
+    def put(self, key: str, version: int, stored: StoredMessage, now_ms: int, *, skips_pause: bool = False) -> None:
+        """Adds a message, in place of any earlier one with this key. `skips_pause`: whether a message with attempts is
+        due again now."""
         if key in self._entries and self._entries[key].message.version == version:
             return
         self.remove(key)
-        self._entries[key] = entry = _Entry(DueMessage(key, version, sys.intern(method)), due_ms)
-        self._wait_until(due_ms, entry)
+        order_ms = due_ms = stored.due_ms or stored.sent_ms or now_ms
+        if stored.attempts:
+            pause_ms = min(FIRST_PAUSE_MS << min(stored.attempts - 1, 32), MESSAGE_PAUSE_MS_MAX)
+            order_ms = min(stored.attempt_ms + pause_ms, now_ms if skips_pause else now_ms + pause_ms)
+        message, is_delayed = (
+            DueMessage(key, version, sys.intern(stored.method)),
+            bool(stored.due_ms or stored.attempts),
+        )
+        self._entries[key] = entry = _Entry(message, due_ms, order_ms, is_delayed, bool(stored.attempts))
+        self._wait_until(order_ms if is_delayed else 0, entry)
+        if stored.attempts:
+            self._due.add(entry)
 
     def remove(self, key: str) -> None:
         if (entry := self._entries.pop(key, None)) is not None:
@@ -119,11 +155,9 @@ class Schedule:
         self._advance(now_ms)
         while self._ready and len(self._stuck_at_ms) < OPEN_MAX:
             target = self._ready.popleft()
-            queue = self._targets[target].queue
-            while queue:
-                if self._is_stored(entry := heapq.heappop(queue)):
-                    self._open[target], self._stuck_at_ms[target] = entry, now_ms + STUCK_MS
-                    return entry.message
+            if (entry := self._targets[target].take(self._is_stored)) is not None:
+                self._open[target], self._stuck_at_ms[target] = entry, now_ms + STUCK_MS
+                return entry.message
             del self._targets[target]
         return None
 
@@ -134,7 +168,7 @@ class Schedule:
                 if (target := target_of_message(entry.message.key)) not in self._targets:
                     self._targets[target] = _Target()
                     self._ready.append(target)
-                heapq.heappush(self._targets[target].queue, entry)
+                self._targets[target].add(entry)
         while self._paused and self._paused[0][0] <= now_ms:
             self._ready.append(heapq.heappop(self._paused)[1])
         while self._stuck_at_ms and next(iter(self._stuck_at_ms.values())) <= now_ms:
@@ -142,27 +176,25 @@ class Schedule:
 
     def note_delivered(self, target: str, now_ms: int) -> None:
         self._wait_until(now_ms + RECHECK_MS, self._end_delivery(target))
-        self._make_ready(target)
+        self._targets[target].pause_ms = 0
+        self._ready.append(target)
 
-    def note_message_failed(self, target: str, now_ms: int) -> None:
-        entry = self._end_delivery(target)
-        entry.pause_ms = _doubled(entry.pause_ms, MESSAGE_PAUSE_MS_MAX)
-        self._wait_until(now_ms + entry.pause_ms, entry)
-        self._make_ready(target)
+    def note_target_busy(self, target: str, now_ms: int) -> None:
+        self._targets[target].pause_ms = 0
+        self._keep_place(target, now_ms + FIRST_PAUSE_MS)
 
     def note_target_failed(self, target: str, now_ms: int) -> None:
-        entry, failed = self._end_delivery(target), self._targets[target]
-        failed.pause_ms = _doubled(failed.pause_ms, TARGET_PAUSE_MS_MAX)
-        heapq.heappush(failed.queue, entry)
-        heapq.heappush(self._paused, (now_ms + failed.pause_ms, target))
+        failed = self._targets[target]
+        failed.pause_ms = min(2 * failed.pause_ms or FIRST_PAUSE_MS, TARGET_PAUSE_MS_MAX)
+        self._keep_place(target, now_ms + failed.pause_ms)
+
+    def _keep_place(self, target: str, until_ms: int) -> None:
+        self._targets[target].add(self._end_delivery(target))
+        heapq.heappush(self._paused, (until_ms, target))
 
     def _end_delivery(self, target: str) -> _Entry:
         self._stuck_at_ms.pop(target, None)
         return self._open.pop(target)
-
-    def _make_ready(self, target: str) -> None:
-        self._targets[target].pause_ms = 0
-        self._ready.append(target)
 
     # -- questions ----------------------------------------------------------------------------------------------------
 
@@ -179,13 +211,10 @@ class Schedule:
         return not (self._open or self._ready) and (next_ms is None or next_ms > now_ms)
 
     def counts(self, now_ms: int) -> tuple[int, int]:
-        """Returns how many messages are overdue, and how many have failed or wait for a target that has."""
-        failing = {entry for entry in self._due if entry.pause_ms}
+        """Returns how many messages are overdue, and how many will run again or wait for a target that has failed."""
+        failing = {entry for entry in self._due if entry.has_attempts}
         for key, target in self._targets.items():
             if target.pause_ms:
-                failing |= self._due.intersection([self._open.get(key), *target.queue])
+                queued = (entry for _, entry in (*target.delayed, *target.undelayed))
+                failing |= self._due.intersection([self._open.get(key), *queued])
         return sum(now_ms - entry.due_ms > OVERDUE_MS for entry in self._due), len(failing)
-
-
-def _doubled(pause_ms: int, pause_ms_max: int) -> int:
-    return min(2 * pause_ms or FIRST_PAUSE_MS, pause_ms_max)

@@ -123,6 +123,8 @@ class ActorCall:
     """How many checkpoints have held a part of the call while it was open."""
     on_progress: Callable[[ActorCall], None] | None = None
     """Called when a commit has saved a change of the call while the call is open."""
+    blocks_calls: Callable[[], bool] | None = None
+    """Only for the delivery of a message: returns whether calls are waiting for its end. Any thread may ask."""
 
     @property
     def is_open(self) -> bool:
@@ -312,6 +314,12 @@ def interrupted(name: str, cause: Exception | None = None, *, advises: bool) -> 
         "was not run again: read the actor's state before you call again"
         + (f". To prevent this error, {RESUME}" if advises else "")
     )
+
+
+def is_a_crash(failure: BaseException) -> bool:
+    """Whether the body was abandoned half-way. At a SIGTERM, Ray raises `SystemExit(1)` wherever the body is; the code
+    of `exit_actor` is 0."""
+    return bool(failure.code) if isinstance(failure, SystemExit) else not isinstance(failure, ENDINGS)
 
 
 def own_copy(failure: Exception) -> Exception:

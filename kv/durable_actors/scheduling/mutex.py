@@ -85,6 +85,10 @@ class BodyMutex:
         assert successor.granted is not None, "it arrived while the mutex was held"
         successor.granted.open()
 
+    @property
+    def has_waiters(self) -> bool:
+        return len(self._tickets) > 1
+
     def is_contended_for_long(self) -> bool:
         """Whether the holder, who asks, has kept others waiting for `SLOW_SYNC_S`."""
         since_s = self._tickets[0].blocks_since_s
@@ -99,6 +103,8 @@ class BodyMutex:
             if holder.blocks_since_s is None:
                 holder.blocks_since_s = now_s
             blocked_s = now_s - holder.blocks_since_s
+        if holder.call is not None and holder.call.blocks_calls is not None:
+            return SLOW_S  # a message needs other advice, which the watchdog gives
         is_threaded = waiting is not None and not self._is_used_on_a_loop
         if is_threaded and blocked_s < SLOW_SYNC_S:
             return SLOW_SYNC_S - blocked_s

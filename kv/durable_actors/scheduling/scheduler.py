@@ -130,6 +130,16 @@ class Scheduler:
         """Returns the async calls and the streams whose bodies have begun and not ended."""
         return [*(task.call for task in self._bodies.copy().values()), *self.generators.copy()]
 
+    def tasks_of(self, call: ActorCall) -> dict[asyncio.Task[Any], Any]:
+        """Returns the task of the call's body and those that the call has started, each with its coroutine."""
+        return {task: each.coroutine for task, each in (self._bodies | self._children).items() if each.call is call}
+
+    def coroutines_stopped_by(self, call: ActorCall) -> list[Any]:
+        """Returns the coroutines and generators that cannot continue while this call keeps the mutex."""
+        tasks = [*self._bodies.copy().values(), *self._children.copy().values()]
+        needing_mutex = [x for x in tasks if not x.is_foreign or (x.call.is_open and not x.call.is_background)]
+        return [*(x.coroutine for x in needing_mutex if x.call is not call), *self.generators.copy().values()]
+
     def task_starters(self) -> list[ActorCall]:
         """Returns the calls that have started the running tasks which refer to the actor."""
         return [task.call for task in self._children.copy().values() if not task.is_foreign]

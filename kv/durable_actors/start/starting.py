@@ -46,6 +46,7 @@ from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, Timers
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.start import cleanup, inheritance
+from raft_actors.kv.durable_actors.start.init_messages import InitMessages
 from raft_actors.kv.durable_actors.start.installing import StateInstaller
 from raft_actors.kv.durable_actors.start.loading import Loader, StoredState
 from raft_actors.kv.durable_actors.start.versions import CreatedState, fit, has_to_migrate
@@ -184,7 +185,7 @@ class ObjectBuilder:
             new_threads = [thread for thread in outside_pools(threading.enumerate()) if thread not in threads]
             arguments = (*self._construction.args, *self._construction.kwargs.values())
             installer = StateInstaller(live, self._settings.transient, new_threads, arguments)
-        created = installer.created
+        created, sent = installer.created, InitMessages(live.current, self._class_name, live.unsent.items)
         with live.scheduler.hold():  # steps 2 to 4
             trial = partial(self._try_state, live, installer)
             stored = await self._in_store(waiter, lambda: self._loader().load(trial), waits=waits)
@@ -201,7 +202,10 @@ class ObjectBuilder:
                     installer.keep_created()
                 changes = live.take_measured(snapshots, set())
         with live.scheduler.hold():  # step 5
-            manifest = self._next_manifest(created, stored)
+            sent_by_init, new_timers = await self._in_store(waiter, partial(sent.compare, stored), waits=waits)
+            manifest = replace(self._next_manifest(created, stored), sent_by_init=sent_by_init)
+            if stored.exists:  # whatever else `__init__` has enqueued or recorded belongs to the first start
+                live.unsent.items, live.unsent.endings = [*new_timers], {}
             remembered = self._remembered_calls(stored)
             write = partial(
                 self._write_start, live, stored, manifest, changes, remembered, has_new_fields=snapshots.has_new_fields
@@ -369,15 +373,15 @@ class ObjectBuilder:
         records = calls.repairs
         writes = {keys.prefix(manifest.fields_generation) + path: value for path, value in changes.items()}
         writes |= {keys.prefix(manifest.records_generation) + path: value for path, value in records.items()}
-        must_write_manifest = manifest != replace(old, format=FORMAT) or not stored.exists
+        must_write_manifest = (
+            manifest != replace(old, format=FORMAT, sent_by_init=manifest.sent_by_init) or not stored.exists
+        )
         if must_write_manifest or manifest != old:
             writes[keys.manifest] = manifest.encode()
         if manifest.version != old.version:
             self.current.committed_s = time_of_day_s(self.current.store)
-        # What `__init__` has enqueued or recorded belongs to the state that it has created. So it is committed only by
-        # the start that creates the state, and dropped at a restart.
-        unsent = None if stored.exists else live.unsent
-        update = calls.prepare(unsent.endings, time.monotonic()) if unsent and unsent.endings else None
+        unsent = live.unsent
+        update = calls.prepare(unsent.endings, time.monotonic()) if unsent.endings else None
         if update is not None:
             writes |= {keys.prefix(manifest.records_generation) + path: x for path, x in update.changes.items()}
         try:
@@ -385,7 +389,7 @@ class ObjectBuilder:
                 area = StagingArea(keys, manifest.fields_generation)
                 began_s, costs = time.monotonic(), [] if live.unsent.cost is None else [live.unsent.cost]
                 may_overdraw = stored.exists and live.unsent.growth_bytes <= 0
-                write_atomically(self.current, area, writes, unsent.items if unsent else (), may_overdraw=may_overdraw)
+                write_atomically(self.current, area, writes, unsent.items, may_overdraw=may_overdraw)
                 took_s, size_bytes = time.monotonic() - began_s, stored_bytes(changes.values())
                 self.meter.committed(CommitMeasurement(took_s, size_bytes, 0, None, costs, self.current.last_op_id))
         except StoreFull:
@@ -396,7 +400,7 @@ class ObjectBuilder:
                 raise
             # Raise the format number now, before a call writes what an earlier release would misread.
             if manifest != old:
-                self.current.write({keys.manifest: manifest.encode()}, may_overdraw=True)
+                self.current.write({keys.manifest: manifest.encode()}, unsent.items, may_overdraw=True)
             return changes
         if update is not None:
             calls.apply(update)

@@ -86,6 +86,10 @@ class PrimitiveReducer:
         """Whether this reducer has a weak reference to the primitive."""
         return primitive in self._permits
 
+    def followed(self) -> list[Any]:
+        """Returns the locks and semaphores that snapshots have met."""
+        return list(self._permits)
+
     def reduce(self, primitive: Any) -> tuple[Any, ...]:
         """Returns a reduction that builds the primitive as a restart should find it."""
         kind = type(primitive)

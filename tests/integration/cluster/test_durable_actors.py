@@ -489,3 +489,33 @@ def test_a_timer_survives_a_kill_and_keeps_no_actor_alive(store: kv.Client, tmp_
     assert (tmp_path / "died").exists()
     del kettle
     eventually(lambda: kv.list_durable(store)[0].status == "dead")
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_failed_timer_is_named_and_repeated_and_can_end_its_actor(store: kv.Client, is_async: bool) -> None:
+    class Worker:
+        def __init__(self) -> None:
+            self.runs = 0
+            kv.send(self.retire)
+
+        def retire(self) -> None:
+            if not self.runs:
+                self.runs += 1
+                raise ValueError("not yet")
+            ray.actor.exit_actor()
+
+        def ping(self) -> None:
+            pass
+
+    class AsyncWorker(Worker):
+        async def wait(self) -> None:
+            pass
+
+    worker = ray.remote(**RESTARTING)(kv.durable(STORE, key="worker")(AsyncWorker if is_async else Worker)).remote()
+    eventually(lambda: any("'worker' has messages to retire" in each for each in stored_findings(STORE, PATIENCE_S)[1]))
+    [failed] = kv.admin.list_messages(store, "worker")
+    kv.admin.repeat_message(store, failed.target, failed.id)
+    eventually(lambda: kv.list_durable(store)[0].status == "dead")
+    with pytest.raises(ActorDiedError):
+        get(worker.ping.remote())
+    assert not kv.admin.list_messages(store), "the message would end the next actor too"

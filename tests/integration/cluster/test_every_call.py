@@ -261,6 +261,10 @@ def test_every_management_call_works(group_name: str, data_dir: str, tmp_path: P
         assert (await package.status(group_name)).has_quorum
         with pytest.raises(kv.errors.NotFound):  # test_durable_actors.py copies real states
             await admin.copy_durable(store.real, "missing", "copy")
+        assert await admin.list_messages(store.real) == []  # test_durable_actors.py repairs real messages
+        for change in (admin.repeat_message, admin.remove_message):
+            with pytest.raises(kv.errors.NotFound):
+                await change(store.real, "missing", "s/t/idle")
         await store.put("expiring", 1, ttl_s=3600)
         await store.set_quota(1)
         other_quota = kv.Config(raft=STEADY, limits=kv.Limits(state_bytes_max=10**6))

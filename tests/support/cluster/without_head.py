@@ -44,6 +44,9 @@ WITHOUT_TIMEOUT: Final = (
     "kv.read_durable",
     "kv.delete_durable",
     "kv.admin.copy_durable",
+    "kv.admin.list_messages",
+    "kv.admin.repeat_message",
+    "kv.admin.remove_message",
     "kv.entities",
 )
 
@@ -73,6 +76,9 @@ def calls_of_a_newcomer(store: kv.Client, backup: str) -> Calls:
         "kv.read_durable": lambda: kv.read_durable(store, "tracker"),
         "kv.delete_durable": lambda: kv.delete_durable(store, "tracker"),
         "kv.admin.copy_durable": lambda: kv.admin.copy_durable(store, "tracker", "copy"),
+        "kv.admin.list_messages": lambda: kv.admin.list_messages(store),
+        "kv.admin.repeat_message": lambda: kv.admin.repeat_message(store, "tracker", "s/t/idle"),
+        "kv.admin.remove_message": lambda: kv.admin.remove_message(store, "tracker", "s/t/idle"),
         "kv.entities": lambda: kv.entities(Session, "sessions"),
         "Members.list": lambda: members.list(**within),
         "Members.add": lambda: members.add(node="rack=a", **within),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from contextlib import nullcontext
 from fractions import Fraction
+from typing import Any
 
 import pytest
 from click.testing import CliRunner
@@ -13,7 +14,7 @@ from raft_actors import kv
 from raft_actors.kv.cli.demo_actor import TicketsOutcome
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.cli.options import Common
-from raft_actors.kv.testing import memory_store
+from raft_actors.kv.testing import ManualClock, memory_store
 
 
 @kv.durable(key="app/tracker", version=3)
@@ -79,3 +80,41 @@ def test_only_the_option_values_prints_a_value(monkeypatch: pytest.MonkeyPatch, 
 def test_the_demo_reports_a_missing_or_duplicate_ticket_as_a_fault(tickets: list[int], stored: int) -> None:
     assert list(TicketsOutcome(tickets=tickets, stored=stored, killed_after=1).faults())
     assert not list(TicketsOutcome(tickets=[2, 1, 3], stored=3, killed_after=1).faults())
+
+
+def test_a_rejected_credit_is_listed_repeated_and_removed(
+    kv_store: kv.Client, kv_clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @kv.durable
+    class Wallet:
+        def __init__(self, user: str) -> None:
+            self.user = user
+
+        def pay(self) -> None:
+            kv.send(kv.entities(Wallet, "wallets")["bob"].credit, 4711, note="rent")
+
+        def credit(self, amount: int, note: str) -> None:
+            raise PermissionError(f"closed to {amount}")
+
+    def invoke(*words: str) -> tuple[int, Any]:
+        result = CliRunner().invoke(cli, ["messages", *words, "--format=json"])
+        return result.exit_code, result.stdout and json.loads(result.stdout)
+
+    monkeypatch.setattr(Common, "connected", lambda _: nullcontext())
+    (wallets := kv.entities(Wallet, "wallets"))["ann"].pay.remote().result()
+    kv_clock.advance(1)
+    kv.entities(Wallet, "wallets", replace=True)
+    kv_clock.advance(0)
+    _, [row] = invoke(".entities/wallets")
+    assert (row["target"], row["status"], row["attempts"]) == (".entities/wallets/bob", "waiting", 3)
+    assert (row["last_error"].startswith("PermissionError (test_cli_actors.py:"), "arguments" in row) == (True, False)
+    assert "closed" not in CliRunner().invoke(cli, ["messages"]).stdout
+    assert invoke(".entities/wallet") == invoke(".entities/wallets/ann") == (0, [])
+    assert invoke(row["target"], "--repeat", row["id"]) == (0, "")
+    kv_clock.advance(0)
+    _, [listed] = invoke("--arguments")
+    assert (listed["attempts"], listed["arguments"]) == (1, {"args": [4711], "kwargs": {"note": "rent"}})
+    assert invoke("--remove", row["id"])[0] == invoke("key", "--remove", "a", "--repeat", "b")[0] == 2
+    assert invoke(row["target"], "--remove", row["id"]) == (0, [listed])
+    assert invoke(row["target"], "--remove", row["id"])[0] == 1
+    wallets.wait_until_delivered()

@@ -23,7 +23,7 @@ from raft_actors.kv.cli.options import Common, command_options
 from tests.support.repository.sources import ROOT
 
 COMMANDS = {
-    *("count", "delete-prefix", "names", "quota", "flush", "actors", "actor", "copy-actor"),
+    *("count", "delete-prefix", "names", "quota", "flush", "actors", "actor", "messages", "copy-actor"),
     "append",
     "bench",
     "archive",

@@ -16,9 +16,12 @@ from typing import Any
 import pytest
 
 from raft_actors import analysis, kv
-from raft_actors.kv.durable_actors import inspection
+from raft_actors.kv.durable_actors import advice, inspection
+from raft_actors.kv.durable_actors.calls import watchdog
+from raft_actors.kv.durable_actors.commit import live as live_objects
 from raft_actors.kv.durable_actors.commit import staging
 from raft_actors.kv.durable_actors.commit.expiring_calls import RECORD_TTL_S
+from raft_actors.kv.durable_actors.entities import routes
 from raft_actors.kv.durable_actors.layout import ActorKeys, StoredMessage
 from raft_actors.kv.durable_actors.mail import backlog
 from raft_actors.kv.durable_actors.time_of_day import time_of_day_ms
@@ -351,6 +354,77 @@ def test_a_failing_message_times_out_the_wait_of_its_own_collection(clock: Manua
     clock.advance(1)
     bank.wait_until_delivered(timeout_s=LONG_S)
     assert get(bank["ann"].read.remote()) == 1
+
+
+def test_the_wait_ignores_a_failed_message_of_which_a_copy_and_a_deletion_tell(
+    store: kv.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    class Closed(Account):
+        def keep(self, value: Any = None) -> None:
+            self.add()
+            raise ValueError("closed")
+
+    bank = kv.entities(Closed, "bank")
+    for _ in range(2):
+        get(bank["ann"].send_to.remote("keep"))
+    bank.wait_until_delivered(timeout_s=LONG_S)
+    [failed] = kv.admin.list_messages(store, ".entities/bank")
+    assert (failed.sender, failed.count, get(bank["bob"].read.remote())) == (".entities/bank/ann", 2, 2)
+    with pytest.raises(kv.errors.DurableActorError, match="repeat or remove it with `raft-kv messages`"):
+        kv.admin.copy_durable(store, failed.target, "copy")
+    bank.delete("bob")
+    assert "has removed 2 equal messages from '.entities/bank/ann' to keep" in caplog.text
+
+
+@both_kinds
+def test_a_message_that_keeps_calls_waiting_is_named_and_asking_by_a_message_cures_it(
+    cls: type, clock: ManualClock, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    class Asking(cls):  # type: ignore[misc]
+        def ask_by_message(self) -> None:
+            kv.send(kv.entities(Asking, "bank")["ann"].pay, "bob", 5)
+
+    def warnings() -> list[str]:
+        return [text for _, text, _ in advice.LOGGED.copy().values() if "waiting for" in text]
+
+    monkeypatch.setattr(watchdog, "LONG_S", 0)
+    monkeypatch.setattr(watchdog, "CHECK_EVERY_S", 0.01)
+    bank = kv.entities(Asking, "bank")
+    get(bank["ann"].send_to.remote("add_after_gate"))
+    until(lambda: STARTS["bob"])
+    until(lambda: any(live.running for live in list(live_objects._BY_ID.values()) if live.current.key.endswith("bob")))
+    watchdog.check_now()
+    assert not warnings(), "no call waits yet"
+    reading = bank["bob"].read.remote()
+    until(warnings)
+    assert warnings()[0].startswith(
+        "Asking.add_after_gate (message) has kept all calls of '.entities/bank/bob' waiting"
+    )
+    assert ("ask that entity by kv.send" in caplog.text, "without @kv.exclusive" in caplog.text) == (True, False)
+    GATE.set()
+    assert get(reading) == 1
+    get(bank["ann"].send_to.remote("ask_by_message"))
+    clock.advance(0)
+    assert get(bank["bob"].read.remote()) == 6
+
+
+def test_a_message_goes_unchecked_only_while_the_store_is_silent(
+    store: kv.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def silent(*_: object, **__: object) -> None:
+        reads.append(1)
+        raise kv.Timeout("the store is silent")
+
+    bank, reads = kv.entities(Account, "bank"), list[int]()
+    ann = bank["ann"].send_to
+    with monkeypatch.context() as patch:
+        patch.setattr(routes, "UNCHECKED_S", 3600)
+        patch.setattr(bank._route, "_begin_read", silent)
+        patch.setattr(bank._route, "_unchecked_until_s", 0)
+        get([ann.remote("newer"), ann.remote("newer")][1])
+    assert (len(reads), len(kv.admin.list_messages(store))) == (1, 2)
+    with pytest.raises(kv.InvalidArgument, match="no method 'newer'"):
+        get(ann.remote("newer"))
 
 
 def test_the_wait_outlasts_an_outage_and_needs_no_pause_of_the_messages(

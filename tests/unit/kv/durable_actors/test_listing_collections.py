@@ -22,7 +22,7 @@ NOTES = ActorNotes({}, {"name": LoggedWarning(time.time(), "a warning", is_event
 
 
 def plan(hosts: int) -> CollectionPlan:
-    fixed: dict[str, Any] = {"code": "", "is_async": False, "methods": {}, "idle_s": 1, "live_max": 1}
+    fixed: dict[str, Any] = {"code": "", "is_async": False, "methods": {"remind": "call"}, "idle_s": 1, "live_max": 1}
     return CollectionPlan(generation="new", hosts=hosts, class_name="Session", version=3, **fixed)
 
 
@@ -32,7 +32,7 @@ def ray_states(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> dict[str, s
     manifest = ActorManifest(class_name="Session", version=3, fields_generation="f", records_generation="r").encode()
     store.put_many({ActorKeys(key).manifest: manifest for key in (".a", "z")})
     for keys in (ActorKeys(f".entities/chat/{each}") for each in IDS):
-        timers = {keys.timer(str(due_ms)): StoredMessage(due_ms, "remind", b"", None).encode() for due_ms in (1, 2**50)}
+        timers = {keys.timer(str(due_ms)): StoredMessage(due_ms, "remind", b"", None).encode() for due_ms in (1, 2**45)}
         store.put_many({keys.manifest: manifest, keys.prefix("f") + "a/name": b"12345", **timers})
     store.put(PLANS + "chat", plan(2).encode())
     for index, actor in enumerate("ab"):
@@ -69,7 +69,7 @@ def test_a_listing_jumps_over_the_entities(rig: DurableRig, monkeypatch: pytest.
 def test_the_doctor_names_failing_messages_and_each_warning_once() -> None:
     problems, [failing, warning] = stored_findings("default", 30)
     assert not problems
-    assert failing.startswith("collection 'chat' (Session) has messages that have failed and will run again, 2 in all")
+    assert failing.startswith("collection 'chat' (Session) has messages that have raised and will run again, 2 in all")
     assert warning.startswith("durable actor '.entities/chat' logged")
 
 
@@ -80,6 +80,31 @@ def test_the_messages_of_a_dead_host_are_counted_in_the_store(store: kv.Client, 
     lost, late = stored_findings("default", 30)[0]
     assert lost == "collection 'chat' (Session) has lost 1 of its 2 hosts: call kv.entities to start its hosts"
     assert f"due for over a minute, {overdue} in all" in late
+
+
+def test_the_doctor_names_failed_messages_and_those_without_a_collection_or_a_method(store: kv.Client) -> None:
+    credit = StoredMessage(0, "credit", b"", "ann", sent_ms=2**45)
+    raised = credit._replace(attempts=1, error="KeyError (wallet.py:3)")
+    ann, actor = ActorKeys(".entities/chat/ann"), ActorKeys("z")
+    stored = {
+        ActorKeys(".entities/caht/ann").new_message(is_own=False): credit,
+        ann.new_message(is_own=False): credit,
+        ann.timer("private"): credit._replace(method="_tick", sender=None),
+        ann.failed_message(raised): raised._replace(equal_count=4),
+        actor.timer("tick"): raised._replace(sender=None),
+    }
+    store.put_many({key: message.encode() for key, message in stored.items()})
+    (no_collection, no_method), (_, failed, raising, _) = stored_findings("default", 30)
+    assert no_collection.startswith("'.entities/caht' has messages to credit, 1 in all, such as for '.entities/caht/an")
+    assert "collection does not exist" in no_collection
+    assert no_method.endswith("deploy a class that has it, or remove them with `raft-kv messages .entities/chat`")
+    assert "4 in all, such as for '.entities/chat/ann', with KeyError (wallet.py:3). They have failed" in failed
+    assert raising.startswith("'z' has messages to credit")
+    for key in (".entities/caht", ".entities/chat", "z"):
+        for each in (each for each in kv.admin.list_messages(store, key) if each.method == "credit"):
+            for _ in range(each.count):
+                kv.admin.remove_message(store, each.target, each.id)
+    assert [len(each) for each in stored_findings("default", 30)] == [0, 2]
 
 
 def test_a_stopped_collection_has_only_sleeping_entities(store: kv.Client) -> None:

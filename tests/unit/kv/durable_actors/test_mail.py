@@ -6,11 +6,13 @@ Messages between states use `Address` in place of an entity's method; test_entit
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import itertools
+import pickle
 import threading
 import uuid
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any
@@ -25,7 +27,7 @@ from raft_actors.kv.durable_actors.calls import delivery
 from raft_actors.kv.durable_actors.calls.wrappers import instance_of
 from raft_actors.kv.durable_actors.commit import staging
 from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.layout import MAIL, ActorKeys, mail_prefix, target_of_message
+from raft_actors.kv.durable_actors.layout import MAIL, ActorKeys, StoredMessage, mail_prefix, target_of_message
 from raft_actors.kv.durable_actors.mail import schedule
 from raft_actors.kv.durable_actors.mail.addresses import Addressed
 from raft_actors.kv.durable_actors.mail.dispatcher import Dispatcher, is_waiting
@@ -40,6 +42,7 @@ from tests.support.kv.durable import (
     answer_lost,
     call,
     die,
+    down,
     full,
     live,
     on_a_loop,
@@ -127,10 +130,10 @@ def notes(store: kv.Client, key: str = "it") -> list[Any]:
     return list(kv.read_durable(store, key)["notes"])
 
 
-def deliver(actor: object, message: DueMessage) -> None:
+def deliver(actor: object, message: DueMessage) -> bool:
     instance = instance_of(actor)
     assert instance is not None
-    run(instance.deliver(Blocking(), message))
+    return run(instance.deliver(Blocking(), message))
 
 
 def waiting(store: kv.Client) -> list[DueMessage]:
@@ -180,6 +183,51 @@ def test_due_messages_run_in_the_order_of_sending(rig: DurableRig, store: kv.Cli
     (actor := diary()).do(send)
     rig.clock.advance(0)
     assert actor.notes == ["1", "2", "3", "4"]
+
+
+def test_a_negative_delay_is_none(rig: DurableRig) -> None:
+    (actor := diary()).later("first")
+    actor.later("late", delay_s=-0.001, timer="tick")
+    actor.later("very late", delay_s=float("-inf"))
+    rig.clock.advance(0)
+    assert actor.notes == ["first", "late", "very late"]
+
+
+@both_kinds
+def test_overdue_messages_run_in_the_order_of_their_due_times(rig: DurableRig, store: kv.Client, base: type) -> None:
+    (actor := diary(base)).later("expire", delay_s=3)
+    actor.later("remind", delay_s=1)
+    stop(rig)
+    rig.clock.advance(2)
+    actor.later("bid")
+    rig.clock._now_ms -= 2000
+    actor.later("bid after the clock went back")
+    actor.later("open", delay_s=0.5)
+    rig.clock.advance(4)
+    (actor := diary(base)).later("last")
+    rig.clock.advance(0)
+    assert notes(store) == ["open", "remind", "bid", "bid after the clock went back", "expire", "last"]
+
+
+def test_timers_of_one_late_commit_run_in_the_order_of_their_due_times(rig: DurableRig, store: kv.Client) -> None:
+    def send(self: Any) -> None:
+        for number in reversed(range(300)):
+            kv.send(self.note, number, delay_s=1 + number)
+        rig.clock._now_ms += 301_000
+
+    (actor := diary()).later("starts the dispatcher", delay_s=1000)
+    rig.clock.advance(0)
+    actor.do(send)
+    until(lambda: RUNS)
+    stop(rig)
+    actor.cancel("waits for the open delivery")
+    assert RUNS[0] == 0
+
+
+def test_a_message_without_a_delay_does_not_wait_for_its_senders_clock() -> None:
+    messages = Schedule()
+    messages.put(ActorKeys("it").new_message(is_own=False), 1, StoredMessage(0, "note", b"", "ann", sent_ms=9000), 0)
+    assert messages.begin_next(0) is not None
 
 
 @both_kinds
@@ -328,6 +376,317 @@ async def test_a_due_timer_does_not_run_after_an_uncommitted_cancellation(
     assert not RUNS
 
 
+# -- the timers of __init__ -------------------------------------------------------------------------------------------
+
+
+def release(base: type, *messages: tuple[str, str | None]) -> Any:
+    """Loads the state with a class whose `__init__` sends these messages: a method and a timer's name for each."""
+
+    def __init__(self: Any) -> None:
+        Diary.__init__(self)
+        for method, timer in messages:
+            kv.send(getattr(self, method), f"{method} {timer}", delay_s=10, timer=timer)
+
+    return diary(type("Diary", (base,), {"__init__": __init__}))
+
+
+@both_kinds
+@pytest.mark.parametrize("is_full", [False, True])
+def test_a_new_named_timer_of_init_is_set_once(
+    rig: DurableRig, store: kv.Client, caplog: pytest.LogCaptureFixture, base: type, is_full: bool
+) -> None:
+    def run_release(*messages: tuple[str, str | None]) -> list[Any]:
+        stop(rig)
+        RUNS.clear()
+        actor = release(base, *messages)
+        store.set_quota(2**30)
+        rig.clock.advance(10)
+        del actor
+        return RUNS.copy()
+
+    assert run_release(("note", "old")) == ["note old"]
+    store.set_quota(1 if is_full else 2**30)
+    assert run_release(("note", "renamed"), ("try_to_note", "nightly")) == ["try_to_note nightly"]
+    assert run_release() == []
+    assert run_release(("note", "old"), ("try_to_note", "nightly")) == []
+    assert not caplog.messages
+
+
+def test_a_new_timer_of_init_is_not_set_while_a_message_to_its_method_waits(rig: DurableRig, store: kv.Client) -> None:
+    release(Diary).tick("of a call")
+    stop(rig)
+    actor = release(Diary, ("tick", "new"))
+    rig.clock.advance(20)
+    assert actor.notes == ["of a call"] * 3
+
+
+def test_a_new_timer_of_init_is_set_once_although_the_start_dies(rig: DurableRig, store: kv.Client) -> None:
+    release(Diary)
+    rig.writes += [passes, die]
+    with pytest.raises(Exited):
+        release(Diary, ("note", "new"))
+    stop(rig)
+    actor = release(Diary, ("note", "new"))
+    rig.clock.advance(60)
+    assert actor.notes == ["note new"]
+
+
+def test_a_new_unnamed_message_of_init_is_logged_until_it_gets_a_name(
+    rig: DurableRig, caplog: pytest.LogCaptureFixture
+) -> None:
+    for messages in ([], [("note", None)], [("note", None)]):
+        actor = release(Diary, *messages)
+        rig.clock.advance(10)
+        stop(rig)
+    [warning] = caplog.messages
+    assert warning.startswith("the message from Diary.__init__ to note was not sent for the existing state 'it'")
+    assert ("give the message a name with timer=" in warning, RUNS) == (True, [])
+    actor = release(Diary, ("note", "named"))
+    rig.clock.advance(10)
+    assert actor.notes == ["note named"]
+
+
+def test_a_state_of_release_2_0_gets_no_timer_at_its_first_load(
+    rig: DurableRig, store: kv.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    release(Diary)
+    store.put(key := ActorKeys("it").manifest, store.get(key) | {"format": 4})
+    for messages in ([("note", "old")], [("note", "old")], [("note", "old"), ("try_to_note", "new")]):
+        stop(rig)
+        actor = release(Diary, *messages)
+        rig.clock.advance(10)
+    [warning] = caplog.messages
+    assert ("release 2.0.0" in warning, warning.endswith("call a method that sends it")) == (True, True)
+    actor.later("by a call", timer="old")
+    rig.clock.advance(0)
+    assert actor.notes == ["try_to_note new", "by a call"]
+
+
+# -- a message that waits ---------------------------------------------------------------------------------------------
+
+
+class Chat(AsyncDiary):
+    def __init__(self) -> None:
+        super().__init__()
+        self.lock = asyncio.Lock()
+
+    @contextlib.asynccontextmanager
+    async def locked(self) -> AsyncIterator[None]:
+        async with self.lock:
+            yield
+
+    async def say(self, hold: str, how: str, answered: asyncio.Event) -> None:
+        self.later(how, method="remind")
+        self.later("later")
+        if hold == "acquire":
+            await self.lock.acquire()
+            await answered.wait()
+            self.lock.release()
+        else:
+            async with self.lock if hold == "async with" else self.locked():
+                await answered.wait()
+
+    async def take(self, text: str) -> None:
+        async with self.lock:
+            self.note(text)
+
+    async def remind(self, how: str) -> None:
+        RUNS.append("began")
+        if how == "after a change":
+            self.note("changed")
+        if how == "a generator":
+            async with self.locked():
+                self.note(how)
+        elif how == "a group":
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self.take(how))
+        else:
+            await TAKING.get(how, lambda taking: taking)(self.take(how))
+
+
+TAKING: dict[str, Any] = {
+    "a task": asyncio.create_task,
+    "gather": asyncio.gather,
+    "wait_for": lambda taking: asyncio.wait_for(taking, 600),
+    "wait": lambda taking: asyncio.wait([asyncio.create_task(taking)]),
+}
+"""The ways in which `remind` can wait for a task that takes the lock."""
+
+
+@pytest.mark.parametrize(
+    ("hold", "how"),
+    [
+        *[("async with", how) for how in ("directly", "after a change", "a generator", "a group", *TAKING)],
+        *[(hold, "directly") for hold in ("acquire", "a generator")],
+    ],
+)
+@on_a_loop
+async def test_a_message_is_cancelled_at_a_lock_that_a_call_holds(
+    rig: DurableRig, store: kv.Client, hold: str, how: str
+) -> None:
+    actor, answered = diary(Chat), asyncio.Event()
+    saying = asyncio.create_task(actor.say(hold, how, answered))
+    await settle()
+    await actor.run(lambda _: asyncio.sleep(0))  # commits the messages
+    await asyncio.to_thread(rig.clock.advance, 1)
+    has_failed = how == "after a change"
+    assert (RUNS.count("began"), actor.notes) == ((1, ["changed", "later"]) if has_failed else (2, []))
+    answered.set()
+    await saying
+    await asyncio.to_thread(rig.clock.advance, 1)
+    assert actor.notes == ["changed" if has_failed else how, "later"]
+    assert [each.is_failed for each in await asyncio.to_thread(kv.admin.list_messages, store)] == [True] * has_failed
+
+
+@on_a_loop
+async def test_a_message_waits_for_a_lock_that_will_be_released_without_it(rig: DurableRig) -> None:
+    class Patient(Chat):
+        async def work(self, text: str) -> None:
+            async def hold_briefly(lock: asyncio.Lock) -> None:
+                async with lock:
+                    await asyncio.sleep(0.02)
+
+            self.note(text)
+            self.waits_for_say = asyncio.create_task(self.take("after the message"))
+            own = asyncio.Lock()
+            await asyncio.gather(hold_briefly(own), hold_briefly(own))
+            await shared.acquire()
+            loop.call_later(0.02, shared.release)  # as a neighbour would
+            async with shared:
+                self.note("end")
+
+        async def hold(self, answered: asyncio.Event) -> None:
+            async with self.lock:
+                await answered.wait()
+
+    actor, answered, shared, loop = diary(Patient), asyncio.Event(), asyncio.Lock(), asyncio.get_running_loop()
+    holding = asyncio.create_task(actor.hold(answered))
+    await actor.run(lambda self: asyncio.sleep(0, self.later("begin", method="work")))
+    await asyncio.to_thread(rig.clock.advance, 0)
+    answered.set()
+    await holding
+    await actor.waits_for_say
+    assert actor.notes == ["begin", "end", "after the message"]
+
+
+@on_a_loop
+async def test_a_message_that_a_lock_keeps_out_for_a_minute_is_logged(
+    rig: DurableRig, caplog: pytest.LogCaptureFixture
+) -> None:
+    actor, answered = diary(Chat), asyncio.Event()
+    saying = asyncio.create_task(actor.say("async with", "directly", answered))
+    await settle()
+    await actor.run(lambda _: asyncio.sleep(0))
+    await asyncio.to_thread(rig.clock.advance, 61)
+    assert "Chat.remind (message) of 'it' is over a minute late" in caplog.text
+    answered.set()
+    await saying
+
+
+# -- an error of kv.send ----------------------------------------------------------------------------------------------
+
+BAD_SENDS: dict[str, Callable[[Any], None]] = {
+    "send": lambda self: kv.send(self.note, self.stream()),
+    "cancel_timer": lambda self: kv.cancel_timer(""),
+    "enqueue": lambda self: kv.enqueue(self, "jobs", self.stream()),
+}
+
+
+class Payer(Diary):
+    def pay(self, bad: str) -> None:
+        self.note("debit")
+        self.later("sent before")
+        BAD_SENDS[bad](self)
+
+    def pay_or_refund(self, bad: str) -> None:
+        try:
+            self.pay(bad)
+        except kv.errors.OperationError:
+            self.note("refund")
+            raise KeyError(bad) from None
+
+    @kv.once(by="bad")
+    def pay_once(self, bad: str) -> None:
+        self.pay(bad)
+
+    @kv.resumable
+    def pay_in_block(self, bad: str) -> None:
+        with kv.atomic(self):
+            self.pay(bad)
+
+    def pay_in_stream(self, bad: str) -> Any:
+        yield self.pay(bad)
+
+
+class AsyncPayer(Payer):
+    async def pay_in_group(self, bad: str) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self.pay_in_async_block(bad))
+
+    async def pay_in_async_block(self, bad: str) -> None:
+        async with kv.atomic(self):
+            await asyncio.sleep(0)
+            self.pay(bad)
+
+
+@pytest.mark.parametrize("bad", BAD_SENDS)
+@pytest.mark.parametrize("method", ["pay", "pay_once", "pay_in_block", "pay_in_stream", "pay_in_async_block"])
+def test_an_uncaught_error_of_a_send_undoes_the_call(rig: DurableRig, store: kv.Client, method: str, bad: str) -> None:
+    actor = diary(AsyncPayer if "async" in method else Payer)
+    with pytest.raises(kv.errors.OperationRejected) as raised:  # noqa: PT012
+        result = call("1", getattr(actor, method), bad)
+        asyncio.run(result) if "async" in method else list(result)
+    assert "pay" in [entry.name for entry in raised.traceback]
+    actor.note("next")
+    assert (notes(store), store.count(MAIL)) == (["next"], 0)
+
+
+def test_an_error_of_a_send_undoes_the_call_through_a_task_group(store: kv.Client) -> None:
+    with pytest.raises(ExceptionGroup):
+        asyncio.run(diary(AsyncPayer).pay_in_group("send"))
+    assert (notes(store), store.count(MAIL)) == ([], 0)
+
+
+def test_a_caught_error_of_a_send_or_one_before_any_change_undoes_nothing(rig: DurableRig, store: kv.Client) -> None:
+    first = live(actor := diary(Payer))
+    with pytest.raises(kv.InvalidArgument):
+        actor.cancel("")
+    with pytest.raises(KeyError):
+        actor.pay_or_refund("send")
+    rig.clock.advance(0)
+    assert (notes(store), live(actor)) == (["debit", "refund", "sent before"], first)
+
+
+def test_an_error_of_a_send_undoes_a_threads_block(store: kv.Client) -> None:
+    inner = live(actor := diary(Payer)).actor
+    with pytest.raises(kv.errors.TypeMismatch):
+        submit_once(lambda: inner.pay_in_block("send")).result(LONG_S)
+    actor.note("next")
+    assert (notes(store), store.count(MAIL)) == (["next"], 0)
+
+
+def test_an_error_of_a_send_loses_no_answered_call_with_write_behind(store: kv.Client) -> None:
+    class Careless(Diary):
+        def pay(self) -> None:
+            self.note("debit")
+            kv.send(print)
+
+    (actor := kv.durable(key="it", write_behind_s=3600)(Careless)()).note("answered")
+    with pytest.raises(kv.InvalidArgument):
+        actor.pay()
+    actor.later("next", delay_s=1)
+    assert notes(store) == ["answered"]
+
+
+@pytest.mark.parametrize("base", [Payer, AsyncPayer])
+def test_a_message_whose_send_raises_is_undone_and_runs_again(rig: DurableRig, store: kv.Client, base: type) -> None:
+    (actor := diary(base)).later("send", method="pay")
+    actor.later("overtakes")
+    rig.clock.advance(1)
+    [message] = kv.admin.list_messages(store)
+    assert (notes(store), message.is_failed, message.attempts) == (["overtakes"], False, 2)
+
+
 # -- exactly once -----------------------------------------------------------------------------------------------------
 
 
@@ -448,14 +807,199 @@ def test_a_method_that_raises_runs_again_only_without_a_change(
     rig.clock.advance(6.999)
     assert RUNS == ["broken", "overtakes", "changed", "broken", "broken"]
     assert "the message to try_to_note of 'it' has failed without an effect, and will run again" in caplog.text
-    assert "has raised after a change, and will not run again" in caplog.text
+    assert "The change stays, and the message is kept as failed" in caplog.text
     assert 'raise ValueError("a secret")' in caplog.text
     BROKEN.clear()
     rig.clock.advance(0.001)
-    assert (notes(store), store.count(MAIL)) == (["overtakes", "changed", "broken"], 0)
+    assert (notes(store), store.count(MAIL)) == (["overtakes", "changed", "broken"], 1)
 
 
-def test_a_message_that_can_never_run_stops_no_other(rig: DurableRig, store: kv.Client) -> None:
+@pytest.mark.parametrize("error", [asyncio.CancelledError, KeyboardInterrupt, SystemExit, SystemExit(1), BaseException])
+@both_kinds
+def test_whatever_a_method_raises_later_messages_overtake_it(
+    rig: DurableRig, store: kv.Client, base: type, error: Any
+) -> None:
+    class Stopping(base):  # type: ignore[misc]
+        def stop_once(self, text: str) -> None:
+            if text in BROKEN:
+                raise error
+            self.note(text)
+
+    BROKEN.add("first")
+    (actor := diary(Stopping)).later("first", "second", method="stop_once")
+    actor.later("third")
+    rig.clock.advance(0)
+    [message] = kv.admin.list_messages(store, "it")
+    assert (notes(store), message.is_failed, bool(message.attempts)) == (["second", "third"], False, True)
+    BROKEN.clear()
+    rig.clock.advance(60)
+    assert notes(store) == ["second", "third", "first"]
+
+
+@pytest.mark.parametrize("changes", [False, True])
+def test_a_method_that_awaits_a_cancelled_task_stops_no_other(rig: DurableRig, store: kv.Client, changes: bool) -> None:
+    class Awaiting(AsyncDiary):
+        async def await_cancelled(self, text: str) -> None:
+            self.notes += [text] * changes
+            (task := asyncio.create_task(asyncio.sleep(60))).cancel()
+            await task
+
+    (actor := diary(Awaiting)).later("changed", method="await_cancelled")
+    actor.later("next")
+    rig.clock.advance(3)
+    [message] = kv.admin.list_messages(store)
+    assert notes(store) == ["changed"] * changes + ["next"]
+    assert (message.is_failed, message.attempts) == (changes, 1 if changes else 3)
+    assert str(message.last_error).startswith("CancelledError (test_mail.py:")
+
+
+@both_kinds
+def test_a_periodic_timer_that_sends_first_outlasts_its_errors(rig: DurableRig, store: kv.Client, base: type) -> None:
+    class Polling(base):  # type: ignore[misc]
+        def send_last(self, text: str) -> None:
+            self.note("run")
+            self.try_to_note(text)
+            self.later(text, method="send_last", delay_s=10, timer="last")
+
+        def send_first(self, text: str) -> None:
+            self.later(text, method="send_first", delay_s=10, timer="first")
+            self.try_to_note(text)
+
+    BROKEN.update("ab")
+    (actor := diary(Polling)).later("a", method="send_last", timer="last")
+    actor.later("b", method="send_first", timer="first")
+    rig.clock.advance(20)
+    BROKEN.clear()
+    rig.clock.advance(10)
+    ended, outlasted, due = kv.admin.list_messages(store, "it", with_arguments=True)
+    assert notes(store) == ["run", "b"]
+    assert [(x.timer, x.is_failed, x.count) for x in (ended, outlasted, due)] == [
+        ("last", True, 1),
+        ("first", True, 3),
+        ("first", False, 1),
+    ]
+    assert (ended.arguments, "secret" in str(ended.last_error)) == ((("a",), {}), False)
+    kv.admin.repeat_message(store, ended.target, ended.id)
+    rig.clock.advance(10)
+    assert notes(store) == ["run", "b", "run", "a", "b", "run", "a"]
+
+
+@both_kinds
+def test_a_repeat_or_a_removal_lowers_the_count_of_equal_failed_messages(
+    rig: DurableRig, store: kv.Client, base: type
+) -> None:
+    def counts() -> list[int]:
+        return sorted(each.count for each in kv.admin.list_messages(store, "it"))
+
+    (actor := diary(base)).later("a", "a", "b", "a", method="note_and_raise")
+    rig.clock.advance(86_400)
+    assert (counts(), len(notes(store))) == ([1, 3], 4)
+    failed = max(kv.admin.list_messages(store), key=lambda each: each.count)
+    assert failed.arguments is None
+    kv.admin.repeat_message(store, "it", failed.id)
+    rig.clock.advance(0)
+    assert (counts(), actor.notes[4:]) == ([1, 3], ["a"])  # it has failed again
+    for left in ([1, 2], [1, 1], [1]):
+        assert (kv.admin.remove_message(store, "it", failed.id).arguments, counts()) == ((("a",), {}), left)
+    for change in (kv.admin.remove_message, kv.admin.repeat_message):
+        with pytest.raises(kv.errors.NotFound, match="has no message"):
+            change(store, "it", failed.id)
+    kv.admin.copy_durable(store, "it", "copy")
+    kv.delete_durable(store, "it")
+    assert [each.target for each in kv.admin.list_messages(store)] == ["copy"]
+
+
+def test_a_repeat_ends_the_pause_of_a_waiting_message(rig: DurableRig, store: kv.Client) -> None:
+    BROKEN.add("a")
+    (actor := diary()).later("a", method="try_to_note", delay_s=1)
+    [message] = kv.admin.list_messages(store)
+    with pytest.raises(kv.InvalidArgument, match="has not run yet"):
+        kv.admin.repeat_message(store, "it", message.id)
+    rig.clock.advance(600)
+    BROKEN.clear()
+    kv.admin.repeat_message(store, "it", message.id)
+    rig.clock.advance(0)
+    assert (actor.notes, store.count(MAIL)) == (["a"], 0)
+
+
+@pytest.mark.parametrize("form", ["plain", "with an item", "staged", "raises", "sets its timer again"])
+@both_kinds
+def test_a_message_that_is_removed_while_it_runs_has_no_effect(
+    rig: DurableRig, store: kv.Client, monkeypatch: pytest.MonkeyPatch, base: type, form: str
+) -> None:
+    class Racing(base):  # type: ignore[misc]
+        def race(self, text: str) -> None:
+            self.a = self.b = self.c = self.notes = [text]
+            if form == "with an item":
+                kv.enqueue(self, "jobs", 1)
+            if form == "sets its timer again":
+                self.later(text, delay_s=1, timer="tea")
+            removed.append(submit_once(lambda: kv.admin.remove_message(store, "it", "s/t/tea")).result(LONG_S))
+            if form == "raises":
+                raise ValueError
+
+    removed: list[kv.admin.Message] = []
+    (actor := diary(Racing)).later("credit", method="race", delay_s=1, timer="tea")
+    actor.later("next", delay_s=2)
+    if form == "staged":
+        monkeypatch.setattr(staging, "COMMIT_KEYS_MAX", 3)
+    rig.clock.advance(2)
+    assert ([each.arguments for each in removed], notes(store)) == ([(("credit",), {})], ["next"])
+    assert store.count(MAIL) == 0
+
+
+def test_a_removal_without_an_answer_keeps_the_arguments_in_its_error(rig: DurableRig) -> None:
+    diary().later("credit", delay_s=1, timer="tea")
+    rig.writes.append(answer_lost)
+    with kv.connect(allow_pickle=False) as store, pytest.raises(kv.Timeout) as raised:
+        kv.admin.remove_message(store, "it", "s/t/tea")
+    assert pickle.loads(pickle.dumps(raised.value)).removed.arguments == (("credit",), {})
+
+
+@pytest.mark.parametrize("fault", [down, answer_lost])
+def test_an_outage_while_a_message_fails_keeps_the_change_and_the_failure_together(
+    rig: DurableRig, store: kv.Client, fault: Any
+) -> None:
+    class Unlucky(Diary):
+        def note_and_raise(self, text: str) -> None:
+            (rig.reads if fault is down else rig.writes).extend([fault] * (not RUNS))
+            super().note_and_raise(text)
+
+    (actor := diary(Unlucky)).later("once", method="note_and_raise")
+    rig.clock.advance(60)
+    assert (actor.notes, notes(store)) == (["once"], ["once"])
+    assert [(each.is_failed, each.count) for each in kv.admin.list_messages(store)] == [(True, 1)]
+
+
+def test_a_full_store_keeps_a_failed_message_and_lets_it_be_removed(rig: DurableRig, store: kv.Client) -> None:
+    class Closing(Diary):
+        def close(self, _: str) -> None:
+            self.notes.clear()
+            raise ValueError
+
+    BROKEN.add("raises")
+    (actor := diary(Closing)).note("open")
+    actor.later("raises", method="try_to_note", delay_s=1)
+    actor.later("fails", method="close", delay_s=1)
+    store.set_quota(1)
+    rig.clock.advance(1)
+    failed, raising = kv.admin.list_messages(store)
+    assert (notes(store), failed.is_failed, raising.attempts) == ([], True, 1)
+    assert kv.admin.remove_message(store, "it", failed.id).arguments == (("fails",), {})
+
+
+def test_a_timer_stays_if_the_commit_that_moves_it_fails(rig: DurableRig, store: kv.Client) -> None:
+    (actor := diary()).later("old", delay_s=10, timer="tea")
+    rig.writes.append(full)
+    with pytest.raises(kv.StoreFull):
+        actor.later("new", delay_s=20, timer="tea")
+    rig.clock.advance(60)
+    assert notes(store) == ["old"]
+
+
+def test_a_message_that_can_never_run_stops_no_other(
+    rig: DurableRig, store: kv.Client, caplog: pytest.LogCaptureFixture
+) -> None:
     actor, keys = diary(), ActorKeys("it")
     store.put_many({keys.timer("damaged"): "?", keys.timer("renamed"): [0, "gone", b"", None]})
     actor.later("", method="note_unsaveable")
@@ -464,6 +1008,10 @@ def test_a_message_that_can_never_run_stops_no_other(rig: DurableRig, store: kv.
     [dispatcher] = rig.alarms
     assert isinstance(dispatcher, Dispatcher)
     assert (notes(store), dispatcher.counts()) == (["fine"], (3, 3))
+    assert "a message to gone waits for 'it', but the class Diary has no such method" in caplog.text
+    errors = {each.method: str(each.last_error) for each in kv.admin.list_messages(store)}
+    assert errors["gone"] == "AttributeError: 'Diary' object has no attribute 'gone'"
+    assert errors["note_unsaveable"].startswith("TypeMismatch: the attribute Diary.notes")
 
 
 def test_messages_keep_their_order_in_a_full_store(rig: DurableRig, store: kv.Client) -> None:
@@ -503,7 +1051,7 @@ def test_a_failed_watch_begins_again(rig: DurableRig, store: kv.Client, monkeypa
         (lambda self: kv.send(super(type(self), self).note, 1), kv.InvalidArgument, "cannot reach"),
         (lambda self: kv.send(self.stream), kv.InvalidArgument, "generator or resumable"),
         (lambda self: kv.send(self.loop), kv.InvalidArgument, "generator or resumable"),
-        (lambda self: kv.send(self.note, 1, delay_s=-1), kv.InvalidArgument, "delay_s=-1"),
+        (lambda self: kv.send(self.note, 1, delay_s=1e10), kv.InvalidArgument, "a hundred years"),
         (lambda self: kv.send(self.note, 1, delay_s=float("nan")), kv.InvalidArgument, "delay_s=nan"),
         (lambda self: kv.send(self.note, 1, timer=""), kv.InvalidArgument, "name of a timer"),
         (lambda self: kv.cancel_timer("é" * 101), kv.InvalidArgument, "name of a timer"),
@@ -559,13 +1107,13 @@ class Address(Addressed):
 
 
 def test_a_target_that_cannot_take_a_call_keeps_its_order_and_stops_no_other(rig: DurableRig, store: kv.Client) -> None:
-    def start(message: DueMessage) -> Future[None]:
+    def start(message: DueMessage) -> Future[bool]:
         target = actors[target_of_message(message.key)]  # raises while the target is missing
         return submit_once(lambda: deliver(target, message))
 
     actors = {"a/cy": diary(key="a/cy")}
     diary().do(lambda _: [kv.send(Address(name), text) for text in "123" for name in ("a/bob", "a/cy", "a/other")])
-    dispatcher = Dispatcher(store, mail_prefix("a/"), start, lambda key: key != "a/other")
+    dispatcher = Dispatcher(store, mail_prefix("a/"), Diary, start, lambda key: key != "a/other")
     rig.clock.advance(100)
     assert (notes(store, "a/cy"), dispatcher.counts()) == (["1", "2", "3"], (3, 3))
     actors["a/bob"] = diary(key="a/bob")
@@ -577,7 +1125,7 @@ def test_stuck_targets_hold_the_others_back_only_for_a_while(monkeypatch: pytest
     monkeypatch.setattr(schedule, "OPEN_MAX", 2)
     messages = Schedule()
     for version, target in enumerate("aabc"):
-        messages.put(ActorKeys(target).new_message(is_own=False), version, "note", 0)
+        messages.put(ActorKeys(target).new_message(is_own=False), version, StoredMessage(0, "note", b"", "ann"), 0)
     begun = [messages.begin_next(now_ms) for now_ms in (0, 0, 0, 9_999, 10_000, 10_000)]
     assert [each and each.version for each in begun] == [0, 2, None, None, 3, None]
     messages.note_delivered("b", 10_000)  # and its removal is never reported
@@ -587,7 +1135,7 @@ def test_stuck_targets_hold_the_others_back_only_for_a_while(monkeypatch: pytest
 def test_a_timer_that_is_replaced_at_every_call_takes_no_more_memory() -> None:
     messages = Schedule()
     for version in range(100):
-        messages.put(ActorKeys("it").timer("idle"), version, "note", version)
+        messages.put(ActorKeys("it").timer("idle"), version, StoredMessage(version, "note", b"", None), 0)
     assert len(messages._timeline) == 1
 
 

@@ -1,0 +1,70 @@
+"""Decides which messages of `__init__` a load sends, although the state exists already.
+
+`__init__` runs at every load, and its messages belong to the start that creates the state. But suppose that a new
+release adds `kv.send(self.clean_up, delay_s=86400, timer="nightly")` to `__init__`. The existing states need that timer
+too. So the manifest lists the methods to which `__init__` has sent, and a load treats any further method like this:
+
+    a message to that method is waiting     nothing is sent, because the timer already runs
+    the state is of release 2.0.0           nothing is sent, because that state does not say what was sent: a warning
+    the message has no name                 nothing is sent, because it may be a one-time gift to new states: a warning
+    the message is a named timer            it is set, in the commit that adds the method to the manifest
+
+The manifest lists methods and not the names of timers. Otherwise a renamed timer would run twice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from raft_actors.kv.durable_actors.advice import warn_once
+from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, MailChange, Outgoing
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, StoredMessage, is_failed_message, timer_of_message
+from raft_actors.kv.durable_actors.start.loading import StoredState
+
+FIRST_FORMAT: Final = 5
+"""From this format on, a manifest lists the methods."""
+OF_ANOTHER_ENTITY: Final = " of another entity"
+"""Follows the name of a method that is not the sender's own."""
+
+
+class InitMessages:
+    """What one run of `__init__` has sent."""
+
+    def __init__(self, current: CurrentInstance, class_name: str, outgoing: Iterable[Outgoing]) -> None:
+        self._current, self._class_name = current, class_name
+        self._by_method: dict[str, list[MailChange]] = {}
+        # `__init__` may have replaced or cancelled a timer, so only the last change of each key counts.
+        for change in {each.key: each for each in outgoing if isinstance(each, MailChange)}.values():
+            if change.method is not None:
+                suffix = "" if change.key.startswith(current.keys.own_mail) else OF_ANOTHER_ENTITY
+                self._by_method.setdefault(change.method + suffix, []).append(change)
+
+    def compare(self, stored: StoredState) -> tuple[tuple[str, ...], list[MailChange]]:
+        """Returns the methods for the next manifest, and the timers to add to an existing state. The caller holds the
+        head key. Blocks, and raises the errors of a read."""
+        known, timers = stored.manifest.sent_by_init, list[MailChange]()
+        if not (further := [method for method in self._by_method if method not in known]) or not stored.exists:
+            return (*known, *further), timers
+        messages = self._current.store.scan_iter(self._current.keys.mail, limit=KEYS_AT_ONCE)
+        waiting = {StoredMessage.summary_of(value).method for key, value in messages if not is_failed_message(key)}
+        for method in [each for each in further if each not in waiting]:
+            if stored.manifest.format < FIRST_FORMAT:
+                self._warn(method, "a state of release 2.0.0 or earlier does not say what it was sent", "")
+            elif named := [each for each in self._by_method[method] if timer_of_message(each.key) is not None]:
+                timers += named
+            else:
+                further.remove(method)  # so that a later release can still give the message a name
+                cure = "" if method.endswith(OF_ANOTHER_ENTITY) else "give the message a name with timer=, or "
+                self._warn(method, "only a named timer is added to an existing state", cure)
+        return (*known, *further), timers
+
+    def _warn(self, method: str, cause: str, cure: str) -> None:
+        warn_once(
+            "the message %s was not sent for the existing state %r, because %s. If such states need the message, "
+            "%scall a method that sends it",
+            f"from {self._class_name}.__init__ to {method}",
+            self._current.key,
+            cause,
+            cure,
+        )
