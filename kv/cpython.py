@@ -274,8 +274,8 @@ _THREAD_ATTRIBUTES: Final = frozenset(vars(threading.Thread(name="sample")))
 
 
 def added_attributes(thread: threading.Thread) -> dict[str, Any]:
-    """Returns the attributes of a thread, without Python's own and without the function that a timer runs."""
-    work = ("function", "args", "kwargs") if isinstance(thread, threading.Timer) else ()
+    """Returns the attributes of a thread, without Python's own and without a timer's function and `cancel`."""
+    work = ("function", "args", "kwargs", "cancel") if isinstance(thread, threading.Timer) else ()
     return {name: x for name, x in vars(thread).copy().items() if name not in _THREAD_ATTRIBUTES and name not in work}
 
 

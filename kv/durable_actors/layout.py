@@ -81,6 +81,8 @@ ATTRIBUTES: Final = "a/"
 ALIASES: Final = "__table_aliases__"
 """The name of a pseudo-attribute, which is pickled last. It lists the entries of tables that attributes refer to, as
 after `self.current = self.tasks[key]`."""
+CANCELLED: Final = "__cancelled__"
+"""The name of a pseudo-attribute that lists the cancelled tasks and timers of `__init__` (state/init_tasks.py)."""
 TABLES: Final = "t/"
 CONTAINERS: Final = "d/"
 """The prefix of the large containers that are saved as diffs. The index names an attribute for each container."""

@@ -299,7 +299,7 @@ class LiveObject:
         """Returns the changes since the last snapshot, and adds their growth to the next checkpoint. In a recorded run,
         charges their cost to the authors."""
         began_s = time.perf_counter()
-        changes = snapshots.take(self.attributes(), authors)
+        changes = snapshots.take(self.made_again.tasks.with_cancellations(self.attributes()), authors)
         self.unsent.growth_bytes += snapshots.growth_bytes
         if not self.current.meter.is_recording:
             return changes

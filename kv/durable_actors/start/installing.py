@@ -126,7 +126,7 @@ class StateInstaller:
         """`snapshots`: from which the attributes were loaded. Raises `DurableActorError`, and whatever `__setstate__`
         raises."""
         live, created = self._live, self.created.attributes
-        live.made_again.cancel_replaced(attributes)
+        live.made_again.tasks.restore_cancellations(attributes, snapshots.cancelled)
         live.kept_alive = [
             part
             for part in parts_of(created.values(), live.actor).values()

@@ -13,6 +13,7 @@ by which a load builds an object.
 - pickling.py: how a value is pickled. primitives.py: locks, events and queues. views.py: views of arrays and dicts.
 - overlaps.py: which arrays and buffers show the same memory. frames.py: the copy-on-write of pandas.
 - resources.py: threads, executors and child actors. ended.py: saved threads and tasks. references.py: `ObjectRef`s.
+- init_tasks.py: which tasks and timers of `__init__` a restart cancels.
 - in_place.py: the queues and events that a restart does not replace. unsaveable.py: the error for all other objects.
 - finalizers.py: keeps objects with a `__del__` out of a trial load.
 - losses.py: warns of a value that would come back changed. differences.py: compares a value with its loaded copy.

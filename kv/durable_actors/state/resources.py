@@ -10,9 +10,8 @@ The table of types (kinds.py) says which classes are resources.
 from __future__ import annotations
 
 import io
-import threading
 import weakref
-from collections.abc import Collection, Container, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from types import FunctionType
 from typing import Any, Final
 
@@ -20,6 +19,7 @@ from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.hosts import placement_groups, ray_objects
 from raft_actors.kv.durable_actors.state.attributes import WHOLE
+from raft_actors.kv.durable_actors.state.init_tasks import InitTasks, can_be_cancelled
 from raft_actors.kv.durable_actors.state.kinds import RESOURCES, TypeKind, is_constant, kind_of
 from raft_actors.kv.durable_actors.state.parts import reachable
 from raft_actors.kv.durable_actors.stored_names import (
@@ -66,12 +66,12 @@ class ResourceAttributes:
 
     def __init__(self, class_name: str, created: Mapping[str, Any]) -> None:
         self.names: Final = frozenset(name for name, x in created.items() if name != WHOLE and holds_only_resources(x))
+        self.tasks: Final = InitTasks(class_name, {name: x for name, x in created.items() if name in self.names})
         self._class_name = class_name
         self._initial_keys = {name: set(created[name]) for name in self.names if _has_threads_or_tasks(created[name])}
         """The keys that `__init__` has put into each dict of threads or tasks."""
         members = [(name, each) for name in self.names for each in _members(created[name])]
-        self._cancellable = [(name, each) for name, each in members if _can_be_cancelled(each)]
-        self._with_threads = {name for name, x in members if kind_of(x) is TypeKind.THREAD and not _can_be_cancelled(x)}
+        self._with_threads = {name for name, x in members if kind_of(x) is TypeKind.THREAD and not can_be_cancelled(x)}
         self._pools = {name for name, each in members if _is_child(each)}
         for name in sorted(self._pools):
             warn_once(
@@ -109,17 +109,6 @@ class ResourceAttributes:
                     "if a saved attribute says that it should run",
                     f"{self._class_name}.{name}",
                 )
-
-    def cancel_replaced(self, saved: Container[str]) -> None:
-        """Cancels the tasks and timers of `__init__` in the attributes that get a saved value, as after a `stop()` that
-        has set the attribute to None."""
-        for name, each in self._cancellable:
-            if name in saved:
-                each.cancel()
-
-
-def _can_be_cancelled(value: Any) -> bool:
-    return kind_of(value) is TypeKind.TASK or isinstance(value, threading.Timer)
 
 
 def _has_threads_or_tasks(value: Any) -> bool:

@@ -31,7 +31,16 @@ from functools import partial
 from typing import Any, Final, TypeAlias
 
 from raft_actors.kv.durable_actors.advice import warn_once
-from raft_actors.kv.durable_actors.layout import ALIASES, ATTRIBUTES, INDEX, TABLES, Changes, attribute_of, damaged
+from raft_actors.kv.durable_actors.layout import (
+    ALIASES,
+    ATTRIBUTES,
+    CANCELLED,
+    INDEX,
+    TABLES,
+    Changes,
+    attribute_of,
+    damaged,
+)
 from raft_actors.kv.durable_actors.lists import List
 from raft_actors.kv.durable_actors.state.aliases import find_aliases, repeated_parts
 from raft_actors.kv.durable_actors.state.attributes import WHOLE
@@ -118,6 +127,8 @@ class ObjectSnapshots:
         self._loss_check = LossCheck()
         self.has_new_fields = False
         """Whether the load has given an object the default of a new field."""
+        self.cancelled = ""
+        """The loaded value of the pseudo-attribute `CANCELLED`, which `load` keeps out of the attributes."""
         self._load_tables(values)
 
     # -- loading ------------------------------------------------------------------------------------------------------
@@ -169,6 +180,7 @@ class ObjectSnapshots:
             self.has_new_fields |= self._containers.has_new_fields
         finally:
             found = dict(zip(self._pickles, loaded, strict=False))
+            self.cancelled = found.pop(CANCELLED, "")
             attributes.update({name: found[name] for name in self.names if name in found})
         for number, key_text, value in found.get(ALIASES, ()):
             if is_readable(value):

@@ -139,6 +139,35 @@ def test_an_entity_sleeps_when_idle_and_wakes_with_its_state(cls: type, clock: M
     assert kv.read_durable(store, ".entities/bank/ann") == {"balance": 10}
 
 
+@kv.durable(transient=("loaded",))
+class Loading:
+    def __init__(self, user: str) -> None:
+        STARTS[user] += 1
+        self.loaded = set[str]()
+        self.tasks = {name: asyncio.create_task(self._load(name)) for name in ("awaited", "stopped")}
+
+    async def _load(self, name: str) -> None:
+        self.loaded.add(name)
+        if name == "stopped":
+            await asyncio.Event().wait()
+
+    async def finish(self) -> None:
+        await self.tasks["awaited"]
+        self.tasks["stopped"].cancel()
+        await asyncio.wait(self.tasks.values())
+        self.tasks = {}
+
+    async def read(self) -> set[str]:
+        return self.loaded
+
+
+def test_a_waking_entity_runs_the_tasks_of_init_that_it_has_not_cancelled(clock: ManualClock) -> None:
+    entity = kv.entities(Loading, "loading", idle_s=300)["ann"]
+    get(entity.finish.remote())
+    until(lambda: (clock.advance(301), get(entity.read.remote()), STARTS["ann"] > 1)[-1])
+    until(lambda: get(entity.read.remote()) == {"awaited"})
+
+
 @both_kinds
 def test_the_least_recently_used_entity_is_dropped_unless_it_is_busy(cls: type) -> None:
     bank = kv.entities(cls, "bank", live_max=3)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import contextlib
 import gc
 import queue
 import re
@@ -237,25 +238,158 @@ def test_such_an_attribute_is_saved_while_it_holds_something_else() -> None:
         restart().set(pool=[ThreadPoolExecutor(), 1])
 
 
-@pytest.mark.parametrize("hook", [None, id])
+def logged_places(caplog: pytest.LogCaptureFixture, outcome: str) -> list[str]:
+    return re.findall(rf"__init__ puts in (.*), so {outcome}", caplog.text)
+
+
+@pytest.mark.parametrize(
+    "settings", [{}, {"hook": id}, {"allow_pickle": False}, {"version": 2, "migrate": lambda saved, _: saved}]
+)
 @on_a_loop
-async def test_a_restart_cancels_the_tasks_and_timers_that_the_saved_state_has_replaced(hook: Any) -> None:
+async def test_a_restart_cancels_only_the_tasks_that_the_actor_has_cancelled_in_saved_attributes(
+    settings: Any, store: kv.Client, caplog: pytest.LogCaptureFixture
+) -> None:
     async def work(name: str) -> None:
-        ran.append(name)
+        ran.add(name)
+        if name not in ("awaited", "late"):
+            with contextlib.suppress(asyncio.CancelledError):  # so the task does not end as cancelled
+                await asyncio.Event().wait()
 
     def create(_: Any) -> Any:
-        made.update({name: asyncio.create_task(work(name)) for name in ("stopped", "emptied", "awaited", "kept")})
-        made["timer"] = threading.Timer(LONG_S, id)
-        return made | {"emptied": [made["emptied"]]}
+        names = "stopped", "awaited", "late", "dropped", "replaced", "kept"
+        return {name: asyncio.create_task(work(name)) for name in names}
 
-    ran, made = list[str](), dict[str, Any]()
-    first = start(create, hook)
+    def change(self: Any) -> None:
+        for task in self.stopped, self.late, self.replaced, self.kept:
+            task.cancel()
+        replacement = asyncio.create_task(asyncio.sleep(0))
+        self.set(stopped=None, awaited="its result", late=None, dropped=None, replaced=replacement)
+
+    ran = set[str]()
+    first = start(create)
     await settle()
-    first.set(stopped=None, emptied=[], awaited="its result", timer=None)
+    first.do(change)
+    saved = {"stopped": None, "awaited": "its result", "late": None, "dropped": None}
+    for _ in range(2):
+        ran.clear()
+        restarted = start(create, **settings)
+        await settle()
+        assert (ran, restarted.awaited) == ({"awaited", "late", "dropped", "replaced", "kept"}, "its result")
+        assert await asyncio.to_thread(kv.read_durable, store, "it") == saved
+        assert vars(restarted).keys() == {*saved, "replaced", "kept"}
+    assert logged_places(caplog, "this start has cancelled") == ["stopped"]
+    assert logged_places(caplog, "that work runs again") == ["awaited", "late", "dropped"]
+
+    restarted.set(replaced=None)  # only an earlier process has cancelled its task
     ran.clear()
-    restarted = start(create, hook)
+    start(create, **settings, transient=("stopped",))  # as the log advises
     await settle()
-    assert (ran, restarted.awaited, made["timer"].finished.is_set()) == (["kept"], "its result", True)
+    assert {"stopped", "replaced"} <= ran
+
+
+@pytest.mark.parametrize("wrap", [list, tuple, set, lambda tasks: dict(zip("abcdefghijkl", tasks, strict=True))])
+@on_a_loop
+async def test_a_restart_tells_the_tasks_of_a_container_apart(wrap: Any) -> None:
+    def create(_: Any) -> Any:
+        names = None, "named", *[None] * 10
+        made[:] = [asyncio.create_task(asyncio.sleep(LONG_S), name=name) for name in names]
+        return {"tasks": wrap(made)}
+
+    made = list[Any]()
+    start(create).do(lambda self: ([made[index].cancel() for index in (1, 2, 11)], self.set(tasks=[])))
+    start(create)
+    await settle()
+    assert [index for index, task in enumerate(made) if task.cancelled()] == [1, 2, 11]
+
+
+@on_a_loop
+async def test_a_timeout_or_a_failed_task_group_does_not_count_as_a_cancellation() -> None:
+    async def fail() -> None:
+        raise KeyError
+
+    async def in_a_group() -> None:
+        with contextlib.suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+
+    async def with_a_librarys_timeout() -> None:
+        task: Any = asyncio.current_task()
+        task.get_loop().call_soon(task.cancel)
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        task.uncancel()
+
+    def create(_: Any) -> Any:
+        made[:] = map(asyncio.create_task, (asyncio.sleep(LONG_S), in_a_group(), with_a_librarys_timeout()))
+        return {"tasks": list(made)}
+
+    made = list[Any]()
+    first = start(create)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(made[0], 0.001)
+    await asyncio.gather(*made[1:])
+    first.set(tasks=None)
+    start(create)
+    await settle()
+    assert not any(task.cancelled() for task in made)
+
+
+def test_a_restart_cancels_only_a_timer_that_was_cancelled_before_it_fired() -> None:
+    def restart() -> Any:
+        made.update({name: threading.Timer(0, int) for name in ("stopped", "fired", "late", "kept")})
+        return start(lambda _: made)
+
+    def change(self: Any) -> None:
+        self.fired.run(), self.late.run()
+        self.stopped.cancel(), self.late.cancel(), self.kept.cancel()
+        self.set(history=[self.stopped], stopped=None, fired=None, late=None)
+
+    made = dict[str, threading.Timer]()
+    restart().do(change)
+    for _ in range(2):
+        restart()
+        assert [name for name, timer in made.items() if timer.finished.is_set()] == ["stopped"]
+
+
+@on_a_loop
+async def test_a_timer_of_the_event_loop_must_be_transient_and_then_runs_at_every_start() -> None:
+    def create(_: Any) -> Any:
+        return {"timer": asyncio.get_running_loop().call_later(LONG_S, int)}
+
+    with pytest.raises(kv.errors.TypeMismatch, match=r'transient=\("timer",\)'):
+        start(create)
+    start(create, transient=("timer",)).do(lambda self: (self.timer.cancel(), self.set(timer=None)))
+    assert not start(create, transient=("timer",)).timer.cancelled()
+
+
+@pytest.mark.parametrize("is_advised", [False, True])
+@on_a_loop
+async def test_an_awaited_task_fills_a_transient_attribute_again_and_the_logs_advice_works(
+    is_advised: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    @kv.durable(transient=("blocked", "loading") if is_advised else ("blocked",))
+    class Door:
+        def __init__(self) -> None:
+            self.blocked, self.credit = set[str](), 0
+            self.loading: Any = asyncio.create_task(self._load())
+
+        async def _load(self) -> None:
+            self.blocked.add("mallory")
+            if not (is_advised and self.credit):
+                self.credit += 100
+
+        async def enter(self, user: str) -> tuple[bool, int]:
+            if self.loading is not None:
+                await self.loading
+                self.loading = None
+            return user not in self.blocked, self.credit
+
+    assert await Door().enter("mallory") == (False, 100)
+    restarted = Door()
+    if not is_advised:
+        await settle()
+    assert await restarted.enter("mallory") == (False, 100 if is_advised else 200)
+    assert logged_places(caplog, "that work runs again") == ([] if is_advised else ["loading"])
 
 
 def test_dropping_a_thread_of_init_warns_and_the_advice_keeps_it_stopped(
