@@ -17,7 +17,8 @@ from raft_actors import __version__, kv
 from raft_actors.cluster.start_reports import WINDOW_S, StartReport, read_reports
 from raft_actors.errors import HeadUnreachable, RaftActorsError
 from raft_actors.kv.cli.render import ago, cell
-from raft_actors.kv.durable_actors.layout import ActorNotes, LoggedWarning
+from raft_actors.kv.durable_actors.hosts.ray_host import is_running
+from raft_actors.kv.durable_actors.layout import DELETE_IF_UNUSED, ActorHead, ActorKeys, ActorNotes, LoggedWarning
 from raft_actors.kv.durable_actors.listing import (
     ListedActor,
     ListedCollection,
@@ -39,13 +40,28 @@ def start_findings(group: str, timeout_s: float) -> tuple[list[str], list[str]]:
     actors that could not load, and a check that did not finish in time)."""
     until_s, problems, risks = time.monotonic() + timeout_s, list[str](), list[str]()
     with suppress(HeadUnreachable), head_timeout(timeout_s):
-        for report in read_reports(group):
-            if time.monotonic() >= until_s:
+        # The reports that need the store come last, so that a store which is down hides no crash loop.
+        for report in sorted(read_reports(group), key=_advises_deletion):
+            if (left_s := until_s - time.monotonic()) <= 0:
                 break
-            _add_findings(report, problems, risks)
+            is_outdated = _advises_deletion(report) and _is_used_by_another(group, report, left_s)
+            _add_findings(report._replace(failure=None) if is_outdated else report, problems, risks)
         else:  # all reports were read in time
             return problems, risks
     return problems, [*risks, "Ray's head did not answer in time, so a durable actor's crash loop may be missing here"]
+
+
+def _advises_deletion(report: StartReport) -> bool:
+    return DELETE_IF_UNUSED in (report.failure or "")
+
+
+def _is_used_by_another(group: str, report: StartReport, timeout_s: float) -> bool:
+    """Whether another actor is running with the report's state, as after the user has followed the report's advice.
+    False if the store does not say: the advice itself names that condition."""
+    with suppress(RaftActorsError), kv.connect(group, connect_timeout_s=timeout_s, allow_pickle=False) as store:
+        head = store.get_versioned(ActorKeys(report.key).head, timeout_s=timeout_s)
+        return head is not None and (owner := ActorHead.decode(head).actor) != report.actor_id and is_running(owner)
+    return False
 
 
 def _add_findings(report: StartReport, problems: list[str], risks: list[str]) -> None:

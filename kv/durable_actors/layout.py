@@ -75,6 +75,9 @@ RELEASE_TAG: Final = f"v{zlib.crc32(__version__.encode()) % 16**3:03x}"
 """Begins the id of each instance of this release; the ids of 1.x have only hex digits. A separate word would make the
 head longer, and an actor could then not start in a full store after an upgrade."""
 
+DELETE_IF_UNUSED: Final = "once no actor uses the state, remove it with kv.delete_durable"
+"""The only form in which a message advises a deletion, because a running actor would start over without an error."""
+
 # The paths of the attributes' generation:
 INDEX: Final = "index"
 ATTRIBUTES: Final = "a/"
@@ -257,7 +260,7 @@ class ActorManifest:
             case {"format": 1}:
                 raise IncompatibleVersion(
                     "this durable actor's state has format 1, from before raft-actors 1.0.0: start the actor once with "
-                    "1.0.0, which converts the state, or remove the state with kv.delete_durable"
+                    f"1.0.0, which converts the state, or {DELETE_IF_UNUSED}"
                 )
             case {
                 "format": 2 | 3 | 4 as number,
@@ -430,6 +433,6 @@ class ActorNotes(NamedTuple):
 
 def damaged(part: str) -> ValueUnreadable:
     return ValueUnreadable(
-        f"something else has written to the {part} of this durable actor, under .durable/: restore a backup, or remove "
-        "the state with kv.delete_durable"
+        f"something else has written to the {part} of this durable actor, under .durable/: restore a backup, or "
+        + DELETE_IF_UNUSED
     )

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from typing import Protocol
 
-from raft_actors.kv.durable_actors.hosts.ray_host import current_job
+from raft_actors.kv.durable_actors.hosts.ray_host import current_job, is_running
 from raft_actors.kv.durable_actors.layout import UNNAMED_OBJECTS
 
 
@@ -48,6 +48,9 @@ class Host(Protocol):
 
     def is_dead(self, actor_id: str) -> bool:
         """True only if Ray reports that this actor is dead."""
+
+    def is_running(self, actor_id: str) -> bool:
+        """Whether Ray knows this actor, and has not ended it. Raises `HeadUnreachable`."""
 
     def is_unknown(self, actor_id: str) -> bool:
         """True only if Ray's head answers that it has no such actor."""
@@ -120,6 +123,9 @@ class LocalHost:
 
     def is_dead(self, actor_id: str) -> bool:
         return False
+
+    def is_running(self, actor_id: str) -> bool:
+        return is_running(actor_id)
 
     def is_unknown(self, actor_id: str) -> bool:
         return False

@@ -159,6 +159,9 @@ class RayHost:
             return (row := _actor_row(actor_id)) is not None and row.state == "DEAD"
         return False
 
+    def is_running(self, actor_id: str) -> bool:
+        return is_running(actor_id)
+
     def is_unknown(self, actor_id: str) -> bool:
         with contextlib.suppress(HeadUnreachable):  # a head that does not know this actor either cannot be trusted
             return _actor_row(actor_id) is None and _actor_row(self.actor_id) is not None

@@ -16,7 +16,7 @@ from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.errors import StateRejected
 from raft_actors.kv.durable_actors.hosts.host import Host
-from raft_actors.kv.durable_actors.layout import UNNAMED
+from raft_actors.kv.durable_actors.layout import DELETE_IF_UNUSED, UNNAMED
 from raft_actors.kv.durable_actors.settings import DurableSettings
 
 CHOICES: Final = (
@@ -43,10 +43,17 @@ def has_to_ask(settings: DurableSettings, host: Host, key: str) -> bool:
     return is_undecided and not key.startswith(UNNAMED) and not host.is_detached_in_namespace()
 
 
-def question(class_name: str, key: str) -> StateRejected:
+def question(class_name: str, key: str, *, is_in_use: bool) -> StateRejected:
+    """`is_in_use`: whether the state's actor is alive. That actor would suffer from a deletion or a take-over."""
+    if is_in_use:
+        return StateRejected(
+            f"a running actor of another job is using the durable state {key!r}, so this {class_name} has not started: "
+            "give this actor a state of its own, by another name, or by across_jobs=False or key= in @kv.durable",
+            outcome="not_done",
+        )
     return StateRejected(
         f"another job has left a durable state under the name {key!r}, so this {class_name} has not started, and the "
-        f"state is untouched: {CHOICES}, or remove the state with kv.delete_durable(store, {key!r})",
+        f"state is untouched: {CHOICES}, or {DELETE_IF_UNUSED}(store, {key!r})",
         outcome="not_done",
     )
 

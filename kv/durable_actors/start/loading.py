@@ -26,6 +26,7 @@ from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFai
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.inspection import read_generation
 from raft_actors.kv.durable_actors.layout import (
+    DELETE_IF_UNUSED,
     KEYS_AT_ONCE,
     REPLACED_MAX,
     ActorHead,
@@ -96,16 +97,21 @@ class Loader:
         owner = None if head is None else ActorHead.decode(head)
         committed_s = time_of_day_s(self.current.store) if owner is None or manifest is None else owner.committed_s
         is_own = self.current.has_begun or (owner is not None and owner.actor == self.host.actor_id)
-        if self.asks and not is_own and manifest is not None and manifest.job != self.host.job():
-            raise question(self.class_name, self.current.key)
         if owner is not None and owner.actor == self.host.actor_id:
             owner = None  # a process of this same Ray actor is no predecessor
+
+        def is_in_use() -> bool:
+            return owner is not None and self.host.is_running(owner.actor)
+
+        if self.asks and not is_own and manifest is not None and manifest.job != self.host.job():
+            raise question(self.class_name, self.current.key, is_in_use=is_in_use())
         if owner is not None and not self.current.has_begun:
             self._require_successor(owner, manifest)
         admission = _Admission(found, manifest, head_version, owner and owner.actor, committed_s)
         if manifest is not None:
             self._check_and_record_attempt(
-                admission, lambda: require_compatible(manifest, self.settings, self.class_name, self.current.key)
+                admission,
+                lambda: require_compatible(manifest, self.settings, self.class_name, self.current.key, is_in_use),
             )
         elif self.host.former_key is not None:
             self._require_no_former_state(self.host.former_key)
@@ -119,7 +125,7 @@ class Loader:
             raise IncompatibleVersion(
                 f"a version from before raft-actors 1.0.0 has saved a durable state as {key!r}, and this actor's key "
                 f"is {self.current.key!r}: pass key={key!r} to kv.durable and start the actor once with 1.0.0, or "
-                "remove the state with kv.delete_durable"
+                + DELETE_IF_UNUSED
             )
 
     def _require_successor(self, owner: ActorHead, manifest: ActorManifest | None) -> None:

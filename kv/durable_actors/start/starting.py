@@ -38,7 +38,7 @@ from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atom
 from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.hosts.placement_groups import InitGroups
-from raft_actors.kv.durable_actors.layout import ENTITIES, FORMAT, UNNAMED, ActorManifest, Changes
+from raft_actors.kv.durable_actors.layout import DELETE_IF_UNUSED, ENTITIES, FORMAT, UNNAMED, ActorManifest, Changes
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter, CommitMeasurement, stored_bytes
 from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording, EntityRecording
 from raft_actors.kv.durable_actors.scheduling.pool import outside_pools
@@ -411,7 +411,7 @@ class ObjectBuilder:
         if stored.exists and stored.is_inherited:
             ignored = ", ".join(created.differences(stored.manifest))
             (warn_of_event if ignored else LOG.warning)(
-                "the new %s continues from the saved state %r of an earlier actor%s; kv.delete_durable removes a state",
+                "the new %s continues from the saved state %r of an earlier actor%s; " + DELETE_IF_UNUSED,
                 self._class_name,
                 key,
                 ignored and f", and ignores the new values that __init__ gave to {ignored} (see transient=)",

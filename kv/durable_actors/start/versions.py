@@ -10,7 +10,7 @@ that `__init__` created earlier. That tells a new attribute from one that a meth
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -32,25 +32,34 @@ A_TABLE: Final = "table"
 """Takes the place of the fingerprint if `__init__` creates a table."""
 A_LIST: Final = "list"
 """Begins the text that does so for a `kv.List`. The `maxlen` follows, so that a start logs a changed one."""
+_IN_USE: Final = "a running actor is using that state, so call that actor, or give the new one another name or key"
+_USE_NEWER: Final = (
+    "create the actor from the newer class, or first put an older copy of the state back with kv.admin.copy_durable"
+)
+_TAKE_OVER: Final = (
+    "use another name or key, or raise version= and pass migrate= if the class is meant to take the state over"
+)
 
 
 def has_to_migrate(manifest: ActorManifest, settings: DurableSettings) -> bool:
     return settings.migrate is not None and manifest.version < settings.version
 
 
-def require_compatible(manifest: ActorManifest, settings: DurableSettings, class_name: str, key: str) -> None:
-    """Raises `StateRejected` or `MigrationFailed` if the manifest alone shows that the class cannot use the state."""
+def require_compatible(
+    manifest: ActorManifest, settings: DurableSettings, class_name: str, key: str, is_in_use: Callable[[], bool]
+) -> None:
+    """Raises `StateRejected` or `MigrationFailed` if the manifest alone shows that the class cannot use the state.
+    `is_in_use`: whether another actor is running with the state, which the error must not advise to replace."""
     if manifest.version > settings.version:
         raise StateRejected(
             f"the state of {key!r} has version {manifest.version}, and {class_name} has {settings.version}, so this "
-            "actor has ended: create the actor from the newer class, or first put an older copy of the state back "
-            "with kv.admin.copy_durable",
+            f"actor has ended: {_IN_USE if is_in_use() else _USE_NEWER}",
             outcome="not_done",
         )
     if manifest.class_name != class_name and not has_to_migrate(manifest, settings):
         raise MigrationFailed(
-            f"the state of {key!r} belongs to the class {manifest.class_name}, not to {class_name}: use another name "
-            "or key, or raise version= and pass migrate= if the class is meant to take the state over"
+            f"the state of {key!r} belongs to the class {manifest.class_name}, not to {class_name}: "
+            + (_IN_USE if is_in_use() else _TAKE_OVER)
         )
 
 

@@ -246,6 +246,10 @@ for key, options in (("progress", {}), ("app/service", {"namespace": "app", "lif
     ray.get(actor.__ray_ready__.remote())
     ray.kill(actor)
 """
+STILL_RUNNING = """
+running = ray.remote(num_cpus=0)(Counter).options(name="running", lifetime="detached").remote()
+print(ray.get_runtime_context().namespace, ray.get(running.__ray_ready__.remote()))
+"""
 
 
 @pytest.mark.long
@@ -254,9 +258,18 @@ def test_an_actor_asks_before_it_continues_from_the_state_of_another_job(store: 
         return ray.remote(**RESTARTING)(counter_class(**settings)).options(name=name, **options).remote()
 
     address = ray.get_runtime_context().gcs_address
-    subprocess.run([sys.executable, "-c", OTHER_JOB, address], check=True, timeout=4 * PATIENCE_S)
+    command = [sys.executable, "-c", OTHER_JOB + STILL_RUNNING, address]
+    namespace = subprocess.check_output(command, text=True, timeout=4 * PATIENCE_S).split()[-2]
     with error_cases.STATE_OF_OTHER_JOB.raises():
         counter_class()()
+
+    with pytest.raises(ActorDiedError, match=r"a running actor of another job .*across_jobs=False") as raised:
+        get(create("running", {}).add.remote())
+    assert not re.search("delete_durable|across_jobs=True", str(raised.value))
+    assert get(create("running", {"across_jobs": False}).add.remote()) == 1
+    assert kv.read_durable(store, "running") == {"count": 10}
+    ray.kill(ray.get_actor("running", namespace))
+    kv.delete_durable(store, "running")
 
     asked = create("progress", {})
     ended = "'progress' .* is dead: another job"  # without any call
@@ -265,6 +278,7 @@ def test_an_actor_asks_before_it_continues_from_the_state_of_another_job(store: 
         get(asked.add.remote())
     continued = create("progress", {"across_jobs": True})
     assert get(continued.add.remote()) == 11
+    assert not any("delete_durable" in risk for risk in start_findings(STORE, PATIENCE_S)[1])
 
     service = create("service", {}, namespace="app", lifetime="detached")
     assert get(service.add.remote()) == 11

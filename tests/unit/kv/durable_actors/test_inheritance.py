@@ -5,12 +5,14 @@ The tests run without Ray. A new object plays the Ray actor `rig.actor` of the j
 
 from __future__ import annotations
 
+import re
 from typing import Any
 from unittest import mock
 
 import pytest
 
 from raft_actors import kv
+from raft_actors.errors import RaftActorsError
 from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors import advice
 from raft_actors.kv.durable_actors.calls import lifecycle
@@ -24,8 +26,7 @@ from tests.support.kv.durable import DurableRig, Exited, PlayedHost, after, die
 MANIFEST = ActorKeys("it").manifest
 
 
-def progress(**settings: Any) -> Any:
-    @kv.durable(**settings)
+def progress(name: str = "Progress", **settings: Any) -> Any:
     class Progress:
         def __init__(self) -> None:
             self.done = 0
@@ -34,7 +35,7 @@ def progress(**settings: Any) -> Any:
             self.done += 1
             return self.done
 
-    return Progress()
+    return kv.durable(**settings)(type(name, (Progress,), {}))()
 
 
 @pytest.fixture
@@ -111,6 +112,44 @@ class TestASecondJob:
         assert progress(across_jobs=True).done == 1
         rig.actor = 3
         assert progress().done == 1
+
+
+@pytest.mark.parametrize(
+    ("running", "settings", "advised"),
+    [
+        ({}, {}, {"across_jobs": False}),
+        ({}, {}, {"key": "own"}),
+        ({"version": 2}, {"key": "it"}, {"key": "own"}),
+        ({"name": "Other"}, {"key": "it"}, {"key": "own"}),
+    ],
+)
+def test_no_error_advises_deleting_or_continuing_the_state_of_a_running_actor(
+    rig: DurableRig, monkeypatch: pytest.MonkeyPatch, running: Any, settings: Any, advised: Any
+) -> None:
+    monkeypatch.setattr(cleanup, "in_background", lambda job: job())
+    (first := progress(**running)).add()
+    rig.actor, rig.job = 2, 2
+    monkeypatch.setattr(PlayedHost, "is_running", lambda _, actor: int(actor, 16) == 1, raising=False)
+    with pytest.raises(kv.errors.DurableActorError, match=r"a running actor .*is using .*another name") as raised:
+        progress(**settings).add()
+    assert not re.search("delete|across_jobs=True|migrate|copy|newer class", str(raised.value))
+    assert (progress(**advised).add(), first.add()) == (1, 2)
+
+
+def test_a_log_line_or_a_readers_error_advises_deleting_only_an_unused_state(
+    rig: DurableRig, store: kv.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    only_if_unused = "once no actor uses the state, remove it with kv.delete_durable"
+    progress().add()
+    rig.actor = 2
+    rig.crash(progress())
+    assert only_if_unused in caplog.text
+    for manifest in "damaged", {"format": 1}:
+        store.put(MANIFEST, manifest)
+        with pytest.raises(RaftActorsError, match=only_if_unused):
+            kv.read_durable(store, "it")
+        assert kv.delete_durable(store, "it")
+        assert progress().add() == 1
 
 
 def test_a_state_that_appears_during_the_start_is_not_inherited(rig: DurableRig) -> None:
