@@ -18,6 +18,7 @@ import ray
 from ray.exceptions import ActorDiedError, AsyncioActorExit, GetTimeoutError, RayError, RayTaskError
 
 from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.hosts import ray_host
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection, head_timeout, runtime_context
 from raft_actors.network.disconnecting import IN_USE
@@ -84,7 +85,8 @@ class KnownActor(NamedTuple):
     """The facts about an actor that never change."""
 
     name: tuple[str, str | None] | None
-    """The name, and the namespace unless that is the job's. None: the actor has no name."""
+    """The name, and the namespace unless that is the job's anonymous one, which no later job has. None: the actor has
+    no name."""
     is_owned: bool
     """Whether a process of the present actor has created it, and it ends with that process."""
 
@@ -103,7 +105,8 @@ def _identify(actor_id: str, *, is_new: bool) -> KnownActor:
             time.sleep(0.005)
         if row is None:
             return KnownActor(None, is_owned=is_new)
-        name = row.name, None if row.namespace == context.namespace else row.namespace
+        is_omitted = row.namespace == context.namespace and ray_host.ANONYMOUS_NAMESPACE.fullmatch(row.namespace)
+        name = row.name, None if is_omitted else row.namespace
         return KnownActor(name if row.name else None, row.owner_worker_id in _own_processes(context.get_worker_id()))
 
 

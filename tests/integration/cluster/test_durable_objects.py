@@ -22,6 +22,7 @@ from typing import Any
 import pytest
 import ray
 from ray.exceptions import ActorDiedError, RayActorError
+from ray.runtime_context import RuntimeContext
 from ray.util import ActorPool, metrics, placement_group, placement_group_table, remove_placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
@@ -286,6 +287,17 @@ def test_an_unnamed_handle_loads_when_its_actor_is_gone_and_raises_on_another_cl
         with pytest.raises(RayActorError):
             get([each.open.options(name="a").remote("soon") for each in local().peers])
         monkeypatch.setattr(ray_internals, "actor_row", lambda _: None)  # Ray forgets old dead actors
+
+
+def test_a_name_is_saved_with_its_namespace_unless_that_is_the_jobs_anonymous_one(
+    local: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    here, there = (Gates.options(name="database", namespace=each).remote() for each in (None, "app"))
+    with monkeypatch.context() as patch:  # as in a job with ray.init(namespace="app")
+        patch.setattr(RuntimeContext, "namespace", "app")
+        local().do(lambda self: setattr(self, "explicit", there))
+    assert local().explicit == there
+    assert ray_objects.identify(here).name == ("database", None)
 
 
 @pytest.mark.slow_cluster
