@@ -411,7 +411,8 @@ class ObjectBuilder:
         if stored.exists and stored.is_inherited:
             ignored = ", ".join(created.differences(stored.manifest))
             (warn_of_event if ignored else LOG.warning)(
-                "the new %s continues from the saved state %r of an earlier actor%s; " + DELETE_IF_UNUSED,
+                "the new %s continues from the saved state %r of an earlier actor%s. To start over: "
+                + DELETE_IF_UNUSED,
                 self._class_name,
                 key,
                 ignored and f", and ignores the new values that __init__ gave to {ignored} (see transient=)",
