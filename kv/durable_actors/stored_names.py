@@ -17,6 +17,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors.hosts import placement_groups, ray_host, ray_objects
+from raft_actors.kv.durable_actors.hosts.ray_objects import DeadHandle
 from raft_actors.kv.durable_actors.lists import List
 from raft_actors.network import ray_internals
 
@@ -75,15 +76,20 @@ def load_unnamed_handle(cluster: str, actor_id: str, data: bytes) -> object:
     if (context := LOAD_CONTEXT.get(None)) and context.is_trial:
         return None
     handle = ray_objects.decode_handle(actor_id, data) if cluster == ray_objects.cluster_name() else None
-    return GoneActor(cluster, actor_id, data) if handle is None else handle
+    return DeadHandle(actor_id, None, (load_unnamed_handle, (cluster, actor_id, data))) if handle is None else handle
 
 
 def load_handle(name: str, namespace: str | None) -> object:
-    """Returns the handle of a named actor."""
+    """Releases up to 2.0.0 wrote this call, without the actor's id."""
+    return load_named_handle(name, namespace, None)
+
+
+def load_named_handle(name: str, namespace: str | None, actor_id: str | None) -> object:
+    """Returns the handle of the actor that has this name now. `actor_id`: of the actor whose handle was saved."""
     context = LOAD_CONTEXT.get(None)
     with contextlib.suppress(ValueError):
         return None if context and context.is_trial else ray_host.find_actor(name, namespace)
-    return AbsentActor(name, namespace)
+    return DeadHandle(actor_id, (name, namespace), (load_named_handle, (name, namespace, actor_id)))
 
 
 def load_group(position: int, group_id: str) -> object:
@@ -98,47 +104,6 @@ def new_primitive(cls: Any, base: Any, *arguments: Any) -> Any:
     primitive = cls.__new__(cls)
     base.__init__(primitive, *arguments)
     return primitive
-
-
-def _dead_method(name: str) -> Any:
-    """Returns a method whose calls fail with `RayActorError`, as those of a dead actor do."""
-    if name.startswith("__") and name != "__call__" and not ray_internals.is_rays_name(name):  # pickle probes for these
-        raise AttributeError(name)
-    dead = SimpleNamespace(remote=lambda *_, **__: ray_objects.call_of_a_dead_actor())
-    dead.options = lambda **_: dead
-    return dead
-
-
-class AbsentActor:
-    """Stands for the handle of an actor that has ended, or does not exist yet. Only the calls that use it fail."""
-
-    def __init__(self, name: str, namespace: str | None) -> None:
-        self._name = name, namespace
-
-    def __getattr__(self, method: str) -> Any:
-        dead = _dead_method(method)
-        try:
-            return getattr(ray_host.find_actor(*self._name), method)
-        except ValueError:
-            return dead
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return load_handle, self._name
-
-
-@dataclass(frozen=True, repr=False)
-class GoneActor:
-    """Stands for the handle of an unnamed actor that has ended with its job, or belongs to another Ray cluster."""
-
-    _cluster: str
-    _id: str
-    _data: bytes
-
-    def __getattr__(self, method: str) -> Any:
-        return _dead_method(method)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return load_unnamed_handle, (self._cluster, self._id, self._data)
 
 
 # -- what has ended with an earlier process (state/ended.py) ----------------------------------------------------------

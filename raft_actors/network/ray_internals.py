@@ -390,6 +390,31 @@ def handle_from_bytes(data: bytes) -> object:
     return deserialize(data, weak_ref=True)
 
 
+STAND_INS: Final = Ability(
+    "ray/_private/worker.py:_ray_actor_id", loss="ray.kill rejects a durable actor's saved handle of a dead actor"
+)
+
+
+class HandleStandIn(ray.actor.ActorHandle):  # type: ignore[misc]
+    """A base class for objects that `ray.kill` accepts, although Ray has not made them."""
+
+    def __init__(self, actor_id: str | None, to_kill: Callable[[], Any]) -> None:
+        """`actor_id`: None if it is unknown. `to_kill`: returns the real handle to which `ray.kill` applies."""
+        self.__id, self.__to_kill = actor_id, to_kill
+
+    def __del__(self) -> None:
+        """Ray has not counted this object as a reference to an actor."""
+
+    @property
+    def _actor_id(self) -> Any:
+        return ray.ActorID.nil() if self.__id is None else ray.ActorID.from_hex(self.__id)
+
+    @property
+    def _ray_actor_id(self) -> Any:
+        STAND_INS.find()  # only to warn if `ray.kill` no longer reads this name
+        return self.__to_kill()._actor_id
+
+
 WORKER_TABLE: Final = Ability(
     "ray._private.state:state._connect_and_get_accessor",
     "ray.core.generated.gcs_pb2:WorkerTableData",

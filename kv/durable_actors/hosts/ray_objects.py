@@ -3,7 +3,8 @@
 For example, after `self.total = add.remote(1, 2)`, the reference would die with the actor's process. So `outcome_of`
 fetches the task's value or error for the saved state, and after a restart `reference_to` puts that outcome into a new
 `ObjectRef`. For a handle, `identify` asks Ray's head for the actor's name and whether this actor owns it, and
-`decode_handle` rebuilds the handle. state/references.py and state/resources.py decide what is saved.
+`decode_handle` rebuilds the handle. If Ray cannot, a `DeadHandle` takes its place. state/references.py and
+state/resources.py decide what is saved.
 """
 
 from __future__ import annotations
@@ -12,9 +13,11 @@ import contextlib
 import time
 from collections.abc import Collection
 from functools import lru_cache
+from types import SimpleNamespace
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import ray
+from ray.actor import ActorHandle
 from ray.exceptions import ActorDiedError, AsyncioActorExit, GetTimeoutError, RayError, RayTaskError
 
 from raft_actors.kv.durable_actors.errors import DurableActorError
@@ -73,11 +76,6 @@ def reference_to(outcome: ReferenceOutcome) -> Any:
     return ray.put(RayTaskError("", text, DurableActorError(text, outcome="unknown")))
 
 
-def call_of_a_dead_actor() -> Any:
-    """Returns the `ObjectRef` that Ray returns for such a call."""
-    return ray.put(ActorDiedError())
-
-
 # -- handles ----------------------------------------------------------------------------------------------------------
 
 
@@ -93,6 +91,8 @@ class KnownActor(NamedTuple):
 
 def identify(handle: Any) -> KnownActor:
     """Raises `HeadUnreachable`."""
+    if type(handle) is DeadHandle:
+        return KnownActor(handle._name, is_owned=False)
     return _identify(ray_internals.actor_id_of(handle), is_new=ray_internals.is_creators_handle(handle))
 
 
@@ -121,6 +121,8 @@ def _own_processes(worker_id: str) -> Collection[bytes]:
 @head_timeout()
 def is_alive(handle: Any) -> bool:
     """An actor that the head does not know yet has just been created. Raises `HeadUnreachable`."""
+    if type(handle) is DeadHandle:
+        return False
     return (row := ray_internals.actor_row(ray_internals.actor_id_of(handle))) is None or row.state != "DEAD"
 
 
@@ -139,3 +141,57 @@ def decode_handle(actor_id: str, data: bytes) -> object | None:
     with contextlib.suppress(Exception):  # Ray fails an assertion if it has dropped the class with the actor's job
         return None if row is None else ray_internals.handle_from_bytes(data)
     return None
+
+
+class DeadHandle(ray_internals.HandleStandIn):
+    """Stands for the saved handle of an actor that has ended, or belongs to another Ray cluster.
+
+    As with Ray's handle of a dead actor, calls fail, `ray.kill` does nothing, and all handles of that actor are equal.
+    But a new job may create a named actor only after the load. So each call looks the name up again, and `ray.kill`
+    applies to the actor that the last call has reached."""
+
+    def __init__(self, actor_id: str | None, name: tuple[str, str | None] | None, reduction: tuple[Any, ...]) -> None:
+        """`actor_id`: None if a release up to 2.0.0 has saved only the name. `reduction`: how the handle was saved."""
+        super().__init__(actor_id, lambda: self._reached or _killed_actor(connection()))
+        self._id, self._name, self._reduction = actor_id, name, reduction
+        self._reached: Any = None
+
+    def __getattr__(self, method: str) -> Any:
+        if method.startswith("__") and method != "__call__" and not ray_internals.is_rays_name(method):
+            raise AttributeError(method)  # pickle probes for such names
+        if self._name is not None:
+            with contextlib.suppress(ValueError):
+                found = getattr(handle := ray_host.find_actor(*self._name), method)
+                self._reached = handle
+                return found
+        dead = SimpleNamespace(remote=lambda *_, **__: ray.put(ActorDiedError()))
+        dead.options = lambda **_: dead
+        return dead
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, ActorHandle):
+            return NotImplemented
+        other_id = other._id if type(other) is DeadHandle else ray_internals.actor_id_of(other)
+        return self._name == identify(other).name if None in (self._id, other_id) else self._id == other_id
+
+    def __hash__(self) -> int:
+        return hash(self._name if self._id is None else ray.ActorID.from_hex(self._id))  # as Ray hashes a handle
+
+    def __dir__(self) -> list[str]:
+        return []
+
+    def __repr__(self) -> str:
+        return f"DeadHandle({self._id if self._name is None else self._name[0]!r})"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._reduction
+
+
+@lru_cache(1)
+def _killed_actor(_connection: str | None) -> Any:
+    """Returns the handle of an actor that was killed before it got a process. `ray.kill` raises for any actor of which
+    this process has never had a real handle, so it gets this one instead."""
+    options = {"resources": {"raft_actors_never_scheduled": 1}, "scheduling_strategy": "DEFAULT"}
+    handle = ray.remote(**options)(type("StandInForDeadActors", (), {})).remote()
+    ray.kill(handle)
+    return handle

@@ -106,7 +106,6 @@ _ROWS: Final = (
     (TypeKind.CODE, "types", "ModuleType+ CodeType MethodDescriptorType WrapperDescriptorType"),
     (TypeKind.REFERENCE, "ray", "ObjectRef+"),
     (TypeKind.HANDLE, "ray.actor", "ActorHandle+"),
-    (TypeKind.CONSTANT, "raft_actors.kv.durable_actors.stored_names", "AbsentActor GoneActor"),
     (TypeKind.TUPLE, "builtins", "tuple frozenset"),
     (TypeKind.FUNCTION, "types", "FunctionType BuiltinFunctionType MethodType"),
     (TypeKind.CONTAINER, "builtins", "list dict set"),

@@ -22,14 +22,9 @@ from raft_actors.kv.durable_actors.state.attributes import WHOLE
 from raft_actors.kv.durable_actors.state.init_tasks import InitTasks, can_be_cancelled
 from raft_actors.kv.durable_actors.state.kinds import RESOURCES, TypeKind, is_constant, kind_of
 from raft_actors.kv.durable_actors.state.parts import reachable
-from raft_actors.kv.durable_actors.stored_names import (
-    AbsentActor,
-    GoneActor,
-    load_group,
-    load_handle,
-    load_unnamed_handle,
-)
+from raft_actors.kv.durable_actors.stored_names import load_group, load_named_handle, load_unnamed_handle
 from raft_actors.kv.protocol.library_types import Rejected
+from raft_actors.network import ray_internals
 
 _SAVE_AN_INDEX: Final = (
     "let __init__ create the children in an attribute that holds only children, such as a list, and save a child's "
@@ -118,9 +113,11 @@ def _has_threads_or_tasks(value: Any) -> bool:
 def reduce_handle(handle: Any, *, is_state: bool) -> tuple[Any, ...]:
     """Saves an actor's handle by the actor's name, or else by its id. Raises `Rejected` for a child in the state.
     `is_state`: False for a call's result, which may be a child."""
+    if type(handle) is ray_objects.DeadHandle:
+        return handle.__reduce__()
     actor = ray_objects.identify(handle)
     if actor.name is not None:
-        return load_handle, actor.name
+        return load_named_handle, (*actor.name, ray_internals.actor_id_of(handle))
     if actor.is_owned and is_state:
         raise Rejected("it holds a child actor, which ends with this actor's process", _SAVE_AN_INDEX)
     return load_unnamed_handle, ray_objects.encode_handle(handle)
@@ -154,9 +151,7 @@ def _is_alive(value: Any) -> bool | None:
     """None: the value is neither a handle nor a placement group."""
     if kind_of(value) is TypeKind.HANDLE:
         return ray_objects.is_alive(value)
-    if kind_of(value) is TypeKind.PLACEMENT_GROUP:
-        return placement_groups.is_alive(value)
-    return False if type(value) in (AbsentActor, GoneActor) else None
+    return placement_groups.is_alive(value) if kind_of(value) is TypeKind.PLACEMENT_GROUP else None
 
 
 def rejection(value: Any) -> Rejected:

@@ -29,6 +29,8 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from raft_actors import kv
 from raft_actors.kv.durable_actors import advice
 from raft_actors.kv.durable_actors.hosts import ray_objects
+from raft_actors.kv.durable_actors.state import resources
+from raft_actors.kv.durable_actors.stored_names import load_handle
 from raft_actors.network import ray_internals
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 
@@ -300,6 +302,38 @@ def test_a_name_is_saved_with_its_namespace_unless_that_is_the_jobs_anonymous_on
     assert ray_objects.identify(here).name == ("database", None)
 
 
+@pytest.mark.parametrize("saved_as", ["name", "name alone", "id", "forgotten id"])
+def test_a_dead_actors_saved_handle_can_be_killed_and_equals_its_other_handles(
+    local: Any, saved_as: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def create(name: str) -> Any:
+        return Gates.options(name=f"{name} by {saved_as}" if "name" in saved_as else None, lifetime="detached").remote()
+
+    dead, other = create("dead"), create("other")
+    with monkeypatch.context() as patch:
+        if saved_as == "name alone":  # as by release 2.0.0
+            patch.setattr(resources, "reduce_handle", lambda x, **_: (load_handle, ray_objects.identify(x).name))
+        local().do(lambda self: vars(self).update(workers=[other, dead], jobs={dead: 1}, table=kv.Table({"a": dead})))
+    ray.kill(dead), ray.kill(other)
+    eventually(lambda: {ray_internals.find_actor_row(each).state for each in (dead, other)} == {"DEAD"})
+    if saved_as == "forgotten id":
+        monkeypatch.setattr(ray_internals, "actor_row", lambda _: None)
+    for _ in range(2):
+        (actor := local()).do(lambda self: ray.kill(self.workers[1]))
+        assert actor.workers.index(dead) == actor.workers.index(actor.table["a"]) == 1
+        assert actor.jobs[actor.table["a"] if saved_as == "name alone" else dead] == 1
+    actor.do(lambda self: self.workers.remove(dead))
+    assert local().workers == [other]
+
+    if saved_as == "name":
+        saved, successor = actor.table["a"], create("dead")
+        ray.kill(saved)
+        assert saved != successor
+        get(saved.open.remote("soon"))
+        ray.kill(saved)
+        eventually(lambda: ray_internals.find_actor_row(successor).state == "DEAD")
+
+
 @pytest.mark.slow_cluster
 def test_a_dead_handle_raises_rays_error_and_only_a_new_actor_replaces_it(store: kv.Client) -> None:
     @restarting
@@ -327,6 +361,7 @@ def test_a_dead_handle_raises_rays_error_and_only_a_new_actor_replaces_it(store:
     eventually(lambda: "second-backend" not in ray.util.list_named_actors())
     crash(proxy)
     assert get(proxy.health.remote()) == [False] * 4
+    assert do(proxy, lambda self: (ray.kill(self.backend), self.listed)) == (None, [second])
     ray.kill(proxy)
     proxy = Proxy.remote(first)
     assert get(proxy.health.remote()) == [True] * 4

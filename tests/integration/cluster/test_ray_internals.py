@@ -98,6 +98,7 @@ USES: dict[internals.Ability, Callable[[], object]] = {
     internals.EARLIER_PROCESSES: lambda: memory.memory_kill(keeper_name(STORE)),
     internals.PLACEMENT_GROUPS: lambda: enter(internals.watching_placement_groups(print)),
     internals.HANDLES: lambda: internals.handle_from_bytes(b""),
+    internals.STAND_INS: lambda: internals.HandleStandIn(None, lambda: find_actor(keeper_name(STORE)))._ray_actor_id,
     internals.WORKER_TABLE: lambda: internals.out_of_memory_kill(ray.WorkerID.from_random().binary()),
     internals.PROCESS_MODE: connection,
     internals.DISCONNECT: lambda: internals.wrap_disconnect(lambda each: each),
