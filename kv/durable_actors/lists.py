@@ -102,8 +102,9 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
     - It is not a subclass of `list`. `list(history)` makes one, for example for `json.dumps`.
     - A slice is a plain list, and so is the result of `+` and `*`. In a call's result or arguments, a `kv.List` arrives
       as a plain list. `plain += history` makes a new list too; `plain.extend(history)` changes the old one.
-    - Each item is pickled alone, so an object that is in two items is two objects after a restart. The actor logs a
-      warning. Another attribute may hold an item, or a part of one.
+    - Each item is pickled alone, so a part that two items share is two objects after a restart. The actor logs a
+      warning. An object stays one if it is a whole item or a table's whole entry, or if another attribute holds it.
+      Every call then pays for the items that hold the object.
 
     Example:
         @kv.durable

@@ -48,8 +48,8 @@ class Table(MutableMapping[K, V]):
     - A key is a str, an int or a tuple of them.
     - Each entry is pickled alone, so an object that is in two entries is two objects after a restart. If that object
       is a whole entry and can change, the call raises `TypeMismatch`.
-    - Another attribute may hold a whole entry, as after `self.current = self.tasks[key]`. If it holds only a mutable
-      part of an entry, the call raises `TypeMismatch`.
+    - Another attribute or a `kv.List` may hold a whole entry, as after `self.current = self.tasks[key]`. If an
+      attribute holds only a mutable part of an entry, the call raises `TypeMismatch`.
 
     Example:
         @kv.durable

@@ -9,7 +9,7 @@ by which a load builds an object.
 - snapshots.py: what has changed in the attributes. entries.py: what has changed in a table.
 - items.py: what a `kv.List` adds to that. places.py: warns of a plain dict or list in the place of either.
 - diffs/: what has changed in a large dict, list, set or deque of constant items.
-- aliases.py: the objects that an attribute shares with the entry of a table.
+- aliases.py: the objects that the entry of a table shares with an attribute, or with another entry.
 - pickling.py: how a value is pickled. primitives.py: locks, events and queues. views.py: views of arrays and dicts.
 - overlaps.py: which arrays and buffers show the same memory. frames.py: the copy-on-write of pandas.
 - resources.py: threads, executors and child actors. ended.py: saved threads and tasks. references.py: `ObjectRef`s.

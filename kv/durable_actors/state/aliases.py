@@ -7,8 +7,12 @@ Each entry is pickled alone, so a restart would turn a shared object into two. T
     self.jobs["b"].after = self.jobs["a"]  # a whole entry in another one: the same, unless both are aliases
     self.jobs["b"].tags = self.jobs["a"].tags  # a part of two entries: a warning, because shared options are common
 
-The items of a `kv.List` are entries too, but cause no error. An item of which an attribute holds a part is treated as
-an alias, and one that shares anything with another item or entry gets the warning.
+The items of a `kv.List` are entries too, but cause no error. Where a table's entry would cause one, the item is treated
+as an alias, and so are the other items and entries that are involved:
+
+    self.waiting.append(self.jobs["a"])  # the item and the entry are pickled together, and load as one object
+
+The third case stays an error while a list holds the entry too. Otherwise the call that pops the item would fail.
 
 A restart must not fail on a state that was committed. So where `__setstate__` or a migration would cause the error, the
 entries are treated as aliases, which is correct but costs time at every snapshot. So are entries that share an object
@@ -26,7 +30,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, MutableMapping, MutableSequence, MutableSet
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain
+from itertools import chain, filterfalse
 from types import CellType
 from typing import Any, Final
 
@@ -47,8 +51,9 @@ from raft_actors.kv.durable_actors.state.views import same_memory
 from raft_actors.kv.errors import TypeMismatch
 
 _SHARED_PART: Final = (
-    "a restart of %s gives %s and %s separate copies of a %s that they now share, so a later change reaches only one: "
-    "keep what is shared in an attribute and let the entries hold its key, or give each entry a copy.deepcopy"
+    "%s is saved entry by entry, so a restart gives %s and %s separate copies of a %s that they now share, and a later "
+    "change reaches only one: keep what is shared in an attribute and let the entries hold its key, or give each entry "
+    "a copy.deepcopy"
 )
 
 
@@ -59,8 +64,10 @@ class UsedEntry:
     entries: TableEntries
     key: Any
     value: Any
-    shares_a_part: bool = False
-    """Whether the entry is treated as an alias, although no attribute holds the whole entry."""
+    acts_as_alias: bool = False
+    """Whether the entry is treated as an alias, although no attribute may hold the whole entry."""
+    is_tolerated: bool = False
+    """Whether the entry shares what would normally be an error. The next snapshot then tolerates that too."""
 
     def __str__(self) -> str:
         return self.entries.describe(self.key)
@@ -130,10 +137,10 @@ def find_aliases(
                 in_frames = (name for name, pickler in dumps if cpython.written_among(pickler, {id(part)}))
                 name = next(chain(holders, in_frames), "")  # `among` does not enter frames
                 raise _shared_part_error(f"{type(codec.actor).__name__}.{name}", part, entry)
-            entry.shares_a_part = True
+            entry.acts_as_alias = entry.is_tolerated = True
     if repeated and not all(id(entry.value) in whole_entries for entry in used):
         _check_among_entries(used, repeated, parts_of, whole_entries, codec, is_restart=is_restart)
-    aliases = [entry for entry in used if entry.shares_a_part or id(entry.value) in whole_entries]
+    aliases = [entry for entry in used if entry.acts_as_alias or id(entry.value) in whole_entries]
     return _without_repeated_constants(aliases)
 
 
@@ -146,8 +153,9 @@ def _check_among_entries(
     *,
     is_restart: bool,
 ) -> None:
-    """Raises `TypeMismatch` if entries share a whole entry that is evidently mutable, and warns if they share a
-    part. Aliases are pickled together, so they may share anything."""
+    """Treats the entries that share a whole entry as aliases, and warns of those that share only a part. Raises
+    `TypeMismatch` if entries of tables share a whole entry that is evidently mutable. Aliases are pickled together, so
+    they may share anything."""
     whole = {id(entry.value): entry for entry in sorted(used, key=lambda x: not x.entries.is_list)}  # a table's wins
     holders, objects = defaultdict[int, list[UsedEntry]](list), dict[int, Any]()
     for entry in used:
@@ -156,28 +164,36 @@ def _check_among_entries(
         objects |= parts
         for key in (key for key in parts if key in whole or key in repeated):
             holders[key].append(entry)
-    for key in sorted((key for key in holders if len(holders[key]) > 1), key=lambda key: key not in whole):
-        apart = [x for x in holders[key] if not (x.shares_a_part or id(x.value) in aliases)]
-        # Two copies do no harm unless something in them can change. A tuple of constants and the actor cannot.
-        inside = parts_of([objects[key]]).items() if apart else ()
-        if all(each not in repeated or codec.is_saved_by_name(part) for each, part in inside):
+
+    def can_diverge(key: int) -> bool:
+        """Two copies do no harm unless something in them can change. A tuple of constants and the actor cannot."""
+        inside = parts_of([objects[key]]).items()
+        return any(each in repeated and not codec.is_saved_by_name(part) for each, part in inside)
+
+    shared = [key for key in holders if len(holders[key]) > 1]
+    for key in filter(whole.__contains__, shared):
+        apart = [x for x in holders[key] if not (x.is_tolerated or id(x.value) in aliases)]
+        if not (apart and can_diverge(key)):
             continue
         in_tables = [x for x in holders[key] if not x.entries.is_list]
-        if key not in whole or len(in_tables) < len(holders[key]):
-            names = type(codec.actor).__name__, *map(str, holders[key][:2]), type(objects[key]).__name__
-            warn_once(_SHARED_PART, *names)
-        if key not in whole:  # the whole entries came first, so only further parts remain
-            return
-        apart = [x for x in apart if not x.entries.is_list]
-        if len(in_tables) < 2 or whole[key].entries.is_list:
-            continue
-        if _is_evidently_mutable(objects[key]) and not (is_restart or all(x.entries.aliased.get(x.key) for x in apart)):
+        is_among_tables = len(in_tables) > 1 and not whole[key].entries.is_list
+        is_new = not (is_restart or all(x.entries.is_list or x.entries.aliased.get(x.key) for x in apart))
+        if is_among_tables and is_new and _is_evidently_mutable(objects[key]):
             raise TypeMismatch(
                 f"{next(x for x in in_tables if x is not whole[key])} holds the same object as {whole[key]}, and a "
                 "restart would make two objects of it: store that entry's key instead, or a copy.deepcopy"
             )
         for entry in apart:
-            entry.shares_a_part = True
+            entry.acts_as_alias, entry.is_tolerated = True, is_among_tables
+
+    warned = set[str]()  # `can_diverge` is slow, and an attribute gets only one warning
+    for key in filterfalse(whole.__contains__, shared):
+        apart = [x for x in holders[key] if not (x.acts_as_alias or id(x.value) in aliases)]
+        unwarned = {x.entries.attribute: x for x in apart if x.entries.attribute not in warned}
+        for attribute, entry in unwarned.items() if unwarned and can_diverge(key) else ():
+            other = next(x for x in holders[key] if x is not entry)
+            warn_once(_SHARED_PART, attribute, str(entry), str(other), type(objects[key]).__name__)
+            warned.add(attribute)
 
 
 def _used_entries(tables: Mapping[int, TableEntries]) -> list[UsedEntry]:

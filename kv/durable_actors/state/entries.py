@@ -9,7 +9,7 @@ No call may scan a table, so a snapshot compares only the entries that code can 
     `_in_background`  *Background work*, a task or thread of no open call, has recently taken the entry.
     `_shared`         Something outside the table refers to the entry, such as a variable of a thread.
                       For a `kv.List`, whose items are the entries of a table, a reference to a part counts (items.py).
-    `aliased`         A saved attribute holds the entry, as after `self.current = self.jobs["a"]` (aliases.py).
+    `aliased`         An attribute or a list holds the entry, as after `self.current = self.jobs["a"]` (aliases.py).
 
 A snapshot calls four methods of `TableEntries`, in this order:
 
@@ -113,7 +113,7 @@ class TableEntries:
         self._shared: set[Any] = set()
         """The entries to which a task, an attribute or a variable still refers."""
         self.aliased: dict[Any, bool] = {}
-        """The entries that saved attributes held at the last snapshot; True: they held a part (aliases.py)."""
+        """The aliases of the last snapshot, each with its `UsedEntry.is_tolerated` (aliases.py)."""
         self._in_background: dict[Any, None] = {}
         """The last entries that background work has taken, oldest first."""
         self._items = ListItems(codec)
@@ -144,9 +144,9 @@ class TableEntries:
         key = _with_tuples(json.loads(key_text))
         if type(self.table._entries[key]) is not UnreadEntry:
             warn_once(
-                "a value's __setstate__ has taken an entry of a table of %s during the load, and has got a copy "
+                "a value's __setstate__ has taken an entry of a table in %s during the load, and has got a copy "
                 "that is not saved: take the entry in the actor's own __setstate__",
-                type(self._codec.actor).__name__,
+                self.attribute,
             )
         self.table._entries[key], self.aliased[key] = value, False
 

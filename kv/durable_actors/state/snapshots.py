@@ -13,7 +13,7 @@ containers (diffs/) are stored apart, and the pickles only refer to them. The ke
 
 1. Pickle the attributes.
 2. Compare those entries of the tables that may have changed.
-3. Find the *aliases*: entries that an attribute holds too (aliases.py). Pickle them as one further attribute.
+3. Find the *aliases*: entries that an attribute or a list holds too (aliases.py). Pickle them as a further attribute.
 4. Replace the last snapshot, and return what has to be written.
 
 There is one shortcut. If all attributes are scalars or tables, and only numbers were replaced, `_take_numbers` pickles
@@ -217,7 +217,7 @@ class ObjectSnapshots:
             dump = partial(self._codec.dump, number_of=lambda table: getattr(tables.get(id(table)), "number", None))
             # The same pickler continues, so the rows refer to the very objects in the attributes' pickles. It cannot
             # start again, so it needs the roots of overlapping views beforehand (views.py).
-            unwritten = [each.value for each in aliases if each.shares_a_part]
+            unwritten = [each.value for each in aliases if each.acts_as_alias]
             roots = dump([unwritten]).views.roots if unwritten else None
             pickles[ALIASES] = dump([rows], after=pickled, roots=roots).values[-1]
 
@@ -245,7 +245,7 @@ class ObjectSnapshots:
         for entries, _ in compared:
             entries.aliased.clear()
         for alias in aliases:
-            alias.entries.aliased[alias.key] = alias.shares_a_part
+            alias.entries.aliased[alias.key] = alias.is_tolerated
         return changes
 
     def _pickle_attributes(

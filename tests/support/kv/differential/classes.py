@@ -777,6 +777,42 @@ class Conversation:
         return self.history[-n:]
 
 
+class Backlog:
+    """A table and two lists hold the same jobs. `table` and `sequence` are as in `Registry` and `Conversation`."""
+
+    def __init__(self, table, sequence):
+        self.jobs = table({key: Job(0, key) for key in "abc"})
+        self.waiting, self.log = sequence(self.jobs.values()), sequence()
+
+    def submit(self, key, n):
+        job = self.jobs[key] = Job(n, key)
+        self.waiting.append(job)
+
+    def queue_again(self, key):
+        self.waiting.insert(0, self.jobs[key])
+
+    def register_last(self):
+        self.jobs[self.waiting[-1].name] = self.waiting[-1]
+
+    def forget(self, key):
+        del self.jobs[key]
+
+    def promote(self, key):
+        self.jobs[key].priority += 1
+
+    def note(self):
+        self.log.append(self.waiting[0])
+        del self.log[:-2]
+
+    def finish(self):
+        if self.waiting:
+            self.waiting.pop(0).phase = Phase.DONE
+
+    def report(self):
+        jobs = [*(self.jobs[key] for key in sorted(self.jobs)), *self.waiting, *self.log]
+        return [(job.priority, job.phase, [job is other for other in jobs]) for job in jobs]
+
+
 class Blobs:
     """One call changes more bytes than one commit of the store can hold."""
 

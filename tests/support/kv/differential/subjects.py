@@ -60,11 +60,8 @@ class Subject:
         return bool(inspect.getmembers(self.cls, inspect.iscoroutinefunction))
 
     def constructor_arguments(self, *, is_durable: bool) -> tuple[Any, ...]:
-        if "table" in inspect.signature(self.cls).parameters:
-            return (kv.Table if is_durable else PlainTable, *self.arguments)
-        if "sequence" in inspect.signature(self.cls).parameters:
-            return (kv.List if is_durable else PlainList, *self.arguments)
-        return self.arguments
+        containers = {"table": kv.Table if is_durable else PlainTable, "sequence": kv.List if is_durable else PlainList}
+        return (*(containers[x] for x in inspect.signature(self.cls).parameters if x in containers), *self.arguments)
 
     @cached_property
     def plain(self) -> type:
@@ -133,6 +130,7 @@ SUBJECTS: Final = {
         Subject(classes.Registry),
         Subject(classes.TwoTables),
         Subject(classes.Conversation),
+        Subject(classes.Backlog),
         Subject(values.Board, (values.HASHABLE,), transient=("cache",)),
         Subject(classes.Window),
         Subject(classes.Blobs, is_large=True),

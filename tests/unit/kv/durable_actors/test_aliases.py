@@ -167,6 +167,19 @@ class TestAttributeHoldsAWholeEntry:
         newer = kv.durable(version=2, migrate=lambda saved, _: saved)(type("Newer", (Board,), {}))
         assert newer().run(lambda self: self.current.step()) == saved_steps() == 1
 
+    def test_each_table_gets_its_own_warning_of_an_entry_taken_during_the_load(self, caplog: Any) -> None:
+        class Cursor:
+            def __init__(self, table: Any) -> None:
+                self.table, self.job = table, table.setdefault("a", Job())
+
+            def __setstate__(self, state: dict[str, Any]) -> None:
+                vars(self).update(state)
+                self.table.get("a")
+
+        Board().run(lambda self: vars(self).update(current=Cursor(self.jobs), more=Cursor(kv.Table())))
+        Board()
+        assert caplog.text.count("has taken an entry") == 2
+
     def test_a_reader_without_the_class_still_gets_the_other_entries(self) -> None:
         Board().begin()
         Board().run(lambda self: self.jobs.update(b=1))

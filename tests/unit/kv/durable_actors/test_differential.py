@@ -114,6 +114,13 @@ def test_each_way_of_calling_gives_the_plain_results(name: str, way: str) -> Non
     assert seen[f"calls as a {way}"] >= len(methods)
 
 
+@pytest.mark.parametrize("method", [Send("finish"), Send("promote", ("a",)), Send("submit", ("a", 1))], ids=repr)
+def test_a_job_in_a_table_and_in_lists_gives_the_plain_results(method: Send) -> None:
+    calls = [Send("note"), Send("queue_again", ("a",)), method, Send("report"), Send("finish"), Send("report")]
+    script: list[Step] = [step for each in calls for step in (each, Crash())]
+    check(SUBJECTS["Backlog"], history_of(SUBJECTS["Backlog"], script, Counter()))
+
+
 # -- the test can fail ------------------------------------------------------------------------------------------------
 
 ADD, FETCH, GET = Call(0, "add", (1,)), Call(0, "fetch", ("a", 1)), Call(0, "get", (None,))

@@ -128,6 +128,20 @@ def get(answer: Any) -> Any:
 
 
 @both_kinds
+def test_a_job_in_a_table_and_a_list_is_one_object_after_a_sleep(cls: type, clock: ManualClock) -> None:
+    def is_shared(self: Any) -> bool:
+        return self.kept[0]["a"] is self.kept[1][0]
+
+    def submit(self: Any) -> None:
+        self.kept = kv.Table(jobs := {"a": {"status": "new"}}), kv.List(jobs.values())
+
+    ann = kv.entities(type("Board", (cls,), {"submit": submit, "is_shared": is_shared}), "boards", idle_s=300)["ann"]
+    get(ann.submit.remote())
+    clock.advance(300)
+    assert (get(ann.is_shared.remote()), STARTS["ann"]) == (True, 2)
+
+
+@both_kinds
 def test_an_entity_sleeps_when_idle_and_wakes_with_its_state(cls: type, clock: ManualClock, store: kv.Client) -> None:
     bank = kv.entities(cls, "bank", idle_s=300)
     assert [get(bank[user].add.remote(amount=5)) for user in ("ann", "bob", "ann")] == [5, 5, 10]

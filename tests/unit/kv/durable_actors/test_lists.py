@@ -440,27 +440,175 @@ class TestLiveItems:
     @pytest.mark.parametrize(
         "share",
         [
-            lambda self: self.items.append(self.items[0]),
-            lambda self: self.items.append({"parent": self.items[0]}),
+            lambda self: self.items.append({"parts": self.items[0]["parts"]}),
             lambda self: [*self.items][0].update(parts=self.items[1]["parts"]),  # noqa: RUF015 - all items are read
-            lambda self: setattr(self, "other", kv.Table({"a": self.items[0]})),
-            lambda self: setattr(self, "other", self.items.copy()),
         ],
     )
-    def test_items_that_share_get_one_warning(self, share: Any, caplog: pytest.LogCaptureFixture) -> None:
+    def test_items_that_share_a_part_get_one_warning(self, share: Any, caplog: pytest.LogCaptureFixture) -> None:
         actor = filled()
         for _ in range(2):
             actor.run(share)
         assert ["separate copies" in each for each in warnings(caplog)] == [True]
         assert unpickled_count(release()) == 0
 
-    def test_two_entries_of_a_table_still_may_not_be_one_item(self) -> None:
-        with pytest.raises(kv.errors.TypeMismatch, match="holds the same object"):
-            filled().run(lambda self: setattr(self, "other", kv.Table(dict.fromkeys("ab", self.items[0]))))
-
     def test_the_error_for_an_item_names_its_attribute(self) -> None:
         with pytest.raises(kv.errors.TypeMismatch, match=r"an item of the list in Chat\.items"):
             filled().run(lambda self: self.items.appendleft(x for x in ()))
+
+
+def board(waiting: Any = kv.List, jobs: Any = kv.Table, **settings: Any) -> Any:
+    @kv.durable(**settings)
+    class Board:
+        """Has only tables and lists, so its snapshots take the shortcut while nothing is shared."""
+
+        def __init__(self) -> None:
+            self.jobs, self.index, self.waiting, self.recent = jobs(), kv.Table(), waiting(), kv.List(maxlen=2)
+
+        def run(self, function: Callable[[Any], Any]) -> Any:
+            return function(self)
+
+    return Board()
+
+
+def submit(self: Any) -> None:
+    job = self.jobs["a"] = {"status": "new"}
+    self.waiting.append(job)
+
+
+def finish(self: Any) -> None:
+    self.waiting.pop(0)["status"] = "done"
+
+
+def status(self: Any) -> Any:
+    return self.jobs["a"]["status"]
+
+
+PLACES: dict[str, tuple[Callable[[Any, Any], Any], Callable[[Any], Any], Callable[[Any], Any]]] = {
+    "the item": (lambda x, job: x.waiting.append(job), lambda x: x.waiting[-1], lambda x: x.waiting.pop()),
+    "an entry": (lambda x, job: x.jobs.update(a=job), lambda x: x.jobs["a"], lambda x: x.jobs.update(a=[])),
+    "in an entry": (lambda x, job: x.jobs.update(a=[job]), lambda x: x.jobs["a"][0], lambda x: x.jobs.clear()),
+    "another list": (lambda x, job: x.recent.append(job), lambda x: x.recent[0], lambda x: x.recent.extend("ab")),
+    "in an item": (lambda x, job: x.recent.append([job]), lambda x: x.recent[0][0], lambda x: x.recent[0].clear()),
+    "the same list": (lambda x, job: x.waiting.insert(0, job), lambda x: x.waiting[0], lambda x: x.waiting.pop(0)),
+}
+"""Puts a job into a place of a `Board`; returns the job that is there; makes the place let go of the job."""
+PAIRS = [*(("the item", x) for x in PLACES if x != "the item"), ("an entry", "in an item")]
+
+
+class TestAWholeItemIsShared:
+    @pytest.mark.parametrize("when", ["the same call", "a later call", "after a restart"])
+    @pytest.mark.parametrize(("first", "second"), [*PAIRS, *(x[::-1] for x in PAIRS)])
+    def test_it_stays_one_object_until_one_place_lets_go(
+        self, first: str, second: str, when: str, rig: DurableRig, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        (put, get, drop), (put_too, get_too, _) = PLACES[first], PLACES[second]
+        actor, share = board(), lambda self: put_too(self, get(self))
+        actor.run(lambda self: (put(self, Message([])), when == "the same call" and share(self)))
+        if when != "the same call":
+            (board() if when == "after a restart" else actor).run(share)
+        actor, writes_before = board(), rig.write_count
+        assert (actor.run(lambda self: get(self) is get_too(self)), rig.write_count) == (True, writes_before)
+        actor.run(lambda self: get(self).parts.append(1))
+        board().run(lambda self: get_too(self).parts.append(2))
+        board().run(lambda self: (get(self).parts.append(3), drop(self)))
+        actor = board()
+        assert watched_count(actor) == 0
+        assert (actor.run(lambda self: get_too(self).parts), warnings(caplog)) == ([1, 2, 3], [])
+
+    @pytest.mark.parametrize("allow_pickle", [True, False])
+    def test_a_change_of_the_popped_item_reaches_the_table(self, allow_pickle: bool) -> None:
+        for step in (submit, finish):
+            board(allow_pickle=allow_pickle).run(step)
+        assert board(allow_pickle=allow_pickle).run(status) == "done"
+
+    def test_a_replaced_entry_leaves_the_item_alone(self) -> None:
+        for step in (submit, lambda self: self.jobs.update(a=dict(self.jobs["a"])), finish):
+            board().run(step)
+        assert board().run(status) == "new"
+
+    def test_a_row_stays_a_view_of_its_entry(self) -> None:
+        board().run(lambda self: self.waiting.append(self.jobs.setdefault("a", np.zeros((2, 2)))[1]))
+        board().run(lambda self: self.waiting.pop().fill(7))
+        assert board().run(lambda self: self.jobs["a"].tolist()) == [[0, 0], [7, 7]]
+
+    @pytest.mark.parametrize("is_later", [False, True])
+    def test_two_entries_of_tables_still_may_not_be_one_item(self, is_later: bool) -> None:
+        actor = board()
+        if is_later:
+            actor.run(submit)
+        with pytest.raises(kv.errors.TypeMismatch, match="holds the same object"):
+            actor.run(lambda self: (is_later or submit(self), self.index.update(a=self.waiting[0])))
+        assert actor.run(lambda self: (len(self.index), len(self.waiting))) == (0, is_later)
+
+    def test_an_attribute_still_may_not_hold_a_part_of_the_entry(self) -> None:
+        (actor := board()).run(lambda self: self.waiting.append(self.jobs.setdefault("a", Message([]))))
+        with pytest.raises(kv.errors.TypeMismatch, match="shares a list"):
+            actor.run(lambda self: setattr(self, "parts", self.waiting[0].parts))
+
+    @pytest.mark.parametrize(("waiting", "jobs"), [(list, kv.Table), (kv.List, dict), (list, dict)])
+    def test_a_conversion_keeps_it(self, waiting: Any, jobs: Any) -> None:
+        board(waiting, jobs).run(submit)
+        assert board().run(lambda self: (type(self.waiting) is kv.List, type(self.jobs) is kv.Table)) == (True, True)
+        board().run(finish)
+        assert board().run(status) == "done"
+
+    @pytest.mark.parametrize(
+        "change",
+        [
+            lambda _: {},
+            lambda saved: {"waiting": kv.List(saved["jobs"].values())},
+            lambda saved: {"index": saved["jobs"].copy()},
+        ],
+    )
+    def test_a_migration_keeps_it(self, change: Any) -> None:
+        board().run(submit)
+        for step in (id, id, finish):
+            (actor := board(version=2, migrate=lambda saved, _: saved | change(saved))).run(step)
+        assert actor.run(status) == "done"
+
+    def test_a_copy_keeps_it_and_a_reader_sees_each_change_in_both_places(self, store: kv.Client) -> None:
+        board().run(submit)
+        kv.admin.copy_durable(store, "it", "copy")
+        board(key="copy").run(lambda self: self.waiting[0].update(status="done"))
+        for key, job in (("it", {"status": "new"}), ("copy", {"status": "done"})):
+            assert kv.read_durable(store, key) == {"jobs": {"a": job}, "index": {}, "waiting": [job], "recent": []}
+
+    @on_a_loop
+    async def test_an_async_call_shares_it_after_an_await(self) -> None:
+        @kv.durable
+        class Board:
+            def __init__(self) -> None:
+                self.jobs, self.waiting = kv.Table[str, Any](), kv.List[Any]()
+
+            async def submit(self, go: asyncio.Event) -> None:
+                job = self.jobs["a"] = {"status": "new"}
+                await go.wait()
+                self.waiting.append(job)
+
+            async def run(self, function: Callable[[Any], Any]) -> Any:
+                return function(self)
+
+        submitting = asyncio.create_task((actor := Board()).submit(go := asyncio.Event()))
+        await settle()
+        assert await actor.run(status) == "new"
+        go.set()
+        await submitting
+        await Board().run(finish)
+        assert await Board().run(status) == "done"
+
+    @pytest.mark.parametrize("at_once", [False, True])
+    def test_each_attribute_gets_its_own_warning_of_a_shared_part(self, at_once: bool, caplog: Any) -> None:
+        def in_the_list(self: Any) -> None:
+            self.waiting.extend([options] for options in [{}] * 2)
+
+        def in_the_table(self: Any) -> None:
+            self.jobs.update(a=[options := {}], b=[options])
+
+        actor = board()
+        for step in [lambda x: (in_the_list(x), in_the_table(x))] if at_once else [in_the_list, in_the_table] * 2:
+            actor.run(step)
+        assert ["separate copies" in each for each in warnings(caplog)] == [True, True]
+        assert {each.split()[0] for each in warnings(caplog)} == {"Board.jobs", "Board.waiting"}
 
 
 class TestConversion:
