@@ -50,6 +50,12 @@ from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec
 from raft_actors.kv.durable_actors.state.views import same_memory
 from raft_actors.kv.errors import TypeMismatch
 
+ALIASES_WARNING: Final = 100
+"""The actor logs a warning when the tables and lists of one attribute have this many aliases."""
+ALIASES_SLOW_S: Final = 0.01
+ALIASES_SLOW_COUNT: Final = 3
+"""It also does so when all aliases have taken `ALIASES_SLOW_S` seconds of CPU time in this many snapshots in a row.
+A single slow snapshot may be due to a garbage collection."""
 _SHARED_PART: Final = (
     "%s is saved entry by entry, so a restart gives %s and %s separate copies of a %s that they now share, and a later "
     "change reaches only one: keep what is shared in an attribute and let the entries hold its key, or give each entry "
@@ -71,6 +77,36 @@ class UsedEntry:
 
     def __str__(self) -> str:
         return self.entries.describe(self.key)
+
+
+class AliasCost:
+    """Warns of aliases that slow every call down. An alias costs many times as much as an item of a plain list."""
+
+    def __init__(self) -> None:
+        self._slow_count = 0
+        """In how many snapshots in a row the aliases were slow."""
+
+    def check(self, aliases: list[UsedEntry], comparing_s: float, total_s: float) -> None:
+        """`comparing_s`: the snapshot's time for comparing entries. `total_s`: including the search for aliases."""
+        if not aliases:
+            self._slow_count = 0
+            return
+        tables, counts = {x.entries for x in aliases}, Counter(x.entries.attribute for x in aliases)
+        # Entries that the call has merely used take time too. The aliases get the same share of the search as they
+        # have had of the comparison.
+        share = sum(x.aliases_s for x in tables) / comparing_s if comparing_s else 0
+        self._slow_count = self._slow_count + 1 if share * total_s >= ALIASES_SLOW_S else 0
+        slowest = [max(tables, key=lambda x: x.aliases_s)] if self._slow_count >= ALIASES_SLOW_COUNT else []
+        for entries in (x for x in tables if x in slowest or counts[x.attribute] >= ALIASES_WARNING):
+            what, plain = ("items", "list") if entries.is_list else ("entries", "dict")
+            warn_once(
+                "every call is slowed by the %s that share an object with an attribute, a table or a list (now %d): "
+                "store a key in place of the shared object, or use a plain %s. To convert a saved state, raise "
+                "version= and pass migrate=",
+                f"{what} of {entries.attribute}",
+                counts[entries.attribute],
+                plain,
+            )
 
 
 def repeated_parts(compared: Iterable[tuple[TableEntries, Comparison]]) -> set[int]:

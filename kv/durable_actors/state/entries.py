@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import time
 import weakref
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -53,7 +54,8 @@ from raft_actors.kv.errors import PickleForbidden, ValueUnreadable
 from raft_actors.kv.protocol.encoded import Encoded
 
 SHARED_ENTRIES_WARNING: Final = 1000
-"""The actor logs a warning when every snapshot has to compare this many entries of one table."""
+"""The actor logs a warning when something unsaved makes every snapshot compare this many entries of one table. The
+limit is high, because a call's result or variable may hold a whole history."""
 BACKGROUND_ENTRIES_MAX: Final = 100
 """How many of the entries that background work has taken last are still compared, in case the work holds a part of one.
 Unlike a call, background work has no end after which its entries could be left alone."""
@@ -114,6 +116,8 @@ class TableEntries:
         """The entries to which a task, an attribute or a variable still refers."""
         self.aliased: dict[Any, bool] = {}
         """The aliases of the last snapshot, each with its `UsedEntry.is_tolerated` (aliases.py)."""
+        self.aliases_s = 0.0
+        """The CPU time that the last `compare` has spent on the aliases."""
         self._in_background: dict[Any, None] = {}
         """The last entries that background work has taken, oldest first."""
         self._items = ListItems(codec)
@@ -229,6 +233,7 @@ class TableEntries:
     def compare(self) -> Comparison:
         """Encodes the entries that may have changed, and returns those whose bytes differ. The saved entries stay as
         they are, so a snapshot may still fail afterwards. Raises `TypeMismatch`."""
+        self.aliases_s = 0.0
         comparison = self._compare_items() if self.is_list else self._compare_each()
         if self._codec.has_nested_tables and any(kind_of(each) is TypeKind.TABLE for each in comparison.parts):
             message = "%s holds a further kv.Table or kv.List, which each use pickles whole: %s"
@@ -258,10 +263,10 @@ class TableEntries:
         # Find the shared entries first. Otherwise a thread could change an entry that is already pickled, and then drop
         # its reference, so that no later snapshot would compare the entry.
         comparison = Comparison({}, {key for key in self._compared_keys() if self._is_shared(key)})
-        for key, value in self.compared_values() if self.is_list else ():
+        for key, value in self._timed_values() if self.is_list else ():
             comparison.held_parts[key] = self._items.count(value, self._has_weak_holder)
         met = self._codec.references.met  # grows by each `ObjectRef` that is pickled
-        for key, value in self.compared_values():
+        for key, value in self._timed_values():
             saved = None if key in self._uses.removed else self._saved.get(key)
             old, met_before = None if saved is None else saved.pieces, len(met)
             try:
@@ -272,6 +277,14 @@ class TableEntries:
             if len(met) > met_before or key in self._references:
                 comparison.references[key] = met[met_before:]
         return comparison
+
+    def _timed_values(self) -> Iterator[tuple[Any, Any]]:
+        """Like `compared_values`, and adds the time that the caller spends on each alias to `aliases_s`."""
+        for key, value in self.compared_values():
+            began_s = time.thread_time() if key in self.aliased else None
+            yield key, value
+            if began_s is not None:
+                self.aliases_s += time.thread_time() - began_s
 
     def apply(self, comparison: Comparison, changes: Changes) -> int:
         """Adds the changes for the result of `compare`, and for the removed entries. Returns by how many bytes the
@@ -337,7 +350,7 @@ class TableEntries:
                 self._takers.setdefault(key, set()).update(open_calls)
         for key in list(self._in_background)[:-BACKGROUND_ENTRIES_MAX]:
             del self._in_background[key]
-        if len(shared & self._shared) >= SHARED_ENTRIES_WARNING:
+        if len((shared & self._shared).difference(self.aliased)) >= SHARED_ENTRIES_WARNING:
             warn_once(
                 "every call compares many entries of the container in %s (%d), because something outside it refers to "
                 "them: keep their keys there instead, or a copy.deepcopy",

@@ -33,7 +33,7 @@ from typing import Any, Final, TypeAlias
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.layout import ALIASES, ATTRIBUTES, INDEX, TABLES, Changes, attribute_of, damaged
 from raft_actors.kv.durable_actors.lists import List
-from raft_actors.kv.durable_actors.state.aliases import find_aliases, repeated_parts
+from raft_actors.kv.durable_actors.state.aliases import AliasCost, find_aliases, repeated_parts
 from raft_actors.kv.durable_actors.state.attributes import WHOLE
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues, sizes_by_path
 from raft_actors.kv.durable_actors.state.diffs.numbers import NUMBERS
@@ -116,6 +116,7 @@ class ObjectSnapshots:
         self._tried_hashes: dict[str, object] = {}
         """For some attributes with hooks (load_hooks.py), the result of `_hash_alone` that has passed a trial."""
         self._loss_check = LossCheck()
+        self._alias_cost = AliasCost()
         self.has_new_fields = False
         """Whether the load has given an object the default of a new field."""
         self._load_tables(values)
@@ -210,7 +211,9 @@ class ObjectSnapshots:
         met_before = len(met)
         pickled, pickles, tables = self._pickle_attributes(attributes, may_search=not (is_trial or self._is_restart))
         references = met[met_before:]
+        began_s = time.thread_time()
         compared = _compare_entries(tables)
+        comparing_s = time.thread_time() - began_s
         repeated = repeated_parts(compared)
         if aliases := find_aliases(attributes, pickled, tables, repeated, self._codec, is_restart=self._is_restart):
             rows = [(each.entries.number, each.entries.key_text(each.key), each.value) for each in aliases]
@@ -220,6 +223,7 @@ class ObjectSnapshots:
             unwritten = [each.value for each in aliases if each.acts_as_alias]
             roots = dump([unwritten]).views.roots if unwritten else None
             pickles[ALIASES] = dump([rows], after=pickled, roots=roots).values[-1]
+        self._alias_cost.check(aliases, comparing_s, time.thread_time() - began_s)
 
         # From here on, this snapshot replaces the last one.
         changes: Changes = {}
