@@ -13,7 +13,7 @@ containers (diffs/) are stored apart, and the pickles only refer to them. The ke
 
 1. Pickle the attributes.
 2. Compare those entries of the tables that may have changed.
-3. Find the *aliases*: entries that an attribute holds too (aliases.py). Pickle them as one further attribute.
+3. Find the *aliases*: entries that an attribute or a list holds too (aliases.py). Pickle them as a further attribute.
 4. Replace the last snapshot, and return what has to be written.
 
 There is one shortcut. If all attributes are scalars or tables, and only numbers were replaced, `_take_numbers` pickles
@@ -42,7 +42,7 @@ from raft_actors.kv.durable_actors.layout import (
     damaged,
 )
 from raft_actors.kv.durable_actors.lists import List
-from raft_actors.kv.durable_actors.state.aliases import find_aliases, repeated_parts
+from raft_actors.kv.durable_actors.state.aliases import AliasCost, find_aliases, repeated_parts
 from raft_actors.kv.durable_actors.state.attributes import WHOLE
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues, sizes_by_path
 from raft_actors.kv.durable_actors.state.diffs.numbers import NUMBERS
@@ -125,6 +125,7 @@ class ObjectSnapshots:
         self._tried_hashes: dict[str, object] = {}
         """For some attributes with hooks (load_hooks.py), the result of `_hash_alone` that has passed a trial."""
         self._loss_check = LossCheck()
+        self._alias_cost = AliasCost()
         self.has_new_fields = False
         """Whether the load has given an object the default of a new field."""
         self.cancelled = ""
@@ -222,16 +223,19 @@ class ObjectSnapshots:
         met_before = len(met)
         pickled, pickles, tables = self._pickle_attributes(attributes, may_search=not (is_trial or self._is_restart))
         references = met[met_before:]
+        began_s = time.thread_time()
         compared = _compare_entries(tables)
+        comparing_s = time.thread_time() - began_s
         repeated = repeated_parts(compared)
         if aliases := find_aliases(attributes, pickled, tables, repeated, self._codec, is_restart=self._is_restart):
             rows = [(each.entries.number, each.entries.key_text(each.key), each.value) for each in aliases]
             dump = partial(self._codec.dump, number_of=lambda table: getattr(tables.get(id(table)), "number", None))
             # The same pickler continues, so the rows refer to the very objects in the attributes' pickles. It cannot
             # start again, so it needs the roots of overlapping views beforehand (views.py).
-            unwritten = [each.value for each in aliases if each.shares_a_part]
+            unwritten = [each.value for each in aliases if each.acts_as_alias]
             roots = dump([unwritten]).views.roots if unwritten else None
             pickles[ALIASES] = dump([rows], after=pickled, roots=roots).values[-1]
+        self._alias_cost.check(aliases, comparing_s, time.thread_time() - began_s)
 
         # From here on, this snapshot replaces the last one.
         changes: Changes = {}
@@ -257,7 +261,7 @@ class ObjectSnapshots:
         for entries, _ in compared:
             entries.aliased.clear()
         for alias in aliases:
-            alias.entries.aliased[alias.key] = alias.shares_a_part
+            alias.entries.aliased[alias.key] = alias.is_tolerated
         return changes
 
     def _pickle_attributes(
