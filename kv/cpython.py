@@ -22,9 +22,10 @@ import queue
 import sys
 import threading
 import traceback
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from types import AsyncGeneratorType, CoroutineType, FrameType, FunctionType, GeneratorType, MethodType
+from functools import partial
+from types import AsyncGeneratorType, CellType, CoroutineType, FrameType, FunctionType, GeneratorType, MethodType
 from typing import Any, Final
 
 # -- who refers to an object ------------------------------------------------------------------------------------------
@@ -257,36 +258,63 @@ def count_with_blocks(coroutines: Iterable[object]) -> Counter[int]:
 
 def awaited_lock(coroutine: object) -> asyncio.Lock | None:
     """Returns the lock in whose `acquire` this suspended coroutine or async generator waits."""
-    frame = _innermost_frame(coroutine)
-    return frame.f_locals["self"] if frame is not None and frame.f_code is asyncio.Lock.acquire.__code__ else None
+    for frame in _awaiting_frames(coroutine)[-1:]:
+        if frame.f_code is asyncio.Lock.acquire.__code__:
+            lock: asyncio.Lock = frame.f_locals["self"]
+            return lock
+    return None
 
 
-def awaited_tasks(task: asyncio.Task[Any], coroutine: object) -> set[Any]:
-    """Returns the tasks for which a suspended task waits: directly, or in `gather`, `wait`, `wait_for` or a
-    `TaskGroup`. `coroutine`: what the task runs."""
-    future = getattr(task, "_fut_waiter", None)
-    found = [future, *getattr(future, "_children", ())]
-    if (frame := _innermost_frame(coroutine)) is not None and frame.f_globals["__name__"].startswith("asyncio."):
-        for value in frame.f_locals.values():
-            members = getattr(value, "_tasks", ()) if isinstance(value, asyncio.TaskGroup) else value
-            found += members if isinstance(members, set) else [members]
-    return {each for each in found if isinstance(each, asyncio.Task)}
+def is_past_acquire(coroutine: object) -> bool:
+    """Whether a function of this suspended coroutine stands after an `acquire` and before its `release`, by the order
+    of its code. An `acquire` that it still awaits does not count."""
+    frames = _awaiting_frames(coroutine)
+    for frame, awaited in zip(frames, [*frames[1:], None], strict=False):
+        before = (each.argval for each in dis.get_instructions(frame.f_code) if each.offset < frame.f_lasti)
+        names = [name for name in before if type(name) is str and name in ("acquire", "release")]
+        if names[-1:] == ["acquire"] and not (awaited is not None and awaited.f_code.co_name == "acquire"):
+            return True
+    return False
 
 
-def _innermost_frame(coroutine: object) -> FrameType | None:
-    """Follows the chain of `await`s, and returns the frame of the last coroutine in it."""
-    frame = None
+def _awaiting_frames(coroutine: object) -> list[FrameType]:
+    """Follows the chain of `await`s, and returns its frames, outermost first."""
+    frames: list[FrameType | None] = []
     while coroutine is not None and not isinstance(coroutine, asyncio.Future):
         if isinstance(coroutine, CoroutineType):
-            frame, coroutine = coroutine.cr_frame, coroutine.cr_await
+            frames.append(coroutine.cr_frame)
+            coroutine = coroutine.cr_await
         elif isinstance(coroutine, AsyncGeneratorType):
+            frames.append(coroutine.ag_frame)
             coroutine = coroutine.ag_await
         elif isinstance(coroutine, GeneratorType):
+            frames.append(coroutine.gi_frame)
             coroutine = coroutine.gi_yieldfrom
         else:  # such as the result of `asend`, which does not show its generator
             inner = (x for x in gc.get_referents(coroutine) if isinstance(x, CoroutineType | AsyncGeneratorType))
             coroutine = next(inner, None)
-    return frame
+    return [frame for frame in frames if frame is not None]
+
+
+def waits_for(task: asyncio.Task[Any], other: asyncio.Task[Any]) -> bool:
+    """Whether a suspended task awaits the other one: directly, or through `gather`, `shield`, a `TaskGroup` or another
+    part of asyncio. Each of those gives the other task a callback that leads to the awaited future."""
+    if (awaited := getattr(task, "_fut_waiter", None)) is None:
+        return False
+    pending, seen = [other, *(callback for callback, _ in getattr(other, "_callbacks", None) or ())], set[int]()
+    while pending:
+        if (each := pending.pop()) is awaited:
+            return True
+        if id(each) in seen or isinstance(each, asyncio.Future | asyncio.AbstractEventLoop):
+            continue
+        seen.add(id(each))
+        if isinstance(each, MethodType | partial | CellType | tuple | deque):
+            pending += gc.get_referents(each)
+        elif isinstance(each, FunctionType):
+            pending += (each.__closure__ or ()) if each.__module__.startswith("asyncio.") else ()
+        elif type(each).__module__.startswith("asyncio."):
+            pending += getattr(each, "__dict__", {}).values()
+    return False
 
 
 def _lock_id(manager: object) -> int:

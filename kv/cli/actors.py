@@ -151,7 +151,7 @@ def messages(
                 say(f"The message will run again as soon as {key!r} does.")
                 return
             if key is not None and removed_id is not None:
-                found, shows_arguments = [_remove_message(store, key, removed_id)], True
+                found, shows_arguments = [_remove_message(store, key, removed_id, allow_pickle=allow_pickle)], True
             else:
                 found = kv.admin.list_messages(store, key, with_arguments=shows_arguments)
         except kv.errors.NotFound:
@@ -162,7 +162,13 @@ def messages(
     common.show([_message_row(each) for each in found], MESSAGE_COLUMNS + ("sender", "arguments") * shows_arguments)
 
 
-def _remove_message(store: kv.Client, key: str, message_id: str) -> kv.admin.Message:
+def _remove_message(store: kv.Client, key: str, message_id: str, *, allow_pickle: bool) -> kv.admin.Message:
+    listed = () if allow_pickle else kv.admin.list_messages(store, key, with_arguments=True)
+    if any((x.target, x.id, type(x.arguments)) == (key, message_id, kv.types.Encoded) for x in listed):
+        raise click.UsageError(
+            "The message was not removed, because its arguments are a pickle, which could not be printed. Add "
+            "--allow-pickle, which runs the pickle's code."
+        )
     try:
         removed = kv.admin.remove_message(store, key, message_id)
     except kv.errors.OperationError as failure:

@@ -69,6 +69,11 @@ def warn_of_event(message: str, *details: object) -> None:
     _keep_event(message, details)
 
 
+def renew_event(message: str, *details: object) -> None:
+    """Keeps an event that was logged before as the latest of its kind, because the event still lasts."""
+    _keep_event(message, details)
+
+
 def without_secrets(failure: BaseException) -> str:
     """The text of another library's exception may hold a password, which must not reach the store and its backups."""
     return str(failure) if isinstance(failure, RaftActorsError) else type(failure).__name__

@@ -132,7 +132,7 @@ class _Run:
         self._call, self._store = live.scheduler.call, live.current.store
         self.has_met_uncommitted_change = False
         """Whether the run has ended at step 1."""
-        self._has_begun = False
+        self._has_begun = self._has_met_lock = False
         self.failure: BaseException | None = None
         """What the method has raised, if that is the message's own fault."""
         self._is_kept_as_failed = False
@@ -149,35 +149,42 @@ class _Run:
         self._message, self._has_begun = StoredMessage.decode_leniently(found.value), True
         # Even a method that raises checks the head. It may have raised only because the object is out of date.
         self._live.require_commit()
-        lock_waits = LockWaits(self._live)
-        try:
-            with lock_waits if self._live.is_async else contextlib.nullcontext():
-                await self._invoke(StoredMessage.decode(found.value))
-        except GeneratorExit:  # the garbage collector closes this coroutine
-            raise
-        except BaseException as failure:
-            await self._handle(failure, has_met_lock=lock_waits.has_cancelled)
-        else:
+        if (failure := await self._invoke(found.value)) is None:
             self._delete_key()
+        else:
+            await self._handle(failure)
 
     async def _read(self, key: str) -> Any:
         if self._live.is_async:
             return await self._store.aio.get_versioned(key, consistency="linearizable")
         return self._store.get_versioned(key, consistency="linearizable")
 
-    async def _invoke(self, message: StoredMessage) -> None:
-        """Raises what the method does. A new version of the class may also lack the method."""
-        method = getattr(self._live.actor, message.method)
-        args, kwargs = self._live.codec.decode(message.data)
-        result = method(*args, **kwargs)
-        if inspect.iscoroutine(result) and self._live.is_async:
-            await result
-        elif discard_coroutine(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
-            raise InvalidArgument(
-                f"{message.method} has returned a coroutine or a generator, which has not run: let it do the work"
-            )
+    async def _invoke(self, stored: Any) -> BaseException | None:
+        """Returns what the method has raised. A new version of the class may also lack the method."""
+        try:
+            message = StoredMessage.decode(stored)
+            method = getattr(self._live.actor, message.method)
+            args, kwargs = self._live.codec.decode(message.data)
+            if not (inspect.iscoroutine(result := method(*args, **kwargs)) and self._live.is_async):
+                if discard_coroutine(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
+                    raise InvalidArgument(
+                        f"{message.method} has returned a coroutine or a generator, which has not run: let it do the "
+                        "work"
+                    )
+                return None
+        except BaseException as failure:
+            return failure
+        # The method gets a task of its own, so that only a cancellation from outside reaches the present task.
+        lock_waits = LockWaits(self._live)
+        try:
+            return await lock_waits.watch(asyncio.create_task(_failure_of(result)))
+        except asyncio.CancelledError as cancelled:  # that task was cancelled before its first step or in its last
+            result.close()
+            return cancelled
+        finally:
+            self._has_met_lock = lock_waits.has_cancelled
 
-    async def _handle(self, failure: BaseException, *, has_met_lock: bool) -> None:
+    async def _handle(self, failure: BaseException) -> None:
         """Follows the table at the head of this file. What this method raises is treated as in any call."""
         live = self._live
         if is_a_crash(failure) or live.is_send_error(failure):  # both undo the call's changes
@@ -193,7 +200,7 @@ class _Run:
             raise failure
         if has_changed:
             await self._keep_as_failed(failure)
-        elif has_met_lock:
+        elif self._has_met_lock:
             self.keeps_place = True
             self._warn_if_starved()
             return
@@ -272,16 +279,28 @@ class _Run:
             sent_ms=message.sent_ms or now_ms,
             attempts=message.attempts + 1,
             attempt_ms=now_ms,
-            error=_error_text(failure),
+            error=self._error(failure),
         )
+
+    def _error(self, failure: BaseException) -> str:
+        text = _error_text(failure) + ": at an asyncio.Lock that another call or task holds" * self._has_met_lock
+        return text.encode(errors="replace")[:ERROR_BYTES_MAX].decode(errors="ignore")
 
     def _log(self, text: str, failure: BaseException) -> None:
         """No caller gets the exception, so the log needs its traceback."""
-        log_error(text, self._due.method, self._live.current.key, _error_text(failure), exc_info=failure)
+        log_error(text, self._due.method, self._live.current.key, self._error(failure), exc_info=failure)
+
+
+async def _failure_of(method: Awaitable[object]) -> BaseException | None:
+    """A task would let `SystemExit` and `KeyboardInterrupt` end the event loop."""
+    try:
+        await method
+    except BaseException as failure:
+        return failure
+    return None
 
 
 def _is_cancelled_from_outside(live: LiveObject) -> bool:
-    """A method may also raise `CancelledError` by itself, if it awaits a cancelled task."""
     return live.is_async and (task := asyncio.current_task()) is not None and task.cancelling() > 0
 
 
@@ -294,7 +313,7 @@ def _error_text(failure: BaseException) -> str:
         text += f" ({os.path.basename(users[-1][0].co_filename)}:{users[-1][1]})"
     if isinstance(failure, RaftActorsError) or (isinstance(failure, AttributeError) and not users):
         text += f": {failure}"
-    return text.encode(errors="replace")[:ERROR_BYTES_MAX].decode(errors="ignore")
+    return text
 
 
 async def _blocking(waiter: CallWaiter, job: Callable[[], T]) -> T:

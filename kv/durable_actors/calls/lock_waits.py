@@ -10,70 +10,74 @@ the watchdog still names the message (watchdog.py).
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from contextvars import Context
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.state.attributes import all_attributes
+
+T = TypeVar("T")
 
 FIRST_CHECK_S: Final = 0.002
 CHECK_EVERY_S_MAX: Final = 0.25
 
 
 class LockWaits:
-    """A `with` block around the method of one message. Only the event loop uses it."""
+    """Watches the task in which the method of one message runs. Only the event loop uses it."""
 
     def __init__(self, live: LiveObject) -> None:
+        """Create it before the method begins."""
         self._live, self._call = live, live.scheduler.call
         self.has_cancelled = False
-        self._cancel_count = 0
+        # No other code of the object runs during the message. So a saved lock that is held now is not the method's.
+        saved = live.codec.primitives.followed()
+        self._held_before = [each for each in saved if isinstance(each, asyncio.Lock) and each.locked()]
         self._timer: asyncio.TimerHandle | None = None
 
-    def __enter__(self) -> None:
-        if not self._live.scheduler.coroutines_stopped_by(self._call):
-            return
-        task = asyncio.current_task()
-        assert task is not None
-        self._task = task
-        # `async with` shows in a coroutine, and `acquire()` does not. But a lock of the object that is held before the
-        # method begins is not the method's.
-        known = (*all_attributes(self._live.actor).values(), *self._live.codec.primitives.followed())
-        self._held_before = [each for each in known if issubclass(type(each), asyncio.Lock) and each.locked()]
-        self._check_later(FIRST_CHECK_S)
+    async def watch(self, task: asyncio.Task[T]) -> T:
+        """Returns the task's result."""
+        if self._held_before or self._live.scheduler.coroutines_stopped_by(self._call):
+            self._check_later(task, FIRST_CHECK_S)
+        try:
+            return await task
+        finally:
+            if self._timer is not None:
+                self._timer.cancel()
 
-    def __exit__(self, *_: object) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        for _count in range(self._cancel_count):  # whatever cancellation remains has come from outside
-            self._task.uncancel()
+    def _check_later(self, task: asyncio.Task[Any], delay_s: float) -> None:
+        self._timer = task.get_loop().call_later(delay_s, self._check, task, delay_s, context=Context())
 
-    def _check_later(self, delay_s: float) -> None:
-        self._timer = self._task.get_loop().call_later(delay_s, self._check, delay_s, context=Context())
-
-    def _check(self, delay_s: float) -> None:
+    def _check(self, task: asyncio.Task[Any], delay_s: float) -> None:
         own = self._live.scheduler.tasks_of(self._call)
-        if stuck := self._stuck_tasks(self._task, own, set()):
+        locks = {each: lock for each, coroutine in own.items() if (lock := cpython.awaited_lock(coroutine)) is not None}
+        blocked = {lock for lock in set(locks.values()) if self._is_blocked(lock, own.values())}
+        stuck = {each for each, lock in locks.items() if lock in blocked}
+        for each in _path_to(task, stuck, set(own)) if stuck else ():
             self.has_cancelled = True
-            self._cancel_count += 1
-            for task in stuck:  # not all ways of waiting pass a cancellation on, and the next run repeats the work
-                task.cancel()
-        self._check_later(min(2 * delay_s, CHECK_EVERY_S_MAX))
+            each.cancel()  # not all ways of waiting pass a cancellation on, and the next run repeats the work
+        self._check_later(task, min(2 * delay_s, CHECK_EVERY_S_MAX))
 
-    def _stuck_tasks(self, task: asyncio.Task[Any], own: dict[asyncio.Task[Any], Any], seen: set[Any]) -> set[Any]:
-        """Returns this task and those through which it waits for a blocked lock; none if it waits for no such lock. A
-        task that the method has only started may wait until the message has ended."""
-        seen.add(task)
-        if (lock := cpython.awaited_lock(own[task])) is not None:
-            return {task} if self._is_blocked(lock) else set()
-        awaited = (cpython.awaited_tasks(task, own[task]) & own.keys()) - seen
-        stuck = {each for child in awaited for each in self._stuck_tasks(child, own, seen)}
-        return stuck and {task, *stuck}
-
-    def _is_blocked(self, lock: asyncio.Lock) -> bool:
-        """Whether code that the message has stopped holds the lock, or is ahead in the lock's queue."""
+    def _is_blocked(self, lock: asyncio.Lock, own: Iterable[Any]) -> bool:
+        """Whether code that the message has stopped holds the lock, or is ahead in the lock's queue. `own`: the
+        coroutines of the message."""
         stopped = self._live.scheduler.coroutines_stopped_by(self._call)
         if cpython.count_with_blocks(stopped)[id(lock)] or any(cpython.awaited_lock(x) is lock for x in stopped):
             return True
-        is_held_by_running_code = cpython.count_with_blocks(self._live.scheduler.coroutines())[id(lock)]
-        return lock in self._held_before and lock.locked() and not is_held_by_running_code
+        # What remains is a lock that was taken with `acquire()`, which leaves no trace of its holder.
+        may_be_held = lock in self._held_before or (
+            any(map(cpython.is_past_acquire, stopped)) and not any(map(cpython.is_past_acquire, own))
+        )
+        running = (each.get_coro() for each in asyncio.all_tasks())  # a neighbour may share the lock, and release it
+        return may_be_held and lock.locked() and not cpython.count_with_blocks(running)[id(lock)]
+
+
+def _path_to(task: asyncio.Task[Any], stuck: set[Any], others: set[Any]) -> set[Any]:
+    """Returns `task` and those `others` through which it waits for a `stuck` one; nothing if it does not. A task that
+    the method has only started may wait until the message has ended."""
+    if task in stuck:
+        return {task}
+    awaited = {each for each in others if each is not task and cpython.waits_for(task, each)}
+    rest = others - awaited - {task}
+    path = {each for child in awaited for each in _path_to(child, stuck, rest)}
+    return path and {task, *path}

@@ -13,7 +13,7 @@ from collections.abc import Hashable, Iterable
 from functools import partial
 from typing import Final, Generic, TypeVar
 
-from raft_actors.kv.durable_actors.advice import RESTART_THE_WORK, RESUME_A_LOOP, warn_of_event, warn_once
+from raft_actors.kv.durable_actors.advice import RESTART_THE_WORK, RESUME_A_LOOP, renew_event, warn_of_event, warn_once
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter
@@ -22,8 +22,6 @@ K = TypeVar("K", bound=Hashable)
 
 LONG_S: Final = 10.0
 """Seconds after which a call or its background work is worth a warning."""
-REPEAT_S: Final = 600.0
-"""Seconds after which a message that still blocks calls is logged again, because `raft-kv doctor` drops old events."""
 CHECK_EVERY_S: Final = 0.5
 
 
@@ -49,11 +47,12 @@ class _Watch:
         """By call and its number of checkpoints, so that each checkpoint starts the call's time again."""
         self._starters = _Stopwatches[ActorCall]()
         """The calls that have ended, and whose tasks or threads still run."""
-        self._warn_at_s: dict[ActorCall, float] = {}
-        """When to warn of the running delivery, if it has blocked calls at every check."""
+        self._deliveries = _Stopwatches[ActorCall]()
+        """The delivery of a message, while it blocks calls."""
+        self._logged_delivery: ActorCall | None = None
 
     def check(self, live: LiveObject, now_s: float) -> None:
-        if live.running or self._warn_at_s:
+        if live.running or self._deliveries.since_s:
             self._check_delivery(live, now_s)
         if not (live.running or live.has_background_work or self._calls.since_s or self._starters.since_s):
             return  # a host has thousands of idle entities
@@ -78,13 +77,12 @@ class _Watch:
 
     def _check_delivery(self, live: LiveObject, now_s: float) -> None:
         blocking = [call for call in live.running.copy() if call.blocks_calls is not None and call.blocks_calls()]
-        self._warn_at_s = {call: self._warn_at_s.get(call, now_s + LONG_S) for call in blocking}
-        for call in (call for call in blocking if now_s >= self._warn_at_s[call]):
-            self._warn_at_s[call] = now_s + REPEAT_S
-            warn_of_event(
-                "%s has kept all calls of %r waiting for over %g s, because a message runs alone. If the method waits "
-                "for another entity, ask that entity by kv.send, and let it answer by kv.send. If the method waits for "
-                "a call or task of its own object, let that code continue the work by kv.send",
+        for call in self._deliveries.overdue(blocking, now_s):
+            is_new, self._logged_delivery = call is not self._logged_delivery, call
+            (warn_of_event if is_new else renew_event)(
+                "%s of %r has run for over %g s, and a message runs alone, so any call waits for it. If the method "
+                "waits for another entity, ask that entity by kv.send, and let it answer by kv.send. If the method "
+                "waits for a call or task of its own object, let that code continue the work by kv.send",
                 call.name,
                 live.current.key,
                 LONG_S,

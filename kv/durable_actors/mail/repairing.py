@@ -94,8 +94,8 @@ def scan_messages(
     """Yields what `list_messages` returns, by target. `timeout_s`: for each page."""
     if key is None:
         prefix = MAIL
-    elif checked_key(key).startswith(ENTITIES) and "/" not in (name := key.removeprefix(ENTITIES).removesuffix("/")):
-        prefix = mail_prefix(f"{ENTITIES}{name}/")
+    elif _is_collection(key):
+        prefix = mail_prefix(key.removesuffix("/") + "/")
     else:
         prefix = ActorKeys(key).mail
     for name, value in store.scan_iter(prefix, limit=KEYS_AT_ONCE, consistency="linearizable", timeout_s=timeout_s):
@@ -115,7 +115,7 @@ def repeat_message(store: Client, target: str, message_id: str) -> None:
 
     Raises:
         NotFound: The target has no such message.
-        InvalidArgument: The message has not run yet.
+        InvalidArgument: The message has not run yet, or `target` is a collection.
         Conflict: The message has kept changing, and was not repeated.
     """
 
@@ -142,6 +142,7 @@ def remove_message(store: Client, target: str, message_id: str) -> Message:
 
     Raises:
         NotFound: The target has no such message, for example because the message has just taken effect.
+        InvalidArgument: `target` is a collection.
         Conflict: The message has kept changing, and was not removed.
         Timeout: The store has not answered. If the error's `outcome` is "unknown", list the messages to see whether
             this one is gone. The error's attribute `removed` then has the message with its arguments.
@@ -168,7 +169,11 @@ def remove_message(store: Client, target: str, message_id: str) -> Message:
 def _change(store: Client, target: str, message_id: str, changes: Callable[[str, StoredMessage], Changes]) -> None:
     if not isinstance(message_id, str):
         raise InvalidArgument(f"the id of a message is a str, not {type(message_id).__name__}: pass message.id")
-    key = ActorKeys(checked_key(target)).mail + message_id
+    if _is_collection(target):
+        raise InvalidArgument(
+            f"{target!r:.80} is a collection, so nothing was done: pass the message's target, which is one entity"
+        )
+    key = ActorKeys(target).mail + message_id
     for _ in range(ATTEMPTS):
         if (found := store.get_versioned(key, consistency="linearizable")) is None:
             raise NotFound(
@@ -184,6 +189,10 @@ def _change(store: Client, target: str, message_id: str, changes: Callable[[str,
         f"the message {message_id!r:.80} has changed {ATTEMPTS} times during this call, so nothing was done: try again",
         outcome="not_done",
     )
+
+
+def _is_collection(key: str) -> bool:
+    return checked_key(key).startswith(ENTITIES) and not key.removeprefix(ENTITIES).partition("/")[2]
 
 
 def _without_one(key: str, stored: StoredMessage) -> Changes:

@@ -7,6 +7,7 @@ too. So the manifest lists the methods to which `__init__` has sent, and a load 
     a message to that method is waiting     nothing is sent, because the timer already runs
     the state is of release 2.0.0           nothing is sent, because that state does not say what was sent: a warning
     the message has no name                 nothing is sent, because it may be a one-time gift to new states: a warning
+    another message has the timer's name    nothing is sent until a later load, unless `__init__` has set that one too
     the message is a named timer            it is set, in the commit that adds the method to the manifest
 
 The manifest lists methods and not the names of timers. Otherwise a renamed timer would run twice.
@@ -47,11 +48,15 @@ class InitMessages:
         if not (further := [method for method in self._by_method if method not in known]) or not stored.exists:
             return (*known, *further), timers
         messages = self._current.store.scan_iter(self._current.keys.mail, limit=KEYS_AT_ONCE)
-        waiting = {StoredMessage.summary_of(value).method for key, value in messages if not is_failed_message(key)}
-        for method in [each for each in further if each not in waiting]:
+        waiting = {key: StoredMessage.summary_of(value).method for key, value in messages if not is_failed_message(key)}
+        for method in [each for each in further if each not in waiting.values()]:
+            named = [each for each in self._by_method[method] if timer_of_message(each.key) is not None]
             if stored.manifest.format < FIRST_FORMAT:
                 self._warn(method, "a state of release 2.0.0 or earlier does not say what it was sent", "")
-            elif named := [each for each in self._by_method[method] if timer_of_message(each.key) is not None]:
+            elif any(each.key in waiting and waiting[each.key] not in known for each in named):
+                further.remove(method)
+                self._warn(method, "a call has set a timer of that name", "give the new timer another name, or ")
+            elif named:
                 timers += named
             else:
                 further.remove(method)  # so that a later release can still give the message a name

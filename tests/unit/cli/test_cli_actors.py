@@ -90,8 +90,8 @@ def test_a_rejected_credit_is_listed_repeated_and_removed(
         def __init__(self, user: str) -> None:
             self.user = user
 
-        def pay(self) -> None:
-            kv.send(kv.entities(Wallet, "wallets")["bob"].credit, 4711, note="rent")
+        def pay(self, amount: object = 4711) -> None:
+            kv.send(kv.entities(Wallet, "wallets")["bob"].credit, amount, note="rent")
 
         def credit(self, amount: int, note: str) -> None:
             raise PermissionError(f"closed to {amount}")
@@ -117,4 +117,9 @@ def test_a_rejected_credit_is_listed_repeated_and_removed(
     assert invoke("--remove", row["id"])[0] == invoke("key", "--remove", "a", "--repeat", "b")[0] == 2
     assert invoke(row["target"], "--remove", row["id"]) == (0, [listed])
     assert invoke(row["target"], "--remove", row["id"])[0] == 1
+    wallets["ann"].pay.remote(Fraction(1, 2)).result()
+    _, [row] = invoke()
+    assert invoke(".entities/wallets", "--remove", row["id"])[0] == invoke(row["target"], "--remove", row["id"])[0] == 2
+    _, [removed] = invoke(row["target"], "--remove", row["id"], "--allow-pickle")
+    assert removed["arguments"]["args"] == [{"kv:repr": "Fraction(1, 2)"}]
     wallets.wait_until_delivered()

@@ -428,7 +428,7 @@ def test_a_message_that_keeps_calls_waiting_is_named_and_asking_by_a_message_cur
             kv.send(kv.entities(Asking, "bank")["ann"].pay, "bob", 5)
 
     def warnings() -> list[str]:
-        return [text for _, text, _ in advice.LOGGED.copy().values() if "waiting for" in text]
+        return [text for _, text, _ in advice.LOGGED.copy().values() if "runs alone" in text]
 
     monkeypatch.setattr(watchdog, "LONG_S", 0)
     monkeypatch.setattr(watchdog, "CHECK_EVERY_S", 0.01)
@@ -440,10 +440,11 @@ def test_a_message_that_keeps_calls_waiting_is_named_and_asking_by_a_message_cur
     assert not warnings(), "no call waits yet"
     reading = bank["bob"].read.remote()
     until(warnings)
-    assert warnings()[0].startswith(
-        "Asking.add_after_gate (message) has kept all calls of '.entities/bank/bob' waiting"
-    )
+    assert warnings()[0].startswith("Asking.add_after_gate (message) of '.entities/bank/bob' has run for over")
     assert ("ask that entity by kv.send" in caplog.text, "without @kv.exclusive" in caplog.text) == (True, False)
+    advice.LOGGED.clear()  # as if another entity's event had replaced this one
+    until(warnings)
+    assert caplog.text.count("runs alone") == 1
     GATE.set()
     assert get(reading) == 1
     get(bank["ann"].send_to.remote("ask_by_message"))

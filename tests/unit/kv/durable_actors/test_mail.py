@@ -23,7 +23,7 @@ from raft_actors import kv
 from raft_actors.client import shared_client
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors import copying, inspection
-from raft_actors.kv.durable_actors.calls import delivery
+from raft_actors.kv.durable_actors.calls import delivery, lock_waits
 from raft_actors.kv.durable_actors.calls.wrappers import instance_of
 from raft_actors.kv.durable_actors.commit import staging
 from raft_actors.kv.durable_actors.commit.live import LiveObject
@@ -420,6 +420,18 @@ def test_a_new_timer_of_init_is_not_set_while_a_message_to_its_method_waits(rig:
     assert actor.notes == ["of a call"] * 3
 
 
+def test_a_new_timer_of_init_replaces_only_a_timer_of_init(rig: DurableRig, caplog: pytest.LogCaptureFixture) -> None:
+    release(Diary, ("tick", "a")).later("refund", delay_s=10, timer="b")
+    stop(rig)
+    actor = release(Diary, ("try_to_note", "a"), ("note_and_raise", "b"))
+    rig.clock.advance(10)
+    assert (actor.notes, "give the new timer another name" in caplog.text) == (["refund", "try_to_note a"], True)
+    stop(rig)
+    actor = release(Diary, ("note_and_raise", "c"))
+    rig.clock.advance(10)
+    assert actor.notes[2:] == ["note_and_raise c"]
+
+
 def test_a_new_timer_of_init_is_set_once_although_the_start_dies(rig: DurableRig, store: kv.Client) -> None:
     release(Diary)
     rig.writes += [passes, die]
@@ -469,6 +481,7 @@ class Chat(AsyncDiary):
     def __init__(self) -> None:
         super().__init__()
         self.lock = asyncio.Lock()
+        self.locks = {"unsaved": asyncio.Lock()}
 
     @contextlib.asynccontextmanager
     async def locked(self) -> AsyncIterator[None]:
@@ -478,7 +491,13 @@ class Chat(AsyncDiary):
     async def say(self, hold: str, how: str, answered: asyncio.Event) -> None:
         self.later(how, method="remind")
         self.later("later")
-        if hold == "acquire":
+        if hold == "acquire of an unsaved lock":
+            await self.locks["unsaved"].acquire()
+            try:
+                await answered.wait()
+            finally:
+                self.locks["unsaved"].release()
+        elif hold == "acquire":
             await self.lock.acquire()
             await answered.wait()
             self.lock.release()
@@ -494,7 +513,10 @@ class Chat(AsyncDiary):
         RUNS.append("began")
         if how == "after a change":
             self.note("changed")
-        if how == "a generator":
+        if how == "unsaved":
+            async with self.locks[how]:
+                self.note(how)
+        elif how == "a generator":
             async with self.locked():
                 self.note(how)
         elif how == "a group":
@@ -507,6 +529,8 @@ class Chat(AsyncDiary):
 TAKING: dict[str, Any] = {
     "a task": asyncio.create_task,
     "gather": asyncio.gather,
+    "shield": asyncio.shield,
+    "as_completed": lambda taking: next(iter(asyncio.as_completed([taking]))),
     "wait_for": lambda taking: asyncio.wait_for(taking, 600),
     "wait": lambda taking: asyncio.wait([asyncio.create_task(taking)]),
 }
@@ -518,13 +542,14 @@ TAKING: dict[str, Any] = {
     [
         *[("async with", how) for how in ("directly", "after a change", "a generator", "a group", *TAKING)],
         *[(hold, "directly") for hold in ("acquire", "a generator")],
+        ("acquire of an unsaved lock", "unsaved"),
     ],
 )
 @on_a_loop
 async def test_a_message_is_cancelled_at_a_lock_that_a_call_holds(
     rig: DurableRig, store: kv.Client, hold: str, how: str
 ) -> None:
-    actor, answered = diary(Chat), asyncio.Event()
+    actor, answered = diary(Chat, transient=["locks"]), asyncio.Event()
     saying = asyncio.create_task(actor.say(hold, how, answered))
     await settle()
     await actor.run(lambda _: asyncio.sleep(0))  # commits the messages
@@ -535,7 +560,38 @@ async def test_a_message_is_cancelled_at_a_lock_that_a_call_holds(
     await saying
     await asyncio.to_thread(rig.clock.advance, 1)
     assert actor.notes == ["changed" if has_failed else how, "later"]
-    assert [each.is_failed for each in await asyncio.to_thread(kv.admin.list_messages, store)] == [True] * has_failed
+    left = await asyncio.to_thread(kv.admin.list_messages, store)
+    assert [each.is_failed and "at an asyncio.Lock" in str(each.last_error) for each in left] == [True] * has_failed
+
+
+@on_a_loop
+async def test_a_message_is_cancelled_at_a_saved_lock_that_a_later_call_releases(rig: DurableRig) -> None:
+    await (actor := diary(Chat)).run(lambda self: self.lock.acquire())
+    await actor.run(lambda self: asyncio.sleep(0, self.later("taken", method="take")))
+    await asyncio.to_thread(rig.clock.advance, 0)
+    await actor.run(lambda self: asyncio.sleep(0, self.lock.release()))
+    await asyncio.to_thread(rig.clock.advance, 1)
+    assert actor.notes == ["taken"]
+
+
+@pytest.mark.parametrize("transient", [[], ["lock"]])
+@on_a_loop
+async def test_a_message_waits_for_a_lock_that_a_neighbour_holds(rig: DurableRig, transient: list[str]) -> None:
+    async def share(self: Any) -> None:
+        self.lock = shared
+        self.later("after a change", method="remind", delay_s=1)
+
+    actor, shared, answered = diary(Chat, transient=transient), asyncio.Lock(), asyncio.Event()
+    await actor.run(share)
+    open_call = asyncio.create_task(actor.run(lambda _: answered.wait()))
+    async with shared:
+        advancing = asyncio.create_task(asyncio.to_thread(rig.clock.advance, 1))
+        await asyncio.to_thread(until, lambda: RUNS)
+        await asyncio.sleep(10 * lock_waits.FIRST_CHECK_S)
+    await advancing
+    answered.set()
+    await open_call
+    assert actor.notes == ["changed", "after a change"]
 
 
 @on_a_loop
@@ -814,7 +870,9 @@ def test_a_method_that_raises_runs_again_only_without_a_change(
     assert (notes(store), store.count(MAIL)) == (["overtakes", "changed", "broken"], 1)
 
 
-@pytest.mark.parametrize("error", [asyncio.CancelledError, KeyboardInterrupt, SystemExit, SystemExit(1), BaseException])
+@pytest.mark.parametrize(
+    "error", [asyncio.CancelledError, KeyboardInterrupt, SystemExit, SystemExit(1), GeneratorExit, BaseException]
+)
 @both_kinds
 def test_whatever_a_method_raises_later_messages_overtake_it(
     rig: DurableRig, store: kv.Client, base: type, error: Any
@@ -836,12 +894,16 @@ def test_whatever_a_method_raises_later_messages_overtake_it(
     assert notes(store) == ["second", "third", "first"]
 
 
+@pytest.mark.parametrize("cancels_itself", [False, True])
 @pytest.mark.parametrize("changes", [False, True])
-def test_a_method_that_awaits_a_cancelled_task_stops_no_other(rig: DurableRig, store: kv.Client, changes: bool) -> None:
+def test_a_method_that_awaits_a_cancelled_task_stops_no_other(
+    rig: DurableRig, store: kv.Client, changes: bool, cancels_itself: bool
+) -> None:
     class Awaiting(AsyncDiary):
         async def await_cancelled(self, text: str) -> None:
             self.notes += [text] * changes
-            (task := asyncio.create_task(asyncio.sleep(60))).cancel()
+            task: Any = asyncio.create_task(asyncio.sleep(60))
+            (asyncio.current_task() if cancels_itself else task).cancel()  # as a failed `TaskGroup` does
             await task
 
     (actor := diary(Awaiting)).later("changed", method="await_cancelled")
