@@ -220,7 +220,8 @@ def stale(method: F) -> F:
 
     The method's result shows only committed changes, unless the class has `write_behind_s`. However, if another
     instance has taken over the actor's state, the replaced instance may still answer with outdated values. If the
-    method changes something after all, that is committed as in any call.
+    method changes something after all, that is committed as in any call. A generator with this mark runs again after
+    a crash, like a `resumable` generator, so a second run must yield the same items.
 
     Args:
         method: A method of a `durable` class.
@@ -258,11 +259,15 @@ def resumable(method: F) -> F:
     In a sync method, the outermost `with kv.atomic(self):` block commits at its end. If the actor has `max_concurrency`
     and no async method, waiting calls run there, unless one of the actor's `threading` locks is held.
 
+    On a generator, the mark promises that a second run yields the same items. After a crash the generator then runs
+    again, and Ray leaves out the items that the caller already has. A generator that has committed a change still
+    raises `Interrupted`.
+
     Args:
         method: A method of a `durable` class. The mark has no effect when another method invokes this one.
 
     Raises:
-        ConfigError: The method is a generator, or already has a mark such as `once` or `exclusive`.
+        ConfigError: The method already has a mark such as `once` or `exclusive`.
 
     Example:
         @kv.resumable
@@ -272,8 +277,7 @@ def resumable(method: F) -> F:
                     self.model.update()
                     self.step += 1
     """
-    _require_no_generator(method, "resumable")
-    return _mark(method, is_resumable=True)
+    return _mark(method, repeats_items=True) if is_generator(method) else _mark(method, is_resumable=True)
 
 
 def _require_no_generator(method: Callable[..., Any], mark: str) -> None:

@@ -26,11 +26,12 @@ class ActorReplaced(DurableActorError):
 class Interrupted(DurableActorError):
     """A call of a durable actor has taken effect, in part or in whole, but has no result. It was not run again.
 
-    Either the actor was restarted in the middle of an async method or a generator, after some of the method's changes
-    had been committed. Or the call was repeated when its result was no longer stored.
+    The actor was restarted in the middle of an async method that had committed some of its changes, or of a generator
+    that had done so or may have sent an item. Or the call was repeated when its result was no longer stored.
 
     What to do: Read the actor's state to see what the call did. To let an async method start again instead, mark it
-    with `@kv.resumable`, and repair in `__setstate__` what an unfinished call leaves behind.
+    with `@kv.resumable`, and repair in `__setstate__` what an unfinished call leaves behind. The same mark lets a
+    generator continue if it changes nothing, and a second run yields the same items.
     """
 
     default_outcome: ClassVar[Outcome] = "unknown"

@@ -294,20 +294,17 @@ class RecordedEnding:
     """Where the pieces of `data` are stored, if `data` is too large to be part of the record."""
     was_raised: bool = False
     """Whether this process has raised the exception. This is not stored."""
-    item_count: int | None = None
-    """For a call of a generator, whose items are not stored: at least as many as the caller may have received."""
+    is_stream: bool = False
+    """Whether this is the ending of a generator's call, whose items may be large. This is not stored."""
     is_resumable: bool = False
     """Whether this is the partial ending of a resumable call. This is not stored."""
 
     def encode(self) -> Any:
-        """Returns one of three shapes:
+        """Returns one of two shapes:
 
-        - a generator's call: [kind, None, None, item count]
         - the usual call, with a small result and without `kv.once`: only the result's bytes
         - any other call: [kind, the paths of the pieces or else the data, the fingerprint of the arguments]
         """
-        if self.item_count is not None:
-            return [self.kind, None, None, self.item_count]
         if self.kind == "returned" and self.data is not None and self.arguments is None and not self.paths:
             return self.data
         return [self.kind, self.paths or self.data, self.arguments]
@@ -318,8 +315,6 @@ class RecordedEnding:
         match value:
             case bytes():
                 return RecordedEnding("returned", value)
-            case [kind, None, None, int(item_count), *_]:
-                return RecordedEnding(kind, item_count=item_count)
             case [kind, tuple(paths), arguments, *_] if all(path in pieces for path in paths):
                 return RecordedEnding(kind, b"".join(pieces[path] for path in paths), arguments, paths)
             case [kind, data, arguments, *_]:

@@ -107,6 +107,14 @@ class Method:
     """Whether the method's own code uses the name `atomic`. Only warnings depend on this."""
     is_delivery: bool = False
     """Whether this stands for the delivery of a message, which has no caller and no call id."""
+    repeats_items: bool = False
+    """Whether this is a generator with `kv.resumable`: the user's promise that a second run yields the same items.
+    `is_resumable` stays false, because a generator never starts again on a part of its own changes."""
+
+    @property
+    def may_run_again_after_items(self) -> bool:
+        """Whether a stream that has changed nothing runs again after a crash, although items have left."""
+        return self.repeats_items or self.is_stale
 
     @property
     def runs_alone(self) -> bool:

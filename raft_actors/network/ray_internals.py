@@ -599,9 +599,9 @@ CALL_OPTIONS: Final = Ability(
 )
 
 
-def resolve_default_retries(method: Callable[..., Any], retries: int) -> None:
+def resolve_default_retries(method: Callable[..., Any], retries: int, *, may_retry: bool = True) -> None:
     """Hooks into every call of this method, through any handle. If the call's `max_task_retries` equals `retries`, it
-    becomes 0 for a call with `retry_exceptions`, and otherwise -1, which Ray's messages show as "infinite"."""
+    becomes -1, which Ray's messages show as "infinite", or 0 without `may_retry` or with `retry_exceptions`."""
     function = inspect.unwrap(method)
     users_hook = getattr(function, "__ray_invocation_decorator__", None)
 
@@ -611,7 +611,7 @@ def resolve_default_retries(method: Callable[..., Any], retries: int) -> None:
         cells = dict(zip(submit.__code__.co_freevars, submit.__closure__ or (), strict=True))
         count, exceptions = cells.get("max_task_retries"), cells.get("retry_exceptions")
         if count and exceptions and count.cell_contents == retries:
-            count.cell_contents = -1 if exceptions.cell_contents in (None, False) else 0
+            count.cell_contents = -1 if may_retry and exceptions.cell_contents in (None, False) else 0
         return submit if users_hook is None else users_hook(submit)
 
     is_new = getattr(users_hook, "__name__", None) != drop_default_retries.__name__

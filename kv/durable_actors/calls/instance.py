@@ -27,7 +27,6 @@ from typing import Any, Final
 
 from raft_actors.kv.calls import discard_coroutine
 from raft_actors.kv.durable_actors.calls.delivery import MessageDelivery
-from raft_actors.kv.durable_actors.calls.generators import emit
 from raft_actors.kv.durable_actors.calls.hints import ConcurrencyHint, warn_of_loop_timers
 from raft_actors.kv.durable_actors.calls.lifecycle import NO_STORE, ObjectLifecycle
 from raft_actors.kv.durable_actors.calls.own_mail import OwnMail
@@ -134,17 +133,11 @@ class DurableInstance(ObjectLifecycle):
             ending = await self.call(waiter, method, args, kwargs, items)
         except Exception as failure:
             ending = BodyEnding(failure=failure)
-        if isinstance(ending.failure, Exception):
-            # Suppose that the caller got five items before a crash. Ray then drops the first five results of the
-            # retry, even an error, and the caller would see a normal end. So the loop sends the error five times before
-            # it is raised. If the call has failed before it could look up that count (`is_admitted`), and may be a
-            # retry, the whole Ray task fails instead.
-            may_be_retry = self._crashes.is_restarted or self._is_entity
-            if not items.is_admitted and may_be_retry and self._host.call_id(method.name) is not None:
-                return BodyEnding(failure=self._host.failed_stream(ending.failure))
-            for _ in range(items.sent, items.earlier):
-                if (reply := await emit(self._host.failed_item(method.name, ending.failure))).failure is not None:
-                    return reply
+        # Suppose that the caller got five items before a crash. Ray then drops the first five results of the retry,
+        # even an error, and the caller would see a normal end. So the error has to fail the whole Ray task.
+        may_follow_items = not items.is_first_run and self._host.call_id(method.name) is not None
+        if may_follow_items and isinstance(ending.failure, Exception):
+            return BodyEnding(failure=self._host.failed_stream(ending.failure))
         return ending
 
     async def deliver(self, waiter: CallWaiter, message: DueMessage) -> None:
@@ -273,9 +266,6 @@ class DurableInstance(ObjectLifecycle):
                     return BodyEnding(), live.checkpoint(call)  # fails, so this empty ending never leaves
                 if recorded is None and self._is_too_late(live, call):
                     return BodyEnding(failure=_too_late(call.name)), live.checkpoint(call)
-                if recorded is not None and call.items is not None:
-                    call.items.earlier = call.items.covered = recorded.item_count or 0
-                    call.items.is_admitted = True
                 resumes = recorded is not None and recorded.kind == "partial" and method.is_resumable
                 if recorded is not None and (resumes or not _may_run_again(call, recorded)):
                     if is_committed:
@@ -284,7 +274,8 @@ class DurableInstance(ObjectLifecycle):
                         # A repeat gets the recorded ending. Its checkpoint still checks that this process owns the
                         # state, because a restore may have undone the record.
                         call.measured.replayed()
-                        return replay(recorded, live.codec, call.name, call.arguments), live.checkpoint(call)
+                        ending = replay(recorded, live.codec, call.name, call.arguments, is_stream=method.is_generator)
+                        return ending, live.checkpoint(call)
                 # If write-behind has lost answered calls, the next new call raises `ChangesLost`. No caller would get
                 # that error from a delivery, or from our own commit after `__ray_call__`, whose method has no name.
                 if self._crashes.loss is not None and recorded is None and method.name and not method.is_delivery:
@@ -295,11 +286,14 @@ class DurableInstance(ObjectLifecycle):
                     deadly := self._crashes.before_body(call, method.name, has_progress=recorded is not None)
                 ):
                     return BodyEnding(failure=deadly), live.checkpoint(call)
+                if call.items is not None:
+                    call.items.is_first_run = recorded is None and not method.may_run_again_after_items
                 began_s = time.monotonic()
                 ending = await self._run_body(waiter, live, method, call, arguments)
                 took_s = time.monotonic() - began_s
                 # Even a call without changes needs a record, if it replaces an earlier one or is a `once` call.
                 is_recorded = recorded is not None or (method.once_by is not None and ending.failure is None)
+                is_recorded |= call.items is not None and call.items.is_recorded
                 is_stale = method.is_stale and not call.needs_commit
                 checkpoint = live.end_call(call, ending, is_recorded=is_recorded, is_stale=is_stale)
                 if live.is_costly_to_pickle:

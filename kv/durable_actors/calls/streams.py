@@ -3,6 +3,10 @@
 For example, a method runs `self.position += 1` and then `yield row`. `StreamBody` runs the generator up to the `yield`,
 commits the new position, and only then hands `row` to the consumer, which is usually Ray (generators.py). Other calls
 may run between two items. Apart from this loop, a stream takes the path of every call (instance.py).
+
+Suppose that a method yields a model's tokens, and its process dies after three of them. If Ray's retry ran the method,
+the caller would get the rest of another answer. So the first item waits for the commit of a partial record, even if the
+stream has changed nothing, and a retry that finds a record raises `Interrupted`.
 """
 
 from __future__ import annotations
@@ -37,7 +41,7 @@ class StreamBody:
         """Returns the generator's result, or the `GeneratorExit` of a consumer that has left. Raises what the generator
         does."""
         self._live.scheduler.generators[self._call] = self._generator
-        self._items.is_admitted = True
+        self._items.is_recorded = False  # the record of an undone run is gone
         try:
             reply = BodyEnding()
             while not isinstance(reply.failure, GeneratorExit):
@@ -68,21 +72,22 @@ class StreamBody:
                 "move the `yield` after the block"
             )
         item = BodyEnding(item).copy().result
-        # The stream's record must count every item that may have left, so that a retry after a crash can report its
-        # error past those items (`DurableInstance.stream`).
-        if self._items.cover_next() and call.has_changed:
+        needs_record = not (call.id is None or self._items.has_sent or self._method.may_run_again_after_items)
+        if needs_record:
+            self._items.is_recorded = True
             live.record_part(call)
         live.snapshot(call)
         compares = not self._method.is_stale and time.monotonic() >= self._compare_at_s
         if compares:
             self._compare_at_s = time.monotonic() + COMPARE_EVERY_S
-        checkpoint = None if live.may_send_uncommitted(call) else live.checkpoint(call, is_stale=not compares)
+        waits = needs_record or not live.may_send_uncommitted(call)
+        checkpoint = live.checkpoint(call, is_stale=not compares) if waits else None
         reply = None  # stays None if the commit fails, so that the item does not leave
         async with letting_others_run(live, self._waiter, call):
             with call.in_phase(COMMIT):
                 may_send = checkpoint is None or await live.committer.wait(self._waiter, checkpoint)
             if may_send:
-                self._items.sent += 1
+                self._items.has_sent = True
                 with call.in_phase(WAIT):
                     reply = await emit(item)
         if reply is None or (live.is_discarded and not isinstance(reply.failure, GeneratorExit)):

@@ -371,10 +371,9 @@ class LiveObject:
     def record_part(self, call: ActorCall) -> None:
         """Adds the partial record of an open call to the next checkpoint."""
         if call.id is not None:
-            count = None if call.items is None else call.items.covered
             self.unsent.authors.add(call)
             self.unsent.endings[call.id] = RecordedEnding(
-                "partial", None, call.arguments, item_count=count, is_resumable=call.is_resumable
+                "partial", None, call.arguments, is_stream=call.items is not None, is_resumable=call.is_resumable
             )
 
     def _note_own_change(self) -> None:

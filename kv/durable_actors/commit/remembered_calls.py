@@ -237,7 +237,7 @@ class RememberedCalls:
         return [
             hash_of(call_id)
             for call_id, ending in endings.items()
-            if ending.item_count is not None
+            if ending.is_stream
             or (ending.kind != "partial" and (ending.data is None or len(ending.data) > self._inline_bytes))
         ]
 
@@ -275,8 +275,7 @@ class RememberedCalls:
 
     def prepare_for_full_store(self, endings: Mapping[str, RecordedEnding], now_s: float) -> RecordsUpdate:
         """Returns an update that takes little space: it only writes the ids' hashes into the reserve. If the calls are
-        too many, or one is a generator's, whose count of items the reserve cannot hold, the update has records without
-        results instead."""
+        too many, the update has records without results instead."""
         bare = {each: replace(ending, data=None) for each, ending in endings.items()}
         # Open calls that are in the reserve become its newest entries, so they are not pushed out. The other open calls
         # are not added: after a restart, their partial records say more than a hash does.
@@ -285,7 +284,7 @@ class RememberedCalls:
         }
         # An open resumable call is left out. A restart takes a hash for a finished call, and would not resume it.
         newest |= {hash_of(each): ending for each, ending in bare.items() if not ending.is_resumable}
-        if len(newest) > RESERVE_CALLS // 2 or any(ending.item_count is not None for ending in bare.values()):
+        if len(newest) > RESERVE_CALLS // 2:
             return replace(self.prepare(bare, now_s), is_for_full_store=True)
         older = [(each, ending) for each, ending in self._reserve.items() if each not in newest]
         reserve = dict([*older, *newest.items()][-RESERVE_CALLS:])

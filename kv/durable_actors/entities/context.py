@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextvars import ContextVar
 from typing import Final, NamedTuple
 
-from raft_actors.kv.durable_actors.hosts.host import Host, LocalHost
+from raft_actors.kv.durable_actors.hosts.host import LocalHost
 
 
 class CallIdentity(NamedTuple):
@@ -25,13 +25,11 @@ PRESENT_CALL: Final[ContextVar[CallIdentity | None]] = ContextVar("entity call",
 class EntityContext(LocalHost):
     """The `Host` of one entity. All hosts count as processes of one actor, so an entity's move is a restart."""
 
-    def __init__(self, key: str, process: Host) -> None:
-        """`process`: the `Host` of the whole process."""
+    def __init__(self, key: str) -> None:
         super().__init__(key)
         self.actor_id = "e" * 32
         self.has_ended = False
         """Whether another host has taken the entity's state, or that state is newer than the class."""
-        self._process = process
 
     def job(self) -> str:
         return "e" * 16
@@ -49,12 +47,6 @@ class EntityContext(LocalHost):
 
     def sent_s(self) -> float | None:
         return (PRESENT_CALL.get() or NO_CALL).sent_s
-
-    def failed_item(self, name: str, failure: Exception) -> object:
-        return self._process.failed_item(name, failure)
-
-    def failed_stream(self, failure: Exception) -> BaseException:
-        return self._process.failed_stream(failure)
 
     def end(self) -> None:
         self.has_ended = True

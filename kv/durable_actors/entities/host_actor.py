@@ -18,7 +18,6 @@ from typing import Any, ClassVar, Final, NamedTuple
 
 import ray
 from ray import cloudpickle
-from ray.exceptions import RayError, RayTaskError
 
 from raft_actors.errors import HeadUnreachable, RaftActorsError
 from raft_actors.kv.durable_actors.advice import warn_once
@@ -127,14 +126,12 @@ class HostActor:
             return await to_its_end(forwarded, partial(ray.cancel, forwarded))
 
     async def stream(self, _kv_envelope: CallEnvelope, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
-        with self._counting():
-            with self._failing_the_stream():
-                await _kv_envelope.earlier.wait()
+        with self._counting(), self._failing_the_stream():
+            await _kv_envelope.earlier.wait()
             envelope, arguments = _kv_envelope.as_received(), (args, kwargs)
             displaced: Displaced | None = None
             while True:
-                with self._failing_the_stream():
-                    successor = await self._successor(envelope, displaced)
+                successor = await self._successor(envelope, displaced)
                 spare = copy_arguments(arguments, may_pickle=True)
                 if successor is None:
                     items = self._residents.stream(envelope.entity_id, envelope.method, arguments, envelope.identity)
@@ -183,16 +180,10 @@ class HostActor:
     async def _forwarded_items(
         self, envelope: CallEnvelope, host: Any, arguments: Arguments
     ) -> AsyncGenerator[Any, None]:
-        """Passes on errors as items too, because their number matters after a retry (`DurableInstance.stream`)."""
         references = envelope.send(host, arguments, is_stream=True)
         try:
-            with self._failing_the_stream():
-                async for reference in references:
-                    try:
-                        item = await reference
-                    except RayTaskError as failure:
-                        item = self._process.failed_item(envelope.method, failure.cause)
-                    yield item
+            async for reference in references:
+                yield await reference
         except (asyncio.CancelledError, GeneratorExit):
             ray.cancel(references)
             await asyncio.gather(references.completed(), return_exceptions=True)
@@ -200,11 +191,12 @@ class HostActor:
 
     @contextlib.contextmanager
     def _failing_the_stream(self) -> Iterator[None]:
-        """Ray would drop an ordinary error if an earlier attempt of the stream has sent items."""
+        """Ray would drop an ordinary error if an earlier attempt of the stream has sent items. Any stream may be such a
+        retry, also one that this host only forwards."""
         try:
             yield
-        except (RaftActorsError, RayError) as failure:
-            raise self._process.failed_stream(failure) from None
+        except Exception as failure:
+            raise self._process.failed_stream(failure) from failure
 
     @contextlib.contextmanager
     def _counting(self) -> Iterator[None]:

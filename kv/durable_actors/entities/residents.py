@@ -88,7 +88,7 @@ class Residents:
         self.settings: Final[DurableSettings] = getattr(cls, SETTINGS)
         self.shared: Final = SharedParts(self.settings)
         self.suspects: Final = EntitySuspects(process)
-        self._cls, self._plan, self._process, self._clock = cls, plan, process, clock
+        self._cls, self._plan, self._clock = cls, plan, clock
         self._prefix = state_prefix(name)
         self._methods = methods_of(cls)
         self._method_pool = WorkerPool()
@@ -113,7 +113,7 @@ class Residents:
     ) -> AsyncGenerator[Any, None]:
         """Yields the items of a generator method. Raises `Displaced` only before the first item."""
         method = self._method(name, is_stream=True)
-        async with self._using(entity_id, identity, is_stream=True) as (instance, context):
+        async with self._using(entity_id, identity) as (instance, context):
             items_of = _items_on_the_loop if self._plan.is_async else self._items_from_threads
             async with contextlib.aclosing(items_of(instance, method, arguments)) as items:
                 with _noticing_displacement(instance, context):
@@ -151,11 +151,11 @@ class Residents:
 
     @contextlib.asynccontextmanager
     async def _using(
-        self, entity_id: str, identity: CallIdentity, *, is_stream: bool = False
+        self, entity_id: str, identity: CallIdentity
     ) -> AsyncIterator[tuple[DurableInstance, EntityContext]]:
         """Gives the block the entity's instance, and for a sync class its mutex. Meanwhile the entity stays live."""
         if (barred := self.suspects.objection(entity_id)) is not None:
-            raise self._process.failed_stream(barred) if is_stream else barred
+            raise barred
         PRESENT_CALL.set(identity)
         if (resident := self._residents.get(entity_id)) is None:
             resident = self._residents[entity_id] = _Resident(self._clock())
@@ -195,7 +195,7 @@ class Residents:
             key=None,
             shared=self.shared,
         )
-        context = EntityContext(self._prefix + entity_id, self._process)
+        context = EntityContext(self._prefix + entity_id)
         return DurableInstance(construction, self.settings, context, lambda _: None), context
 
     async def _run(self, steps: Callable[[CallWaiter], Coroutine[Any, Any, T]]) -> T:
@@ -252,9 +252,7 @@ class Residents:
 def _noticing_displacement(instance: DurableInstance, context: EntityContext) -> Iterator[None]:
     try:
         yield
-    except asyncio.CancelledError:
-        raise
-    except BaseException as failure:  # what `Host.failed_stream` returns is no `Exception`
+    except Exception as failure:
         if context.has_ended:
             raise Displaced(failure, is_rejected=instance.is_rejected) from None
         raise

@@ -34,12 +34,15 @@ def adapt_factory(factory_class: Any) -> None:
 
 def hook_default_retries(cls: type) -> None:
     """Gives a call unlimited retries by default, but none if it has `retry_exceptions`: a method that always raises
-    would run for ever."""
+    would run for ever. A static generator gets none either: it has no record, so a retry would continue the items of
+    one run with those of another."""
     for name in dir(cls):
         member = inspect.getattr_static(cls, name, None)
         function = member.__func__ if isinstance(member, staticmethod | classmethod) else member
         if inspect.isfunction(function):
-            ray_internals.resolve_default_retries(function, DEFAULT_RETRIES)
+            is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+            is_static_generator = is_generator and function is not member
+            ray_internals.resolve_default_retries(function, DEFAULT_RETRIES, may_retry=not is_static_generator)
 
 
 def _create(

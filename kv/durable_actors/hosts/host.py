@@ -74,13 +74,9 @@ class Host(Protocol):
     def takes_one_call_at_a_time(self) -> bool:
         """Whether the next call cannot begin before the present one has returned. Asked during a call."""
 
-    def failed_item(self, name: str, failure: Exception) -> object:
-        """Returns an item to yield from a *stream*, the call of a generator method, so that the caller gets this error
-        in the item's place. `name`: the method."""
-
     def failed_stream(self, failure: Exception) -> BaseException:
-        """Returns what a stream raises before its first item, so that the caller gets this error after any number of
-        items from an earlier process."""
+        """Returns what a *stream*, the call of a generator method, raises so that the caller gets this error after any
+        number of items from an earlier run."""
 
     def restart(self) -> None:
         """Ends the process at once, without any answer, so that the open calls are repeated in the next one."""
@@ -144,9 +140,6 @@ class LocalHost:
 
     def takes_one_call_at_a_time(self) -> bool:
         return False
-
-    def failed_item(self, name: str, failure: Exception) -> object:
-        raise failure
 
     def failed_stream(self, failure: Exception) -> BaseException:
         return failure

@@ -194,11 +194,11 @@ class RayHost:
         # Ray does not tell an actor its `max_concurrency`, but runs the calls of any other actor in further threads.
         return threading.current_thread() is threading.main_thread()
 
-    def failed_item(self, name: str, failure: Exception) -> object:
-        return RayTaskError(name, f"{type(failure).__name__}: {failure}", failure)
-
     def failed_stream(self, failure: Exception) -> BaseException:
-        return StreamFailed(failure)
+        # Ray too passes on the cause of another task's error, so that the caller can catch the cause's class.
+        failed = StreamFailed(failure.cause if isinstance(failure, RayTaskError) else failure)
+        failed.__cause__ = failure  # for the traceback that Ray shows to the caller
+        return failed
 
     def restart(self) -> None:
         os._exit(1)

@@ -54,33 +54,19 @@ from raft_actors.kv.protocol.type_rules import reducers_of
 
 ENDINGS: Final = (Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit)
 """What ends a body like a result does. Ray cancels a call, and exits an actor, by raising the last three."""
-COUNT_AHEAD_MAX: Final = 1000
-"""The most items by which the count in a stream's record runs ahead, so that not every item needs a new record."""
 
 
 @dataclass(slots=True)
 class StreamItems:
-    """Counts the items of a stream that its caller may have received.
+    """What a stream knows about the items that its caller may have received (calls/streams.py)."""
 
-    Suppose that the caller got five items before a crash. Ray then drops the first five results of the retry, even
-    errors. So the stream's *record*, which is stored with its changes, holds a count of at least five, and the retry
-    sends its error that many times before raising it (calls/instance.py)."""
-
-    sent: int = 0
-    """The items that this process has handed over."""
-    earlier: int = 0
-    """The count in the record of an earlier run."""
-    covered: int = 0
-    """The count to store while the stream is open. It is never below `sent` or `earlier`."""
-    is_admitted: bool = False
-    """Whether `earlier` is known, because the call has found its record or has begun its body."""
-
-    def cover_next(self) -> bool:
-        """Makes `covered` include the next item, and returns whether it had to grow. It grows to 1, 3, 7, 15 and so on,
-        so that few items need a new record."""
-        if has_to_grow := self.covered <= self.sent:
-            self.covered = self.sent + 1 + min(self.sent, COUNT_AHEAD_MAX)
-        return has_to_grow
+    has_sent: bool = False
+    """Whether this process has handed an item over."""
+    is_recorded: bool = False
+    """Whether the stream has queued a partial record for its first item. The stream's end has to replace that
+    record."""
+    is_first_run: bool = False
+    """Whether it is certain that no earlier run of the call has sent an item."""
 
 
 @dataclass(slots=True, eq=False)
@@ -158,7 +144,7 @@ class ActorCall:
 
     @property
     def has_sent_items(self) -> bool:
-        return self.items is not None and self.items.sent > 0
+        return self.items is not None and self.items.has_sent
 
     @contextlib.contextmanager
     def in_phase(self, phase: int) -> Iterator[None]:
@@ -198,12 +184,13 @@ class ActorCall:
     def final_record(self, ending: BodyEnding, codec: StateCodec) -> RecordedEnding:
         if self.items is None:
             return ending.record(codec, self.arguments)
-        count = max(self.items.sent, self.items.earlier)
-        return RecordedEnding("returned" if ending.failure is None else "raised", item_count=count)
+        return RecordedEnding("returned" if ending.failure is None else "raised", is_stream=True)
 
     def error(self) -> Exception:
         """Returns the error of a call that can neither be committed nor run again."""
         if self.has_committed_part:
+            if self.items is not None:
+                return interrupted_stream(self.name, self.failure)
             return interrupted(self.name, self.failure, advises=self.lacks_resumable)
         if self.failure is not None:
             return own_copy(self.failure)
@@ -270,21 +257,17 @@ class BodyEnding:
         return recorded
 
 
-def replay(recorded: RecordedEnding, codec: StateCodec, name: str, arguments: str | None) -> BodyEnding:
+def replay(
+    recorded: RecordedEnding, codec: StateCodec, name: str, arguments: str | None, *, is_stream: bool = False
+) -> BodyEnding:
     """Returns the ending for a repeat of a remembered call. `arguments`: the fingerprint of the repeat's arguments."""
+    if is_stream:  # even if the stream has ended: its last items may have been lost with the process
+        return BodyEnding(failure=interrupted_stream(name))
     if differ(recorded.arguments, arguments):
         return BodyEnding(
             failure=InvalidArgument(
                 f"{name} was already called with this id and other arguments, so this call has not run: give each "
                 "distinct call its own id"
-            )
-        )
-    if recorded.kind == "partial" and recorded.item_count is not None:
-        return BodyEnding(
-            failure=Interrupted(
-                f"the stream of {name} was interrupted after a part of its changes had been committed, and was not run "
-                "again: skip its remaining items, which repeat this error, with `for _ in stream: pass`, and read the "
-                "actor's state before you call again"
             )
         )
     if recorded.kind == "partial":
@@ -311,6 +294,15 @@ def interrupted(name: str, cause: Exception | None = None, *, advises: bool) -> 
         f"{name} was interrupted after a part of its changes had been committed{f' ({cause})' if cause else ''}, and "
         "was not run again: read the actor's state before you call again"
         + (f". To prevent this error, {RESUME}" if advises else "")
+    )
+
+
+def interrupted_stream(name: str, cause: Exception | None = None) -> Interrupted:
+    reason = cause or "as by a crash of the actor, or the loss of a large item with its node"
+    return Interrupted(
+        f"the stream of {name} was interrupted ({reason}), so its items may be incomplete, and it was not run again: "
+        "read the actor's state, and call again. If the generator changes nothing, and a second run yields the same "
+        "items, mark it with @kv.resumable, so that its stream continues after a crash"
     )
 
 

@@ -23,6 +23,7 @@ from raft_actors.kv.durable_actors import probing
 from raft_actors.kv.durable_actors.calls.methods import WRAPPED, is_generator, within
 from raft_actors.kv.durable_actors.calls.wrappers import SETTINGS, instance_of
 from raft_actors.kv.durable_actors.errors import Interrupted
+from raft_actors.kv.durable_actors.hosts.ray_host import StreamFailed
 from raft_actors.kv.durable_actors.state.attributes import saved_attributes
 from raft_actors.kv.durable_actors.state.losses import find_losses
 from raft_actors.kv.stand_ins import crash_test_store
@@ -107,8 +108,8 @@ def _reporting(is_plain: bool, name: str, args: tuple[Any, ...], kwargs: dict[st
     _send_event("call", number, _call_text(name, args, kwargs))
     try:
         yield
-    except Interrupted:
-        is_interrupted = True
+    except (Interrupted, StreamFailed) as failure:
+        is_interrupted = isinstance(failure, Interrupted) or isinstance(failure.__cause__, Interrupted)
         raise
     finally:
         probe.pass_point("answer", number, is_interrupted)

@@ -141,9 +141,10 @@ class CrashTest:
         if ending.kind == "interrupted" or (notes.interrupted and not self._allow_interrupted):
             return "interrupted", (
                 f"{listed(notes.interrupted) or 'A call'} raised kv.Interrupted: the call has taken effect at least in "
-                "part, and was not run again. If the method is no generator and may start again, mark it with "
-                "@kv.resumable, and repair its counts and flags in __setstate__. If callers handle this error, catch "
-                f"it in the scenario and pass allow_interrupted=True.\n{ending.trace}"
+                "part, or has sent items, and was not run again. If the method may start again, mark it with "
+                "@kv.resumable, and repair its counts and flags in __setstate__. A generator may start again only if "
+                "it changes nothing, and yields the same items. If callers handle this error, catch it in the "
+                f"scenario and pass allow_interrupted=True.\n{ending.trace}"
             )
         if ending.kind == "raised":
             return "error", ending.trace

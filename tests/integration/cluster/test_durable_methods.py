@@ -46,10 +46,9 @@ def take(stream: Any, count: int) -> list[Any]:
 
 
 def assert_interrupted(stream: Any) -> None:
-    with pytest.raises(kv.Interrupted, match="for _ in stream: pass"):
+    with pytest.raises(kv.Interrupted, match=r"mark it with @kv\.resumable"):
         take(stream, 1)
-    for _ in stream:
-        pass
+    assert not list(stream)
 
 
 def stream_classes() -> tuple[type, type]:
@@ -63,6 +62,16 @@ def stream_classes() -> tuple[type, type]:
                 self.issued += step
                 yield number
 
+        @kv.resumable
+        def count(self) -> Iterator[int]:
+            yield from self.issue(0)
+
+        @staticmethod
+        def static(gate: Path) -> Iterator[int]:
+            yield 0
+            block_until(gate)
+            yield 1
+
     class AsyncTickets(Tickets):
         closed = 0
 
@@ -75,25 +84,35 @@ def stream_classes() -> tuple[type, type]:
             finally:
                 self.closed += step
 
+        @kv.resumable
+        async def count_slowly(self, gate: Path) -> AsyncIterator[int]:
+            async for number in self.issue_slowly(0, gate):
+                yield number
+
     return Tickets, AsyncTickets
 
 
 def test_a_threaded_actor_resumes_its_loop_and_interrupts_its_stream(tmp_path: Path) -> None:
-    actor, pid = create(advised.CuredTrainer, stream_classes()[0], max_concurrency=4)
+    actor, pid = create(advised.CuredTrainer, stream_classes()[0], max_concurrency=6)
     issue, gate = actor.issue.options(_generator_backpressure_num_objects=1), tmp_path / "gate"
     changing = issue.remote(1)
     assert take(changing, 3) == [0, 1, 2]
     ray.wait([changing], timeout=PATIENCE_S)  # the next item has arrived, and the stream waits for its consumer
-    reading = issue.remote(0)
-    assert take(reading, 3) == [0, 1, 2]
+    reading, resumable = issue.remote(0), actor.count.options(_generator_backpressure_num_objects=1).remote()
+    assert [take(each, 3) for each in (reading, resumable)] == [[0, 1, 2]] * 2
+    static = actor.static.remote(tmp_path / "static")
+    assert take(static, 1) == [0]
     training = actor.train.remote(gate)
     eventually(lambda: is_reached(gate))
     os.kill(pid, signal.SIGKILL)
     gate.touch()
     assert get(training) == advised.Trainer().train(gate)
-    assert get(list(reading)) == [3, 4, 5, 6, 7]
-    assert take(changing, 1) == [3]
-    assert_interrupted(changing)
+    assert get(list(resumable)) == [3, 4, 5, 6, 7]
+    for stream in reading, changing:
+        with pytest.raises(kv.Interrupted):
+            get(list(stream))
+    with pytest.raises(ray.exceptions.RayActorError):
+        take(static, 1)
     assert get(actor.get.remote("issued")) == 4
 
     endless = actor.train.remote(gate, 10**9)
@@ -133,7 +152,8 @@ def test_an_async_actor_resumes_its_calls_and_its_task_and_interrupts_its_stream
     gates = [tmp_path / str(number) for number in range(3)]
     assert get(list(actor.issue.remote(1))) == list(range(8))
     cancelled, changing, reading = streams = [actor.issue_slowly.remote(step, gates[2]) for step in (1, 1, 0)]
-    assert [take(each, 4) for each in streams] == [[0, 1, 2, 3]] * 3
+    resumable = actor.count_slowly.remote(gates[2])
+    assert [take(each, 4) for each in (*streams, resumable)] == [[0, 1, 2, 3]] * 4
     ray.cancel(cancelled)
     eventually(lambda: get(actor.get.remote("closed")) == 1)
     calls = [actor.download.remote(gates[0]), actor.crawl.remote(gates[1])]
@@ -152,7 +172,8 @@ def test_an_async_actor_resumes_its_calls_and_its_task_and_interrupts_its_stream
     plain = advised.Crawler()
     assert get(calls) == asyncio.run(run_plain())
     eventually(lambda: get([actor.get.remote("free"), actor.get.remote("polls")]) == [plain.free, plain.polls])
-    assert get(list(reading)) == [4, 5, 6, 7]
+    assert get(list(resumable)) == [4, 5, 6, 7]
+    assert_interrupted(reading)
     assert_interrupted(changing)
     assert get(actor.get.remote("issued")) == 8 + 4 + 4
 

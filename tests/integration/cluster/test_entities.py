@@ -48,6 +48,13 @@ def journal_class(*, is_async: bool = False, version: int = 1, store: str = STOR
             for index, line in enumerate(lines):
                 yield self.add(line, gate if index == 3 else None)
 
+        def answer(self, gate: Path) -> Iterator[int]:
+            """Like a chat: each run yields other tokens, and saves them only at its end."""
+            for _ in range(3):
+                yield os.getpid()
+            self.add("answered", gate)
+            yield os.getpid()
+
         def read(self) -> list[Any]:
             return self.lines
 
@@ -156,14 +163,32 @@ def test_a_kill_applies_each_call_once_and_interrupts_a_stream(journals: Any, tm
     gate, pid = tmp_path / "gate", get(journals["killed"].pid.remote())
     stream = journals["streaming"].add_each.remote(range(20), gate)
     assert [get(next(stream)) for _ in range(3)] == [1, 2, 3]
+    answer = journals["answering"].answer.remote(gate)
+    assert [get(next(answer)) for _ in range(3)] == [pid] * 3
     calls = [journals["killed"].add.remote(number, gate if number == 40 else None) for number in range(50)]
     get(calls[10])
     os.kill(pid, signal.SIGKILL)
     gate.touch()
     assert get(calls) == list(range(1, 51))
     assert get(journals["killed"].read.remote()) == list(range(50))
+    for each in stream, answer:
+        with pytest.raises(kv.Interrupted):
+            get(next(each))
+    assert get(journals["answering"].read.remote()) == []
+
+
+@pytest.mark.slow_cluster
+def test_a_stream_is_interrupted_if_its_host_is_retired_and_killed(name: str, tmp_path: Path) -> None:
+    journals = kv.entities(journal_class(), name, hosts=1)
+    answer = journals["ann"].answer.remote(gate := tmp_path / "gate")
+    [pid] = {get(next(answer)) for _ in range(3)}
+    kv.entities(journal_class(), name, hosts=1, replace=True)
+    os.kill(pid, signal.SIGKILL)  # the restarted host forwards the retry, and Ray drops its first three results
+    eventually(lambda: has_ended(pid))
+    gate.touch()
     with pytest.raises(kv.Interrupted):
-        get(next(stream))
+        get(next(answer))
+    assert get(journals["ann"].read.remote()) == []
 
 
 @pytest.mark.slow_cluster

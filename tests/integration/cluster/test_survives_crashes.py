@@ -141,7 +141,7 @@ class TestOutsideCI:
         assert "step()" in str(survives(subjects.Training, three_steps, max_crashes=3, seed=1))
 
     @pytest.mark.parametrize("cls", [subjects.Stream, subjects.AsyncStream])
-    def test_only_a_stream_that_has_changed_something_is_interrupted(self, cls: type) -> None:
+    def test_a_resumable_stream_survives_and_a_changing_one_is_interrupted(self, cls: type) -> None:
         failure = failure_of(cls, subjects.read_and_drain, max_crashes=2, seed=1)
         assert (failure.kind, failure.crash_point) == ("interrupted", "after commit 2, in drain()")
 

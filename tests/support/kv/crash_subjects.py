@@ -165,6 +165,7 @@ class Stream:
     def __init__(self) -> None:
         self.items = [1, 2, 3]
 
+    @kv.resumable
     def read(self) -> Iterator[int]:
         for item in self.items:  # noqa: UP028 - Ray sends values into a generator, and a list takes none
             yield item

@@ -59,9 +59,6 @@ class PlayedHost(LocalHost):
     def call_id(self, method: str) -> str | None:
         return _call_id.get() if method else None  # the commit after `__ray_call__` has no name, and no id
 
-    def failed_item(self, name: str, failure: Exception) -> object:
-        return failure
-
     def restart(self) -> None:
         raise Exited
 

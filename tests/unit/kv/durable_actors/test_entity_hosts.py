@@ -15,6 +15,7 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from ray.exceptions import RayTaskError
 from ray.util.metrics import Metric
 
 from raft_actors import analysis, kv
@@ -30,6 +31,7 @@ from raft_actors.kv.durable_actors.entities.context import CallIdentity
 from raft_actors.kv.durable_actors.entities.deployment import _new_plan
 from raft_actors.kv.durable_actors.entities.residents import Displaced, Residents
 from raft_actors.kv.durable_actors.hosts.host import LocalHost
+from raft_actors.kv.durable_actors.hosts.ray_host import RayHost, StreamFailed
 from raft_actors.kv.durable_actors.monitoring.metrics import COLLECTION_METRICS
 from raft_actors.kv.durable_actors.scheduling import pool
 from raft_actors.kv.durable_actors.start import loading, starting
@@ -75,6 +77,9 @@ class Tally:
 
     def items(self) -> Iterator[int]:
         yield self.add()
+
+    def tokens(self) -> Iterator[str]:
+        yield from "abc"
 
     def grow(self, value: Any) -> int:
         self.value = value
@@ -226,6 +231,27 @@ class AsyncTally(Tally):
 
 @pytest.mark.parametrize("cls", [Tally, AsyncTally])
 @on_a_loop
+async def test_the_retry_of_a_stream_is_interrupted_before_and_after_its_record_expires(
+    cls: type, world: World, store: kv.Client
+) -> None:
+    def stream(host: Residents, call_id: str) -> Any:
+        return host.stream("ann", "tokens", ((), {}), world.identity(call_id))
+
+    await world.call(host := world.host(cls), "start", "read")
+    keys = list(await store.aio.scan())
+    assert [item async for item in stream(host, "ended")] == ["a", "b", "c"]
+    async with contextlib.aclosing(stream(host, "open")) as items:
+        await anext(items)
+        for message in ("was interrupted", "may have expired"):
+            for call_id in ("ended", "open"):
+                with pytest.raises(kv.Interrupted, match=message):
+                    await anext(stream(world.host(cls), call_id))
+            world.pass_time(601)
+    assert list(await store.aio.scan()) == keys
+
+
+@pytest.mark.parametrize("cls", [Tally, AsyncTally])
+@on_a_loop
 async def test_a_waking_call_fails_in_an_outage_but_never_as_not_done(cls: type, world: World, rig: DurableRig) -> None:
     assert await world.call(world.host(cls), "a", "add") == 1
     host = world.host(cls)
@@ -298,6 +324,22 @@ async def test_a_call_that_cannot_be_forwarded_may_have_been_done(monkeypatch: p
     with pytest.raises(kv.errors.DurableActorError) as raised:
         await host_actor.HostActor._successor(host, host_actor.CallEnvelope("ann", "add", 0), None)
     assert raised.value.outcome == "unknown"
+
+
+@pytest.mark.parametrize("is_forwarded", [False, True])
+@on_a_loop
+async def test_any_error_of_a_stream_fails_the_whole_task_of_its_host(is_forwarded: bool, world: World) -> None:
+    """The task may be a retry, of which Ray drops the first results."""
+
+    async def references(*_: object) -> Any:
+        yield AsyncMock(side_effect=RayTaskError("stream", "", kv.InvalidArgument("no such generator")))()
+
+    host: Any = object.__new__(host_actor.HostActor)
+    host._open_count, host._residents, host._process = 0, world.host(), object.__new__(RayHost)
+    host._successor = AsyncMock(return_value=Mock(stream=Mock(remote=references)) if is_forwarded else None)
+    with pytest.raises(StreamFailed) as failed:
+        await anext(host.stream(host_actor.CallEnvelope("ann", "removed", world.time(), call_id="a")))
+    assert type(failed.value.args[0]) is kv.InvalidArgument
 
 
 # -- threads and tasks ------------------------------------------------------------------------------------------------

@@ -212,6 +212,7 @@ def test_marks_that_contradict_are_rejected() -> None:
         for outer, inner in (mark, kv.resumable), (kv.resumable, mark):
             with pytest.raises(ConfigError, match="cannot be combined"):
                 outer(inner(lambda self, x: x))
+    for mark in marks[:2]:
         for generator in stream, lambda self, x: (yield x):
             with pytest.raises(ConfigError, match="is a generator"):
                 mark(generator)

@@ -11,12 +11,28 @@ import gc
 import math
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator
 from typing import Any, TypeAlias
+from unittest import mock
 
 import pytest
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors.calls import streams
-from tests.support.kv.durable import DurableRig, Gate, begin, call, down, full, on_a_loop, settle
+from raft_actors.kv.durable_actors.hosts.ray_host import RayHost, StreamFailed
+from tests.support.kv.durable import (
+    DurableRig,
+    Exited,
+    Gate,
+    PlayedHost,
+    answer_lost,
+    begin,
+    call,
+    die,
+    down,
+    full,
+    live,
+    on_a_loop,
+    settle,
+)
 from tests.support.kv.waiters import until
 
 pytestmark = pytest.mark.usefixtures("rig")
@@ -53,6 +69,22 @@ class Inheriting(Feed):
         async with contextlib.aclosing(super().async_items(body)) as items:
             async for item in items:
                 yield item
+
+
+def marked(mark: Any) -> type[Feed]:
+    class Marked(Feed):
+        @mark
+        def items(self, body: Body) -> Generator[Any, Any, Any]:
+            return (yield from body(self))
+
+        @mark
+        async def async_items(self, body: Body) -> AsyncGenerator[Any, Any]:
+            with contextlib.closing(body(self)) as items:
+                for item in items:
+                    await asyncio.sleep(0)
+                    yield item
+
+    return Marked
 
 
 def changing(self: Any) -> Generator[Any, Any, None]:
@@ -97,13 +129,17 @@ def stream(request: pytest.FixtureRequest, rig: DurableRig) -> Iterator[Opener]:
         yield sync_items if request.param == "sync" else async_items
 
 
-def count_errors(repeat: Iterator[Any]) -> int:
-    """Checks that the repeat of a stream has only errors, and returns how many precede the one that it raises."""
-    errors: list[Any] = []
-    with pytest.raises(kv.Interrupted):
-        errors.extend(repeat)
-    assert all(isinstance(each, kv.Interrupted) for each in errors)
-    return len(errors)
+def assert_retry_is_interrupted(retry: Iterator[Any]) -> None:
+    """The error must fail Ray's whole task, because Ray drops the first results of a retry."""
+    with mock.patch.object(PlayedHost, "failed_stream", RayHost.failed_stream), pytest.raises(StreamFailed) as failed:
+        next(retry)
+    assert isinstance(failed.value.args[0], kv.Interrupted)
+
+
+def crash(rig: DurableRig, feed: Feed, items: Generator[Any, Any, Any]) -> None:
+    rig.crash(feed)
+    with contextlib.suppress(Exited):
+        items.close()
 
 
 @pytest.mark.parametrize("cls", [Feed, Inheriting])
@@ -112,55 +148,140 @@ def test_an_item_is_a_copy_of_committed_state(
 ) -> None:
     pairs = [(item, saved()) for item in stream(cls(), changing)]
     assert pairs == [(list(range(n)),) * 2 for n in range(1, 6)]
-    assert count_errors(stream(cls(), changing)) == 5
+    assert_retry_is_interrupted(stream(cls(), changing))
     assert saved() == [0, 1, 2, 3, 4, "closed"]
     assert not caplog.text
 
 
-def test_a_stream_that_changes_nothing_takes_one_round_and_runs_again(rig: DurableRig, stream: Opener) -> None:
+def test_a_crash_after_an_item_interrupts_a_stream_that_has_changed_nothing(rig: DurableRig, stream: Opener) -> None:
+    items = stream(feed := Feed(), reading)
+    next(items)
+    crash(rig, feed, items)
+    assert_retry_is_interrupted(stream(Feed(), reading))
+    with pytest.raises(kv.Interrupted, match=r"mark it with @kv\.resumable"):
+        next(stream(Feed(), reading))
+
+
+@pytest.mark.parametrize("ending", ["exhausted", "left", "raised"])
+def test_a_stream_that_changes_nothing_takes_two_commits_and_is_forgotten(
+    rig: DurableRig, stream: Opener, ending: str
+) -> None:
+    def body(self: Any) -> Generator[int, Any, None]:
+        yield from reading(self)
+        if ending == "raised":
+            raise KeyError
+
+    items = stream(feed := Inheriting(), body)
+    rig.sent.clear()
+    assert (next(items), rig.write_count) == (0, 1)
+    with pytest.raises(KeyError) if ending == "raised" else contextlib.nullcontext():
+        items.close() if ending == "left" else list(items)
+    assert (len(rig.sent), rig.write_count) == (2, 2)
+    for number in range(4):
+        call(str(number), feed.run, lambda self: self.log.append(0))
+    assert "stream" not in live(feed).committer._remembered._endings
+
+
+def test_a_stream_that_has_sent_no_item_runs_again(rig: DurableRig, stream: Opener) -> None:
+    feed = Feed()
+    rig.sent.clear()
+    assert (list(stream(feed, lambda _: (x for x in ()))), rig.write_count) == ([], 0)
+
+    def dying(self: Any) -> Generator[int, Any, None]:
+        self.log.append("not committed")
+        yield die(list)  # type: ignore[func-returns-value]
+
+    with pytest.raises(Exited):
+        next(stream(feed, dying))
+    assert list(stream(Feed(), changing))[-1] == [0, 1, 2, 3, 4]
+
+
+def test_the_error_of_a_first_run_is_raised_as_in_the_plain_class(
+    stream: Opener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(PlayedHost, "failed_stream", RayHost.failed_stream)
+    with pytest.raises(ZeroDivisionError):
+        list(stream(Feed(), lambda _: (1 / x for x in (1, 0))))
+
+
+@pytest.mark.parametrize("mark", [kv.resumable, kv.stale])
+def test_a_marked_stream_takes_no_commit_and_runs_again_until_it_changes_something(
+    rig: DurableRig, stream: Opener, mark: Any
+) -> None:
+    cls = marked(mark)
     for _ in range(2):
-        feed = Inheriting()
+        feed = cls()
         rig.sent.clear()
         assert list(stream(feed, reading)) == [0] * 100
-        assert (len(rig.sent), rig.write_count) == (1, 0)
+        assert (len(rig.sent), rig.write_count) == (mark is kv.resumable, 0)
+    items = stream(feed, changing)
+    next(items)
+    crash(rig, feed, items)
+    assert_retry_is_interrupted(stream(cls(), changing))
+    assert saved() == [0]
 
 
-@pytest.mark.parametrize("taken", [3, 4, 7, 8, 64])
-def test_a_committed_count_covers_every_item_after_a_change(rig: DurableRig, stream: Opener, taken: int) -> None:
-    def body(self: Any) -> Generator[int, Any, None]:
-        yield from range(2)
-        self.log.append("changed")
-        yield from range(100)
+def test_the_error_of_a_resumable_stream_fails_the_whole_task(stream: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(PlayedHost, "failed_stream", RayHost.failed_stream)
+    with pytest.raises(StreamFailed) as failed:
+        list(stream(marked(kv.resumable)(), lambda _: (1 / x for x in (1, 0))))
+    assert isinstance(failed.value.__cause__, ZeroDivisionError)
 
-    items = stream(feed := Feed(), body)
-    rig.sent.clear()
-    for _ in range(taken):
-        next(items)
-    assert rig.write_count <= 6
+
+@pytest.mark.parametrize("fault", [full, answer_lost])
+def test_a_full_store_or_a_lost_answer_lets_a_stream_begin_and_keeps_its_id(
+    rig: DurableRig, stream: Opener, fault: Any
+) -> None:
+    items = stream(feed := Feed(), reading)
+    rig.writes.append(fault)
+    assert next(items) == 0
+    crash(rig, feed, items)
+    assert_retry_is_interrupted(stream(Feed(), reading))
+
+
+def test_an_outage_fails_a_stream_before_its_first_item_or_at_its_end(rig: DurableRig, stream: Opener) -> None:
+    feed = Feed()
+    rig.writes.append(down)
+    with pytest.raises(kv.NoQuorum) as raised:
+        next(stream(feed, reading))
+    assert raised.value.outcome == "not_done"
+    items = stream(feed, reading)
+    next(items)
+    rig.writes.append(down)
+    with pytest.raises(kv.Interrupted, match="the store is down"):
+        list(items)
+
+
+def test_an_open_stream_is_never_forgotten(rig: DurableRig, stream: Opener) -> None:
+    items = stream(feed := Feed(), reading)
+    next(items)
     for number in range(5):  # the stream's record expires, and is renewed
         call(str(number), feed.run, lambda self: self.log.append(0))
     rig.writes.append(full)
     call("in the reserve", feed.run, lambda self: self.log.clear())
-    assert taken <= count_errors(stream(Feed(), body)) <= 2 * taken
-    items.close()
-    assert saved() == []
+    crash(rig, feed, items)
+    feed = Feed()
+    assert "stream" in live(feed).committer._remembered._endings
+    assert_retry_is_interrupted(stream(feed, reading))
 
 
 @pytest.mark.parametrize("fault", [full, down])
 def test_the_item_of_a_failed_commit_does_not_leave(rig: DurableRig, stream: Opener, fault: Any) -> None:
     items = stream(feed := Feed(), changing)
     assert next(items) == [0]
-    rig.writes += [fault] * (2 if fault is full else 1)  # a full store gets a second try, without results
-    assert count_errors(items) == 0
+    rig.writes.append(fault)
+    with pytest.raises(kv.Interrupted):
+        next(items)
     assert feed.run(lambda self: self.log) == [0]
 
 
-def test_a_stream_does_not_start_over_in_the_same_process(stream: Opener) -> None:
-    items = stream(feed := Feed(), reading)
+@pytest.mark.parametrize(("cls", "error"), [(Feed, kv.Interrupted), (marked(kv.resumable), kv.Conflict)])
+def test_a_stream_does_not_start_over_in_the_same_process(stream: Opener, cls: type[Feed], error: Any) -> None:
+    items = stream(feed := cls(), reading)
     next(items)
     with pytest.raises(kv.errors.TypeMismatch):
         feed.run(lambda self: self.log.append(x for x in ()))
-    with pytest.raises(kv.Conflict):
+    with pytest.raises(error):
         next(items)
 
 
@@ -170,7 +291,7 @@ def test_the_stream_of_a_replaced_actor_ends(rig: DurableRig, stream: Opener, mo
     next(items)
     rig.actor = 2
     Feed()
-    with pytest.raises(kv.Conflict):
+    with pytest.raises(kv.Interrupted):
         next(items)
     with pytest.raises(kv.errors.ActorReplaced):
         next(stream(feed, reading))
@@ -258,3 +379,17 @@ async def test_a_cancellation_during_a_commit_runs_the_finally_block(rig: Durabl
     with pytest.raises(asyncio.CancelledError):
         await item
     assert await asyncio.to_thread(saved) == [0, "closed"]
+
+
+@on_a_loop
+async def test_a_cancellation_before_the_first_item_closes_the_record(rig: DurableRig) -> None:
+    items = (feed := Feed()).async_items(reading)
+    rig.writes.append(gate := Gate())
+    item = begin("stream", anext, items)
+    await gate.reached()
+    item.cancel()
+    gate.open()
+    with pytest.raises(asyncio.CancelledError):
+        await item
+    recorded, is_committed = live(feed).find("stream")
+    assert (recorded and recorded.kind, is_committed) == ("raised", True)

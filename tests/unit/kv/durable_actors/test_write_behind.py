@@ -85,6 +85,9 @@ class Jobs:
         yield len(self.jobs)
         yield self.add("streamed")
 
+    def each(self) -> Iterator[Any]:
+        yield from self.jobs
+
 
 class AsyncJobs(Jobs):
     async def put(self, job: Any) -> int:
@@ -263,6 +266,16 @@ def test_the_items_of_a_stream_wait_once_it_has_changed_something(rig: DurableRi
     jobs = durable()()
     jobs.add("a")
     assert [(item, saved()) for item in jobs.stream()] == [(1, []), (2, ["a", "streamed"])]
+
+
+def test_only_the_first_item_of_a_reading_stream_waits_and_a_crash_interrupts_it(rig: DurableRig) -> None:
+    jobs = durable()()
+    jobs.add("a")
+    jobs.add("b")
+    rig.sent.clear()
+    assert (call("stream", list, jobs.each()), len(rig.sent)) == (["a", "b"], 1)
+    with pytest.raises(kv.Interrupted):
+        call("stream", list, restarted(rig, jobs).each())
 
 
 @pytest.mark.parametrize(("code", "expected"), [(0, ["a", "left"]), (1, [])])
