@@ -123,7 +123,8 @@ def durable(
             Calls that change something never depend on a clock.
         write_behind_s: If given, a call answers at once, and is committed about this many seconds later. **A crash then
             loses the latest answered calls**, while Ray retries the later ones. A caller that must be sure uses
-            `committed`. Calls that use `once`, `enqueue` or `send` still wait for their commit.
+            `committed`. Calls that use `once`, `enqueue` or `send` still wait for their commit. While a change
+            is unsaved, reads do not ask the store, whatever the `consistency`.
         keep_calls: The number of recent calls that are remembered, so that a retry does not run them again. This covers
             calls that changed something, and calls of `once` methods.
         keep_large_calls: The number of such calls with a result above 50 KiB that are remembered in addition, at 8

@@ -36,6 +36,7 @@ from raft_actors.kv.durable_actors.settings import Method
 CAUTION_S: Final = 10.0
 """Seconds for which calls wait for their commit after a failed one. A call that repeats the cause then gets the error
 itself, and takes no answered call with it."""
+STATE_REPLACED: Final = "the state was restored, deleted or taken over"
 
 
 class WriteBehindInstance(DurableInstance):
@@ -62,8 +63,10 @@ class WriteBehindInstance(DurableInstance):
         call.sharing = MAY_SHARE
         if given is None or are_scalars(given):
             return given
-        # A copy can cost more than the call, and is needed only if an overlapping call's rejection undoes this one.
-        return None if self._host.takes_one_call_at_a_time() else copy_arguments(given)
+        # A copy can cost more than the call. It is needed only if an overlapping call's rejection undoes this one, or
+        # if this call finds that the state was replaced.
+        may_run_again = live.must_check_owner() or not self._host.takes_one_call_at_a_time()
+        return copy_arguments(given) if may_run_again else None
 
     async def ready(self, waiter: CallWaiter, call: ActorCall) -> LiveObject:
         """Also waits while the oldest unsaved answer is too old. Raises `Timeout`."""
@@ -93,7 +96,7 @@ class WriteBehindInstance(DurableInstance):
             self._crashes.raise_loss("the kv.committed block")
             return ready.id
         if (live := self.live) is None or live.id != object_id or not await live.commit_answered(waiter, compares=True):
-            cause = self._crashes.take_loss() or "the actor has restarted, or has loaded its state again"
+            cause = self._crashes.take_loss() or "the actor has restarted, a commit has failed, or " + STATE_REPLACED
             raise block_not_committed(cause)
         return object_id
 
@@ -121,6 +124,6 @@ def _note_loss(crashes: CrashHistory, class_name: str, failure: Exception | None
         crashes.loss = "a method or a commit was abandoned half-way"
         return
     is_replaced = isinstance(failure, HeadChanged)
-    cause = "the state was restored, deleted or taken over" if is_replaced else f"{type(failure).__name__}: {failure}"
+    cause = STATE_REPLACED if is_replaced else f"{type(failure).__name__}: {failure}"
     log_error("%s may have lost calls that it had answered before their commit: %s", class_name, cause)
     crashes.note_loss(cause)

@@ -294,7 +294,8 @@ class DurableInstance(ObjectLifecycle):
                 # Even a call without changes needs a record, if it replaces an earlier one or is a `once` call.
                 is_recorded = recorded is not None or (method.once_by is not None and ending.failure is None)
                 is_recorded |= call.items is not None and call.items.is_recorded
-                is_stale = method.is_stale and not call.needs_commit
+                # A generator that has sent an item has checked, for that item, that this process owns the state.
+                is_stale = (method.is_stale and not call.needs_commit) or call.has_sent_items
                 checkpoint = live.end_call(call, ending, is_recorded=is_recorded, is_stale=is_stale)
                 if live.is_costly_to_pickle:
                     self._sharing.note_call(method, took_s, ending, writes=call.has_changed or bool(checkpoint.shared))

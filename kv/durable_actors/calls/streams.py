@@ -80,7 +80,7 @@ class StreamBody:
         compares = not self._method.is_stale and time.monotonic() >= self._compare_at_s
         if compares:
             self._compare_at_s = time.monotonic() + COMPARE_EVERY_S
-        waits = needs_record or not live.may_send_uncommitted(call)
+        waits = needs_record or not live.may_send_uncommitted(call, is_stale=not compares)
         checkpoint = live.checkpoint(call, is_stale=not compares) if waits else None
         reply = None  # stays None if the commit fails, so that the item does not leave
         async with letting_others_run(live, self._waiter, call):

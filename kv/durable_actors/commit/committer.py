@@ -160,6 +160,11 @@ class Committer:
     def is_busy(self) -> bool:
         return bool(self._queue)
 
+    @property
+    def has_queued_changes(self) -> bool:
+        """Whether a checkpoint in the queue changes an attribute."""
+        return bool(self._queue) and any(each.changes for each in self._queue.copy())
+
     def expects_rejection(self) -> bool:
         """Whether a full queue or a full store may well reject a commit, and so undo the calls that end now."""
         return self._is_store_full or (bool(self._queue) and any(each.items for each in self._queue.copy()))
@@ -231,9 +236,10 @@ class Committer:
         `cause`: None if a method or a commit was abandoned half-way, as at Ctrl-C."""
         with self._lock:
             was_closed, self.is_closed = self.is_closed, True
-            oldest_lost_answer_s = self._oldest_answer_s() if with_queue else self.answered_s
-            self.answered_s = None
-        if oldest_lost_answer_s is not None:
+            # Answered calls lose nothing if their snapshots have found no change.
+            drops_changes = with_queue and self.has_queued_changes and self._oldest_answer_s() is not None
+            has_loss, self.answered_s = drops_changes or self.answered_s is not None, None
+        if has_loss:
             self.on_loss(cause)
         if not was_closed:
             self._on_close()

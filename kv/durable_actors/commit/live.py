@@ -435,14 +435,20 @@ class LiveObject:
         this process still owns the state."""
         call.close()
         self.snapshot(call)
+        return self._queue_ending(call, ending, is_recorded=is_recorded, is_stale=is_stale)
+
+    def _queue_ending(
+        self, call: ActorCall, ending: BodyEnding, *, is_recorded: bool, is_stale: bool
+    ) -> StateCheckpoint:
+        """The part of `end_call` that follows the snapshot."""
         if call.id is not None and (call.has_changed or is_recorded):
             self.unsent.authors.add(call)
             self.unsent.endings[call.id] = call.final_record(ending, self.codec)
-        # A generator that has sent an item has already checked, for that item, that this process owns the state.
-        return self.checkpoint(call, is_stale=is_stale or call.has_sent_items)
+        return self.checkpoint(call, is_stale=is_stale)
 
-    def may_send_uncommitted(self, stream: ActorCall) -> bool:
-        """Whether the stream's next item needs no checkpoint. Asked directly after a snapshot."""
+    def may_send_uncommitted(self, stream: ActorCall, *, is_stale: bool) -> bool:
+        """Whether the stream's next item needs no checkpoint. Asked directly after a snapshot. `is_stale`: as in
+        `end_call`."""
         return False
 
     def close_call(self, call: ActorCall) -> None:

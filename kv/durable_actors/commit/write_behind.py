@@ -14,6 +14,10 @@ A call takes one of three paths (`end_call`):
 - The call waits for its commit, as without write-behind, if it uses `kv.once` or `kv.enqueue`, if it is a generator
   that has changed something, or if answering early is too risky at present (`_admit_answer`).
 
+Suppose that an idle actor's state is replaced by a copy, and a read arrives. No commit is due that would notice the
+copy. So after the lease (lease.py), a call takes its own snapshot, and asks the store if that finds no change
+(`must_check_owner`).
+
 The *authors* of a snapshot are the calls whose changes it may hold. *Unscheduled* code runs without the actor's mutex.
 """
 
@@ -34,7 +38,7 @@ from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
 from raft_actors.kv.durable_actors.hosts.ray_objects import ACTOR_EXITS
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
 from raft_actors.kv.durable_actors.scheduling.call_states import ENDED, HAS_SHARED, MAY_SHARE
-from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Timers
+from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, Timers
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 
 GRACE_S: Final = 5.0
@@ -47,6 +51,11 @@ RESULT_BYTES_MAX: Final = 16 * 1024
 """A larger result is worth a snapshot that shows whether the call has only read, and so needs no record."""
 UNSENT_RESULT_BYTES_MAX: Final = 1024 * 1024
 """With more bytes of results in the next checkpoint, a call waits for its commit."""
+
+
+def _paced_delay_s(began_s: float) -> float:
+    """Returns for how long calls may run after a snapshot that has begun then, and has just ended."""
+    return min(PACE_FACTOR * (time.monotonic() - began_s), PACED_DELAY_S_MAX)
 
 
 class WriteBehindObject(LiveObject):
@@ -67,6 +76,8 @@ class WriteBehindObject(LiveObject):
         self._delay_s = settings.write_behind_s
         self._paced_delay_s = 0.0
         """The timer's least delay, from the duration of its last snapshot (`PACE_FACTOR`)."""
+        self._paced_until_s = 0.0
+        """The timer's earliest time, by the monotonic clock, from the duration of a snapshot for `must_check_owner`."""
         self._answered_authors = (ActorCall(f"the answered calls of {cls.__name__}", stage=ENDED),)
         """One placeholder call, which is the author of the changes of all answered calls. If those changes cannot be
         saved, the placeholder gets the error, and not a call that happens to be running."""
@@ -101,6 +112,12 @@ class WriteBehindObject(LiveObject):
         return not (
             method.name in self._methods_with_large_results or self._expects_commit(method) or self._must_calls_wait()
         )
+
+    def must_check_owner(self) -> bool:
+        """Whether the lease has run out, and no change is known to be unsaved. Any thread may ask.
+
+        Answered calls without a snapshot do not count as a change, or steady reads would never ask the store."""
+        return not (self.current.has_lease or self.unsent.changes or self.committer.has_queued_changes)
 
     def _must_calls_wait(self) -> bool:
         """Whether all calls wait for their commit at present: a rejection is likely, or `pause_until_s` says so."""
@@ -142,18 +159,25 @@ class WriteBehindObject(LiveObject):
         # A call that has shared needs a record even if the bytes stay the same: one call may add an item that the next
         # call removes.
         is_recorded |= call.sharing.has_happened
-        has_own_snapshot = not call.sharing.is_allowed and (
-            method.is_generator or method.name in self._methods_with_large_results
+        checks_owner = not is_stale and self.must_check_owner()
+        has_own_snapshot = checks_owner or (
+            not call.sharing.is_allowed and (method.is_generator or method.name in self._methods_with_large_results)
         )
-        if has_own_snapshot:
+        if checks_owner:
+            began_s = time.monotonic()
+            self.snapshot(call)
+            self._paced_until_s = _paced_delay_s(began_s) + time.monotonic()
+        elif has_own_snapshot:
             self.snapshot(call)
         if call.needs_commit:
             self._method_needs_commit[method.name] = True
         if isinstance(ending.failure, ACTOR_EXITS):
             self.pause_until_s = math.inf  # the process is about to exit, so this call and all later ones wait
         waits = call.needs_commit or method.once_by is not None or (method.is_generator and call.has_changed)
-        if waits or not self._admit_answer():
-            return super().end_call(call, ending, is_recorded=is_recorded, is_stale=is_stale)
+        if waits or (checks_owner and not self.unsent.changes) or not self._admit_answer():
+            if not has_own_snapshot:
+                self.snapshot(call)
+            return self._queue_ending(call, ending, is_recorded=is_recorded, is_stale=is_stale)
         # The call answers now. Without a snapshot of its own it gets a record in any case, which the owed snapshot
         # drops again if the call proves to be a lone read (`_possible_read`).
         is_recorded |= call.has_changed
@@ -170,8 +194,9 @@ class WriteBehindObject(LiveObject):
         call.measured.answers_early()
         return ANSWER_NOW
 
-    def may_send_uncommitted(self, stream: ActorCall) -> bool:
-        return not (stream.has_changed or stream.needs_commit) and self._admit_answer()
+    def may_send_uncommitted(self, stream: ActorCall, *, is_stale: bool) -> bool:
+        waits = stream.has_changed or stream.needs_commit or (not is_stale and self.must_check_owner())
+        return not waits and self._admit_answer()
 
     def _admit_answer(self) -> bool:
         """Returns whether an answer may leave now, and if so makes sure that a commit follows."""
@@ -213,11 +238,13 @@ class WriteBehindObject(LiveObject):
 
     async def _commit_on_time(self, waiter: CallWaiter) -> None:
         """The timer's job. It first waits for the commit in flight, so that checkpoints do not pile up in an outage."""
+        if (left_s := self._paced_until_s - time.monotonic()) > 0:
+            await waiter.wait(Latch(), left_s)  # a sleep: nothing opens this latch
         await self.committer.drain(waiter)
         async with self._between_steps(waiter):
             self._is_timer_set, began_s = False, time.monotonic()
             self.take_shared()
-            self._paced_delay_s = min(PACE_FACTOR * (time.monotonic() - began_s), PACED_DELAY_S_MAX)
+            self._paced_delay_s = _paced_delay_s(began_s)
 
     async def commit_answered(self, waiter: CallWaiter, *, compares: bool = False) -> bool:
         """Commits the calls that have been answered, and returns False if any may be lost. Call without the mutex.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextvars import Context
 from typing import Any
 from unittest import mock
@@ -28,6 +28,7 @@ from tests.support.kv.durable import (
     PlayedHost,
     after,
     begin,
+    call,
     die,
     down,
     live,
@@ -110,6 +111,74 @@ def test_the_end_of_a_committed_block_always_asks(rig: DurableRig) -> None:
     with kv.committed(counter(write_behind_s=60)):
         rig.sent.clear()
     assert len(rig.sent) == 1
+
+
+class Reader(Counter):
+    def get_in(self, holder: list[int]) -> list[int]:
+        return [*holder, self.count]
+
+    @kv.resumable
+    def stream(self) -> Iterator[int]:
+        yield self.count
+
+    @kv.stale
+    def peek(self) -> int:
+        return self.count
+
+
+class AsyncReader(Reader):
+    async def get_later(self) -> int:
+        await asyncio.sleep(0)
+        return self.count
+
+
+READS: dict[str, Callable[[Any], int]] = {
+    "sync": lambda actor: call("read", actor.get_in, [])[0],
+    "stream": lambda actor: call("read", list, actor.stream())[0],
+    "async": lambda actor: call("read", asyncio.run, actor.get_later()),
+}
+
+
+@pytest.mark.parametrize("read", READS)
+@pytest.mark.parametrize("polls", [0, 3])
+@pytest.mark.parametrize("is_copied", [False, True])
+@pytest.mark.parametrize("consistency", ["lease", "linearizable"])
+def test_with_write_behind_a_read_shows_a_copy_or_a_deletion(
+    store: kv.Client, monkeypatch: pytest.MonkeyPatch, read: str, polls: int, is_copied: bool, consistency: Any
+) -> None:
+    monkeypatch.setattr(PlayedHost, "takes_one_call_at_a_time", lambda _: True)
+    cls = type("Reader", (AsyncReader if read == "async" else Reader,), {})
+    with kv.committed(actor := kv.durable(write_behind_s=3600, consistency=consistency)(cls)()):
+        actor.add()
+    kv.admin.copy_durable(store, "it", "backup")
+    with kv.committed(actor):
+        actor.add()
+    assert [call(str(number), actor.get) for number in range(polls)] == [2] * polls
+    if is_copied:
+        kv.admin.copy_durable(store, "backup", "it")
+    else:
+        kv.delete_durable(store, "it")
+    assert READS[read](actor) == (1 if is_copied else 0)
+
+
+def test_with_write_behind_only_a_read_without_lease_and_unsaved_change_asks(
+    rig: DurableRig, leases: LeaseClock
+) -> None:
+    actor = kv.durable(write_behind_s=3600)(type("Reader", (Reader,), {}))()
+    rig.sent.clear()
+    leases.now_s += 1
+    assert (actor.peek(), len(rig.sent)) == (0, 0)
+    assert (actor.get(), actor.get(), len(rig.sent)) == (0, 0, 1)
+    leases.now_s += 1
+    assert (actor.add(), actor.get(), len(rig.sent)) == (1, 1, 1)
+
+
+def test_with_write_behind_a_change_under_the_lease_is_still_reported_as_lost(store: kv.Client) -> None:
+    (actor := counter(write_behind_s=3600)).add()
+    kv.delete_durable(store, "it")
+    with pytest.raises(kv.ChangesLost, match="deleted"), kv.committed(actor):
+        actor.get()
+    assert actor.get() == 0
 
 
 @on_a_loop

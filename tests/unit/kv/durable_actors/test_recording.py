@@ -229,6 +229,7 @@ def test_a_call_that_kills_a_restarted_process_has_a_row(
     assert list(converted.calls["outcome"]) == ["returned", "unfinished"]
 
 
+@pytest.mark.usefixtures("leases")
 def test_write_behind_calls_join_their_later_commit_and_lost_ones_do_not(rig: DurableRig, finish: Finish) -> None:
     quick_shop = kv.durable(write_behind_s=60)(type("QuickShop", (Shop,), {}))
     shop = quick_shop()

@@ -1,6 +1,7 @@
 """Tests `write_behind_s` and `kv.committed` without Ray: what answers early, what waits, and how a loss is told.
 
-The timer of most classes here never fires, so that the test decides when a commit is made.
+The timer of most classes here never fires, so that the test decides when a commit is made. With the fixture
+`leases`, the lease never ends, so no call takes a snapshot of its own. test_lease.py has the reads after its end.
 """
 
 from __future__ import annotations
@@ -135,6 +136,7 @@ def test_calls_answer_without_the_store_and_share_one_commit_with_their_ids(rig:
     assert jobs.jobs == ["a", "b", "c"]
 
 
+@pytest.mark.usefixtures("leases")
 @pytest.mark.parametrize(("snapshot_s", "next_delay_s"), [(0.001, 0.05), (0.1, 0.3), (20, 1)])
 def test_a_slow_snapshot_delays_the_next_one_by_a_bounded_time(
     rig: DurableRig, monkeypatch: pytest.MonkeyPatch, snapshot_s: float, next_delay_s: float
@@ -147,6 +149,19 @@ def test_a_slow_snapshot_delays_the_next_one_by_a_bounded_time(
     run(timers[0][1](Blocking()))
     jobs.add("b")
     assert [delay_s for delay_s, _ in timers] == pytest.approx([0.05, next_delay_s])
+
+
+def test_the_timer_lets_calls_run_after_the_slow_snapshot_of_a_call(
+    rig: DurableRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    timers: list[Any] = []
+    monkeypatch.setattr(Timers, "run_later", lambda *timer: timers.append(timer[-1]))
+    monkeypatch.setattr(write_behind, "time", mock.Mock(monotonic=itertools.count(0, 0.1).__next__))
+    (jobs := durable(write_behind_s=0.05)()).add("a")
+    with mock.patch.object(Blocking, "wait", autospec=True) as wait:
+        run(timers[0](Blocking()))
+    assert 0 < wait.call_args_list[0].args[2] <= 0.3
+    until(lambda: saved() == jobs.jobs)
 
 
 @pytest.mark.long
@@ -202,6 +217,7 @@ def test_retry_exceptions_runs_the_method_again(rig: DurableRig) -> None:
             call("same", jobs.fail)
 
 
+@pytest.mark.usefixtures("leases")
 def test_reads_push_out_no_once_id_and_other_ids_only_at_ten_times_keep_calls(rig: DurableRig) -> None:
     jobs = durable(keep_calls=2, keep_after_start_s=0)()
     jobs.add_once("a")
@@ -399,7 +415,7 @@ def test_the_next_call_learns_of_a_rejected_commit_and_does_not_run(rig: Durable
     assert saved() == ["a"]
 
 
-@pytest.mark.usefixtures("as_on_ray")
+@pytest.mark.usefixtures("as_on_ray", "leases")
 def test_the_next_process_tells_of_a_value_that_could_not_be_saved(rig: DurableRig) -> None:
     jobs = durable(write_behind_s=0.001)(has_resource=True)
     jobs.spoil()
@@ -423,6 +439,7 @@ def test_an_abandoned_body_is_reported_if_the_process_lives_on(rig: DurableRig) 
         jobs.read()
 
 
+@pytest.mark.usefixtures("leases")
 def test_a_hidden_enqueue_undoes_answered_calls_only_once(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(answering_early, "CAUTION_S", 0)
     store.queue("out", maxsize=1).put(0)
@@ -434,6 +451,7 @@ def test_a_hidden_enqueue_undoes_answered_calls_only_once(store: kv.Client, monk
     assert saved() == ["b"]
 
 
+@pytest.mark.usefixtures("leases")
 def test_a_block_raises_even_if_another_call_was_told_of_the_loss(rig: DurableRig) -> None:
     jobs = durable()()
 
@@ -457,8 +475,6 @@ def test_a_replaced_actor_stops_even_if_it_only_reads(rig: DurableRig) -> None:
     old = durable(write_behind_s=0.001)()
     rig.actor += 1
     type(old)()
-    old.read()
-    until(lambda: live(old).is_discarded)
     with pytest.raises(kv.errors.ActorReplaced):
         old.read()
 
