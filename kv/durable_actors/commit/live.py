@@ -374,10 +374,9 @@ class LiveObject:
     def record_part(self, call: ActorCall) -> None:
         """Adds the partial record of an open call to the next checkpoint."""
         if call.id is not None:
-            count = None if call.items is None else call.items.covered
             self.unsent.authors.add(call)
             self.unsent.endings[call.id] = RecordedEnding(
-                "partial", None, call.arguments, item_count=count, is_resumable=call.is_resumable
+                "partial", None, call.arguments, is_stream=call.items is not None, is_resumable=call.is_resumable
             )
 
     def _note_own_change(self) -> None:
@@ -453,14 +452,20 @@ class LiveObject:
         this process still owns the state."""
         call.close()
         self.snapshot(call)
+        return self._queue_ending(call, ending, is_recorded=is_recorded, is_stale=is_stale)
+
+    def _queue_ending(
+        self, call: ActorCall, ending: BodyEnding, *, is_recorded: bool, is_stale: bool
+    ) -> StateCheckpoint:
+        """The part of `end_call` that follows the snapshot."""
         if call.id is not None and (call.has_changed or is_recorded):
             self.unsent.authors.add(call)
             self.unsent.endings[call.id] = call.final_record(ending, self.codec)
-        # A generator that has sent an item has already checked, for that item, that this process owns the state.
-        return self.checkpoint(call, is_stale=is_stale or call.has_sent_items)
+        return self.checkpoint(call, is_stale=is_stale)
 
-    def may_send_uncommitted(self, stream: ActorCall) -> bool:
-        """Whether the stream's next item needs no checkpoint. Asked directly after a snapshot."""
+    def may_send_uncommitted(self, stream: ActorCall, *, is_stale: bool) -> bool:
+        """Whether the stream's next item needs no checkpoint. Asked directly after a snapshot. `is_stale`: as in
+        `end_call`."""
         return False
 
     def close_call(self, call: ActorCall) -> None:
