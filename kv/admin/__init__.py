@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from raft_actors.kv.admin.backup import restore_snapshot as restore_snapshot
     from raft_actors.kv.admin.backup import save_snapshot as save_snapshot
     from raft_actors.kv.durable_actors.copying import copy_durable as copy_durable
-    from raft_actors.kv.durable_actors.mail.repairing import Message as Message
+    from raft_actors.kv.durable_actors.mail.repairing import DurableMessage as DurableMessage
     from raft_actors.kv.durable_actors.mail.repairing import list_messages as list_messages
     from raft_actors.kv.durable_actors.mail.repairing import remove_message as remove_message
     from raft_actors.kv.durable_actors.mail.repairing import repeat_message as repeat_message

@@ -126,7 +126,7 @@ class _MessageFindings:
 
     def __init__(self) -> None:
         self._counts = Counter[tuple[str, str, str]]()
-        self._examples: dict[tuple[str, str, str], kv.admin.Message] = {}
+        self._examples: dict[tuple[str, str, str], kv.admin.DurableMessage] = {}
 
     def read(self, store: kv.Client, plans: Mapping[str, CollectionPlan], until_s: float) -> bool:
         """Returns whether all messages were read in time. `plans`: by the collection's name."""
@@ -163,7 +163,9 @@ class _MessageFindings:
         return sentences
 
 
-def _fault_of(message: kv.admin.Message, collection: str | None, plans: Mapping[str, CollectionPlan]) -> str | None:
+def _fault_of(
+    message: kv.admin.DurableMessage, collection: str | None, plans: Mapping[str, CollectionPlan]
+) -> str | None:
     if message.is_failed:
         return _FAILED
     if collection is None:  # a collection's hosts count their own failing messages

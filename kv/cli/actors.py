@@ -162,7 +162,7 @@ def messages(
     common.show([_message_row(each) for each in found], MESSAGE_COLUMNS + ("sender", "arguments") * shows_arguments)
 
 
-def _remove_message(store: kv.Client, key: str, message_id: str, *, allow_pickle: bool) -> kv.admin.Message:
+def _remove_message(store: kv.Client, key: str, message_id: str, *, allow_pickle: bool) -> kv.admin.DurableMessage:
     listed = () if allow_pickle else kv.admin.list_messages(store, key, with_arguments=True)
     if any((x.target, x.id, type(x.arguments)) == (key, message_id, kv.types.Encoded) for x in listed):
         raise click.UsageError(
@@ -179,7 +179,7 @@ def _remove_message(store: kv.Client, key: str, message_id: str, *, allow_pickle
     return removed
 
 
-def _message_row(message: kv.admin.Message) -> dict[str, Any]:
+def _message_row(message: kv.admin.DurableMessage) -> dict[str, Any]:
     row = {name: getattr(message, name) for name in message.__dataclass_fields__}
     row["status"] = "failed" if row.pop("is_failed") else "waiting"
     row["due"] = message.due and message.due.strftime("%Y-%m-%dT%H:%M:%SZ")

@@ -54,8 +54,8 @@ def call_own_actor(method: str, argument: object) -> Future[Any]:
 
     The call has no retries. A process that exits waits for its own calls, so after `exit_actor` it would wait for ever
     for the retry of this one."""
-    own_method = getattr(runtime_context().current_actor, method)
-    future: Future[Any] = own_method.options(max_task_retries=0).remote(argument).future()
+    own_method = getattr(runtime_context().current_actor, method).options(max_task_retries=0)
+    future: Future[Any] = own_method.remote(argument).future()
     return future
 
 

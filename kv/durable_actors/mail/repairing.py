@@ -41,7 +41,7 @@ ATTEMPTS: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
-class Message:
+class DurableMessage:
     """A message of `kv.send` that is waiting or has failed, as `list_messages` returns it."""
 
     target: str
@@ -69,7 +69,7 @@ class Message:
     them, or may not. None: they were not requested, or are damaged."""
 
 
-def list_messages(store: Client, key: str | None = None, *, with_arguments: bool = False) -> list[Message]:
+def list_messages(store: Client, key: str | None = None, *, with_arguments: bool = False) -> list[DurableMessage]:
     """Lists the waiting and the failed messages of `kv.send`: first the failed ones, and then by their due times.
 
     The messages are read in pages, so one that comes or goes meanwhile may be missing.
@@ -90,7 +90,7 @@ def list_messages(store: Client, key: str | None = None, *, with_arguments: bool
 
 def scan_messages(
     store: Client, key: str | None, *, with_arguments: bool = False, timeout_s: float | UseDefault = USE_DEFAULT
-) -> Iterator[Message]:
+) -> Iterator[DurableMessage]:
     """Yields what `list_messages` returns, by target. `timeout_s`: for each page."""
     if key is None:
         prefix = MAIL
@@ -129,7 +129,7 @@ def repeat_message(store: Client, target: str, message_id: str) -> None:
     _change(store, target, message_id, changes)
 
 
-def remove_message(store: Client, target: str, message_id: str) -> Message:
+def remove_message(store: Client, target: str, message_id: str) -> DurableMessage:
     """Removes a waiting message, or one of the equal failed messages, and returns it with its arguments.
 
     A waiting message that this function returns has had no effect, and will have none. The changes of a failed message
@@ -151,7 +151,7 @@ def remove_message(store: Client, target: str, message_id: str) -> Message:
         removed = kv.admin.remove_message(store, message.target, message.id)
         (amount,), _ = removed.arguments
     """
-    described: list[Message] = []
+    described: list[DurableMessage] = []
 
     def changes(key: str, stored: StoredMessage) -> Changes:
         described[:] = [_described(store, key, stored._replace(equal_count=1), with_arguments=True)]
@@ -199,9 +199,9 @@ def _without_one(key: str, stored: StoredMessage) -> Changes:
     return {key: stored._replace(equal_count=stored.equal_count - 1).encode() if stored.equal_count > 1 else MISSING}
 
 
-def _described(store: Client, key: str, stored: StoredMessage, *, with_arguments: bool) -> Message:
+def _described(store: Client, key: str, stored: StoredMessage, *, with_arguments: bool) -> DurableMessage:
     due_ms = stored.due_ms or stored.sent_ms
-    return Message(
+    return DurableMessage(
         target=target_of_message(key),
         id=id_of_message(key),
         method=stored.method,

@@ -1000,7 +1000,7 @@ def test_a_message_that_is_removed_while_it_runs_has_no_effect(
             if form == "raises":
                 raise ValueError
 
-    removed: list[kv.admin.Message] = []
+    removed: list[kv.admin.DurableMessage] = []
     (actor := diary(Racing)).later("credit", method="race", delay_s=1, timer="tea")
     actor.later("next", delay_s=2)
     if form == "staged":
