@@ -7,7 +7,8 @@ A patch file is a unified diff below a header with these lines:
     Broken:   one sentence that says what the patched code does wrong
     In:       the functions that the patch changes; a test fails if the patch applies anywhere else
     Catcher:  what must find the bug: `sim`, `storage CAMPAIGN`, `archives KIND`, or `pytest FILE::TEST` with a test in
-              tests/simulation or tests/campaigns
+              tests/simulation or tests/campaigns. Durable actors have no simulation,
+              so their tests without Ray count too
     Note:     optional
 """
 
@@ -25,7 +26,8 @@ PATCHES: Final = Path(__file__).resolve().parent / "patches"
 _WORDS: Final = ("Class", "Broken", "In", "Catcher", "Note")
 _CLASS: Final = re.compile(r"([A-G]|schedule )(\d{1,2})|own")
 _CATCHER: Final = re.compile(
-    r"sim|storage (crashes|damage|io-errors|fuzz)|archives \w+|pytest tests/(simulation|campaigns)/\S+"
+    r"sim|storage (crashes|damage|io-errors|fuzz)|archives \w+"
+    r"|pytest tests/(simulation|campaigns|unit/kv/durable_actors)/\S+"
 )
 _FILE: Final = re.compile(r"^--- a/(\S+)", re.MULTILINE)
 
