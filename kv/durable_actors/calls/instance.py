@@ -34,7 +34,6 @@ from raft_actors.kv.durable_actors.calls.progress import ObjectDiscarded
 from raft_actors.kv.durable_actors.calls.streams import StreamBody
 from raft_actors.kv.durable_actors.commit.committer import ANSWER_NOW, StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.commit.shared import SharingObject
 from raft_actors.kv.durable_actors.errors import Interrupted
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import RecordedEnding
@@ -48,9 +47,7 @@ from raft_actors.kv.durable_actors.scheduling.actor_call import (
     replay,
 )
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, copy_arguments, identify
-from raft_actors.kv.durable_actors.scheduling.call_states import MAY_SHARE
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
-from raft_actors.kv.durable_actors.scheduling.sharing import SharingPolicy
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 from raft_actors.kv.durable_actors.start.starting import Construction
@@ -67,7 +64,6 @@ class DurableInstance(ObjectLifecycle):
         super().__init__(construction, settings, host, on_built)
         self._concurrency_hint = ConcurrencyHint(self._class_name)
         warn_of_loop_timers(construction.cls)
-        self._sharing = SharingPolicy()
         self.has_own_process: Final = host.has_own_process
         self._own_mail = OwnMail(self.deliver, is_on_ray=host.has_own_process)
         self._open_calls: dict[str, Latch] = {}
@@ -201,35 +197,20 @@ class DurableInstance(ObjectLifecycle):
             call = call.next_run()
 
     def _prepare(self, live: LiveObject, method: Method, call: ActorCall, given: Arguments | None) -> Arguments | None:
-        """Decides whether the call may share a snapshot. Returns the arguments for another run, if there can be one."""
-        next_arguments = given and copy_arguments(given, may_pickle=method.is_resumable)
-        is_candidate = live.is_costly_to_pickle and not call.earlier_runs.exist
-        if is_candidate and next_arguments is not None and self._sharing.allows(method, next_arguments):
-            call.sharing = MAY_SHARE
-        return next_arguments
+        """Returns the arguments for another run, if there can be one. The body may change those that it is given."""
+        return given and copy_arguments(given, may_pickle=method.is_resumable)
 
     async def _commit(self, waiter: CallWaiter, live: LiveObject, call: ActorCall, checkpoint: StateCheckpoint) -> bool:
         """Returns whether the call's last checkpoint is committed. Either way, `call.commit` is then final."""
         call.measured.awaits_commit()
-        if await self._wait_for_commit(waiter, live, checkpoint):
-            return True
-        await live.committer.drain(waiter)  # an earlier checkpoint may still commit a part of this call
-        if not call.has_committed_part:
-            call.measured.undone()
-        return False
-
-    async def _wait_for_commit(self, waiter: CallWaiter, live: LiveObject, checkpoint: StateCheckpoint) -> bool:
         began_s = time.monotonic()
-        try:
-            if checkpoint.shared is not None:
-                assert isinstance(live, SharingObject)
-                await live.queue_shared(waiter, checkpoint.shared)
-        except _STOPS:  # the call's changes are committed all the same
-            live.timers.run_later(live.scheduler.loop, 0, lambda other: self._wait_for_commit(other, live, checkpoint))
-            raise
         is_committed = await live.committer.wait(waiter, checkpoint)
         if self._host.takes_one_call_at_a_time():
             self._concurrency_hint.note_wait(began_s, time.monotonic())
+        if not is_committed:
+            await live.committer.drain(waiter)  # an earlier checkpoint may still commit a part of this call
+            if not call.has_committed_part:
+                call.measured.undone()
         return is_committed
 
     async def _attempt(
@@ -251,7 +232,7 @@ class DurableInstance(ObjectLifecycle):
                 # A call that runs again waits for an empty queue, so no other call's rejection can undo it twice.
                 if call.earlier_runs.exist:
                     with scheduler.as_holder():
-                        live.take_shared()
+                        live.queue_deferred()
                     await live.committer.drain(waiter)
             except BaseException:
                 scheduler.mutex.release()
@@ -285,17 +266,13 @@ class DurableInstance(ObjectLifecycle):
                     return BodyEnding(failure=deadly), live.checkpoint(call)
                 if call.items is not None:
                     call.items.is_first_run = recorded is None and not method.may_run_again_after_items
-                began_s = time.monotonic()
                 ending = await self._run_body(waiter, live, method, call, arguments)
-                took_s = time.monotonic() - began_s
                 # Even a call without changes needs a record, if it replaces an earlier one or is a `once` call.
                 is_recorded = recorded is not None or (method.once_by is not None and ending.failure is None)
                 is_recorded |= call.items is not None and call.items.is_recorded
                 # A generator that has sent an item has checked, for that item, that this process owns the state.
                 is_stale = (method.is_stale and not call.needs_commit) or call.has_sent_items
                 checkpoint = live.end_call(call, ending, is_recorded=is_recorded, is_stale=is_stale)
-                if live.is_costly_to_pickle:
-                    self._sharing.note_call(method, took_s, ending, writes=call.has_changed or bool(checkpoint.shared))
                 return ending, checkpoint
             finally:
                 live.close_call(call)

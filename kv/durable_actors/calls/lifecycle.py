@@ -25,7 +25,6 @@ from raft_actors.kv.durable_actors.calls import watchdog
 from raft_actors.kv.durable_actors.calls.crashes import CrashHistory
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES
-from raft_actors.kv.durable_actors.commit.shared import SharingObject
 from raft_actors.kv.durable_actors.errors import DurableActorError, StateRejected
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.hosts.placement_groups import InitGroups
@@ -54,7 +53,7 @@ MAY_BE_COMMITTED: Final = "an earlier attempt of this call may have been committ
 class ObjectLifecycle:
     """Provides an object that matches the store. `DurableInstance` adds the calls. Thread-safe."""
 
-    _object_class: type[LiveObject] = SharingObject
+    _object_class: type[LiveObject] = LiveObject
 
     def __init__(
         self, construction: Construction, settings: DurableSettings, host: Host, on_built: Callable[[Any], None]

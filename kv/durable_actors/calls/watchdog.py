@@ -100,7 +100,7 @@ async def _warn_if_changed(live: LiveObject, calls: list[ActorCall], waiter: Cal
     try:
         # In the middle of a body an attribute may hold what cannot be saved, and a warning must not fail the call.
         with live.scheduler.as_holder(), contextlib.suppress(Exception):
-            live.take_shared()
+            live.queue_deferred()
             live.try_snapshot()
         for call in live.unsent.authors.intersection(calls):
             _warn_of_long_call(call)

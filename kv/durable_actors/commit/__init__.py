@@ -3,7 +3,7 @@
 A *checkpoint* is all that must be committed before a call may answer. An *instance* is one process of the actor.
 
 - live.py: collects the object's changes, and the calls that made them, into checkpoints.
-- shared.py: overlapping calls share a snapshot. write_behind.py: calls answer before their commit.
+- write_behind.py: calls answer before their commit.
 - committer.py: the queue of checkpoints, and their commits. gathering.py: a commit waits for further callers.
 - remembered_calls.py: the results of recent calls, so that a repeated call does not run twice.
 - expiring_calls.py: the same for an entity, whose records expire.

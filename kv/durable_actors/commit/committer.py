@@ -37,7 +37,6 @@ from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atom
 from raft_actors.kv.durable_actors.layout import ActorManifest, Changes, RecordedEnding
 from raft_actors.kv.durable_actors.monitoring.measuring import CommitMeasurement, SnapshotCost, stored_bytes
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.sharing import SharedSnapshot
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, open_all
 from raft_actors.kv.durable_actors.time_of_day import time_of_day_s
 from raft_actors.kv.errors import StoreFull
@@ -62,10 +61,6 @@ class StateCheckpoint:
     """The calls whose changes, items or endings this checkpoint holds."""
     call: ActorCall | None = None
     """The call that waits for this checkpoint. Set when the checkpoint joins the queue."""
-    shared: SharedSnapshot | None = None
-    """Set if calls have ended without a snapshot of their own, and share one that is taken later (shared.py)."""
-    sharers: list[ActorCall] = field(default_factory=list)
-    """The calls that share that snapshot. They wait for this checkpoint too."""
     is_committed: bool | None = None
     """True: committed. False: dropped without a known commit. None: not decided yet."""
     decided: Latch = field(default_factory=Latch)
@@ -296,8 +291,8 @@ class Committer:
 
     def _commit_all(self) -> None:
         while self._continue_committing():
-            with self._lock:  # the calls that share the first checkpoint have gathered already
-                self._gathering.wait(is_enough=lambda: any(each.sharers for each in islice(self._queue, 1)))
+            with self._lock:
+                self._gathering.wait()
             self._commit_next()
 
     def _continue_committing(self) -> bool:
@@ -415,8 +410,7 @@ class Committer:
             only_reads = _are_reads(checkpoints)
             for checkpoint in checkpoints:
                 assert checkpoint.call is not None
-                for call in (checkpoint.call, *checkpoint.sharers):
-                    call.failure = failure
+                checkpoint.call.failure = failure
             if only_reads:  # memory still matches the store, so the committer stays open
                 for _ in checkpoints:
                     self._queue.popleft().is_committed = False

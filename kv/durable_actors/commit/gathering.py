@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Sized
+from collections.abc import Sized
 from typing import Final
 
 GAP_S_MAX: Final = 0.01
@@ -40,11 +40,11 @@ class Gathering:
         if len(self._queue) == self.expected_count:
             self._complete.notify()
 
-    def wait(self, is_enough: Callable[[], bool] = bool) -> None:
-        """Returns when the expected callers have arrived, no further caller comes, or `is_enough` says so."""
+    def wait(self) -> None:
+        """Returns when the expected callers have arrived, or no further caller comes."""
         self._last_arrival_s = time.monotonic()
         deadline_s = self._last_arrival_s + GAPS * self._gap_s
-        while len(self._queue) < self.expected_count and not is_enough():
+        while len(self._queue) < self.expected_count:
             if (wait_s := min(self._last_arrival_s + self._gap_s, deadline_s) - time.monotonic()) <= 0:
                 return
             self._complete.wait(wait_s)

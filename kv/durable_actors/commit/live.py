@@ -15,8 +15,7 @@ kinds of code need more than the rule above:
   all such work, and a timer commits its changes (`_autosave`).
 
 If a checkpoint cannot be committed, the object is *discarded*, and start/starting.py builds a new one from the store. A
-discarded object queues no further checkpoint. Two subclasses let several calls share one snapshot: shared.py has the
-default one, and write_behind.py the one whose calls answer before their commit.
+discarded object queues no further checkpoint.
 """
 
 from __future__ import annotations
@@ -108,8 +107,6 @@ class LiveObject:
         """Changes that the start could not write into a full store (see `open`). They join the next real change."""
         self._author: ActorCall | None = None
         """The call whose steps have run since the last snapshot."""
-        self._ended_authors: Collection[ActorCall] | None = None
-        """The calls that have ended and left their snapshot for later. None: no snapshot is shared."""
         self._in_threads: list[ActorCall] = []
         """The calls for which a method is running in a thread, without the mutex."""
         self._threads = ActorThreads(self.actor)
@@ -174,11 +171,6 @@ class LiveObject:
         has_unsaved_work = self._is_autosave_scheduled or self.unsent.writes or self.scheduler.has_tasks
         has_thread = self._in_threads or any(thread.is_alive() for thread in self._threads.running)
         return self.is_discarded or not (has_unsaved_work or has_thread)
-
-    @property
-    def is_costly_to_pickle(self) -> bool:
-        """Whether calls that wait for one commit gain from sharing a snapshot."""
-        return False
 
     @property
     def unsaved_age_s(self) -> float:
@@ -289,11 +281,8 @@ class LiveObject:
             # Ask again, because a thread may have begun a method during the pickling.
             for author in authors | self._authors():
                 self._note_change(author)
-            has_call_run = self._author or self._ended_authors
-            if had_threads and not has_call_run and not self._only_signals(changes):
+            if had_threads and not self._has_call_run() and not self._only_signals(changes):
                 self._warn_of_threads()
-        if self._ended_authors is not None:
-            self._after_shared_snapshot(authors, has_changes=bool(changes))
         if self.codec.references.met or self._is_poll_due:
             self._save_ready_references()
         return bool(changes)
@@ -354,13 +343,16 @@ class LiveObject:
         start does not count: a lock that the start has loaded as acquired is part of the state."""
         return None if self.constructor.is_open else self._author
 
+    def _has_call_run(self) -> bool:
+        """Whether any step has run since the last snapshot."""
+        return self._author is not None
+
     def _authors(self, earlier: Collection[ActorCall] = ()) -> set[ActorCall]:
         """Returns the calls that may have changed the state since the last snapshot. `earlier`: further calls with
         unscheduled code. Unscheduled code of a call that has ended counts as background work."""
-        if not (earlier or self._unscheduled or self._ended_authors):
+        if not (earlier or self._unscheduled):
             return set() if self._author is None else {self._author}
         authors = {call if call.is_open else self.scheduler.background for call in self._unscheduled.union(earlier)}
-        authors.update(self._ended_authors or ())
         return authors if self._author is None else authors | {self._author}
 
     def _note_change(self, author: ActorCall) -> None:
@@ -487,13 +479,8 @@ class LiveObject:
         self.committer.add(checkpoint, is_stale=is_stale)
         return checkpoint
 
-    def take_shared(self) -> None:
-        """Takes the snapshot that ended calls have left for later, if any, and queues their checkpoint."""
-        raise NotImplementedError
-
-    def _after_shared_snapshot(self, authors: set[ActorCall], *, has_changes: bool) -> None:
-        """Completes the records of the calls that have left this snapshot for later."""
-        raise NotImplementedError
+    def queue_deferred(self) -> None:
+        """Queues the checkpoints of calls that have ended without one. Only a subclass defers any."""
 
     # -- background work ----------------------------------------------------------------------------------------------
 
@@ -508,7 +495,7 @@ class LiveObject:
         await self.scheduler.mutex.acquire(waiter, timer.name)
         try:
             with self.scheduler.as_holder():
-                self.take_shared()
+                self.queue_deferred()
                 self._is_poll_due = True
                 self.snapshot(timer)
             self._author = None

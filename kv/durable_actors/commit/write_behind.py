@@ -28,7 +28,7 @@ import contextlib
 import math
 import os
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from functools import partial
 from typing import Final
 
@@ -79,9 +79,11 @@ class WriteBehindObject(LiveObject):
         """The timer's least delay, from the duration of its last snapshot (`PACE_FACTOR`)."""
         self._paced_until_s = 0.0
         """The timer's earliest time, by the monotonic clock, from the duration of a snapshot for `must_check_owner`."""
-        self._answered_authors = (ActorCall(f"the answered calls of {cls.__name__}", stage=ENDED),)
+        self._answered_calls = ActorCall(f"the answered calls of {cls.__name__}", stage=ENDED)
         """One placeholder call, which is the author of the changes of all answered calls. If those changes cannot be
         saved, the placeholder gets the error, and not a call that happens to be running."""
+        self._owes_snapshot = False
+        """Whether calls have been answered since the last snapshot."""
         self._possible_read: str | None = None
         """The id of the only call since the last snapshot. Its record is dropped if nothing has changed."""
         self._result_bytes = 0
@@ -140,13 +142,13 @@ class WriteBehindObject(LiveObject):
         has_no_author = self._author is None and (not unscheduled or unscheduled == {self.scheduler.background})
         if call.sharing.is_allowed and has_no_author:
             self._author = self._last_call = call
-            call.sharing = HAS_SHARED if self._ended_authors or unscheduled else MAY_SHARE
+            call.sharing = HAS_SHARED if self._owes_snapshot or unscheduled else MAY_SHARE
             self._possible_read = None
             return
         if call.method is not None and self._expects_commit(call.method):
             # The answered calls get a checkpoint of their own, so a full queue's rejection undoes only this call.
-            self.take_shared()
-        elif self._ended_authors and not unscheduled:  # with unscheduled code, the base class takes this snapshot
+            self.queue_deferred()
+        elif self._owes_snapshot and not unscheduled:  # with unscheduled code, the base class takes this snapshot
             self.snapshot(call)
         super().before_step(call)
 
@@ -184,7 +186,7 @@ class WriteBehindObject(LiveObject):
         # drops again if the call proves to be a lone read (`_possible_read`).
         is_recorded |= call.has_changed
         if not has_own_snapshot:
-            self._ended_authors = self._answered_authors  # a snapshot is owed from now on
+            self._owes_snapshot = True
             self._possible_read = None if is_recorded else call.id
             self._threads.poll(call)
         if call.id is not None and (is_recorded or not has_own_snapshot):
@@ -215,13 +217,22 @@ class WriteBehindObject(LiveObject):
 
     # -- committing ---------------------------------------------------------------------------------------------------
 
-    def _after_shared_snapshot(self, authors: set[ActorCall], *, has_changes: bool) -> None:
+    def _has_call_run(self) -> bool:
+        return self._owes_snapshot or super()._has_call_run()
+
+    def _authors(self, earlier: Collection[ActorCall] = ()) -> set[ActorCall]:
+        authors = super()._authors(earlier)
+        return authors | {self._answered_calls} if self._owes_snapshot else authors
+
+    def try_snapshot(self) -> bool:
+        has_changes = super().try_snapshot()
         if self._possible_read is not None and not has_changes:
             self.unsent.endings.pop(self._possible_read, None)
-        self._ended_authors = self._possible_read = None
+        self._owes_snapshot, self._possible_read = False, None
+        return has_changes
 
     def checkpoint(self, waiting: ActorCall, *, is_stale: bool = False) -> StateCheckpoint:
-        if self._ended_authors:
+        if self._owes_snapshot:
             # A call that has run its body takes a snapshot before its checkpoint. So if `_author` is set here, it is a
             # repeat that was answered from its record, and has changed nothing.
             self._author = None
@@ -229,13 +240,13 @@ class WriteBehindObject(LiveObject):
         self._result_bytes = 0
         return super().checkpoint(waiting, is_stale=is_stale)
 
-    def take_shared(self) -> None:
+    def queue_deferred(self) -> None:
         """Queues a checkpoint for the answered calls, if there are any, and starts its commit."""
         if self.committer.answered_s is not None:
             # Other code may have added records or items to the checkpoint, so its changes must be included too.
             if self._author is not None or self._unscheduled:
-                self.snapshot(self._answered_authors[0])
-            self.checkpoint(self._answered_authors[0])
+                self.snapshot(self._answered_calls)
+            self.checkpoint(self._answered_calls)
             self.committer.commit_in_background()
 
     async def _commit_on_time(self, waiter: CallWaiter) -> None:
@@ -245,7 +256,7 @@ class WriteBehindObject(LiveObject):
         await self.committer.drain(waiter)
         async with self._between_steps(waiter):
             self._is_timer_set, began_s = False, time.monotonic()
-            self.take_shared()
+            self.queue_deferred()
             self._paced_delay_s = _paced_delay_s(began_s)
 
     async def commit_answered(self, waiter: CallWaiter, *, compares: bool = False) -> bool:
@@ -254,10 +265,10 @@ class WriteBehindObject(LiveObject):
         if compares or self.committer.answered_s is not None:
             async with self._between_steps(waiter):
                 if compares:
-                    # Count this request as an answered call, however old the unsaved answers are, so that `take_shared`
+                    # Count this request as an answered call, however old the unsaved answers are, so that `queue_deferred`
                     # queues a checkpoint.
                     self.committer.admit_answer(math.inf)
-                self.take_shared()
+                self.queue_deferred()
         await self.committer.drain(waiter)
         return not (self.committer.is_closed or self.is_discarded)
 

@@ -4,6 +4,5 @@
 - call_states.py: the states of a call, and which thread writes each.
 - scheduler.py: runs calls and tasks under one mutex. mutex.py: that mutex.
 - waiting.py: how a call waits, in a thread or on an event loop. pool.py: threads on demand.
-- sharing.py: which overlapping calls share a snapshot.
 - threads.py: finds the threads that can change the object without the mutex.
 """

@@ -58,7 +58,7 @@ class CommitState(Enum):
 
 
 class Sharing(Enum):
-    """Whether one snapshot covers the changes of both this call and other calls (sharing.py)."""
+    """Whether one snapshot covers the changes of both this call and other calls that were answered early."""
 
     # is_allowed, has_happened
     FORBIDDEN = False, False

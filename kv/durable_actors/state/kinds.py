@@ -219,18 +219,3 @@ def is_read_only(value: Any) -> bool:
     if kind_of(value) is TypeKind.ARRAY:
         return not (value.flags.writeable or value.dtype.hasobject)
     return type(value) is memoryview and value.readonly
-
-
-def is_plain_data(value: Any, bytes_max: int) -> bool:
-    """Whether the value consists of scalars and built-in containers, in at most `bytes_max` bytes of memory."""
-    pending = [value]
-    while pending:
-        kind = kind_of(each := pending.pop())
-        if (
-            kind not in (TypeKind.SCALAR, TypeKind.TUPLE, TypeKind.CONTAINER)
-            or (bytes_max := bytes_max - sys.getsizeof(each)) < 0
-        ):
-            return False
-        if kind is not TypeKind.SCALAR:
-            pending += (*each, *each.values()) if type(each) is dict else each
-    return True

@@ -115,8 +115,6 @@ class ObjectSnapshots:
         """The attributes' values at the last snapshot, if each was a scalar or a table. None: no shortcut applies."""
         self._references: list[SavedReference] = []
         """The `ObjectRef`s in the attributes. This list only keeps their outcomes alive (references.py)."""
-        self.pickled_bytes = 0
-        """How much the last snapshot had to pickle or compare outside tables."""
         self.growth_bytes = 0
         """How much larger the last snapshot has found the state; negative for smaller. This counts the pickles, and not
         the form in which they are stored. A full store accepts changes without growth (commit/committer.py)."""
@@ -289,9 +287,9 @@ class ObjectSnapshots:
             has_changed = pickled.values != earlier
             # If nothing has changed, keep the earlier `bytes` objects: identical objects compare at no cost later.
             pickles = dict(zip(order, pickled.values if has_changed else earlier, strict=True))
-            size_bytes = sum(len(piece) for pieces in pickled.values for piece in pieces)
             if has_changed and may_search:
                 may_search = False
+                size_bytes = sum(len(piece) for pieces in pickled.values for piece in pieces)
                 if containers.search(pickled, size_bytes, self._pickles):
                     continue
             pickled_order = order
@@ -304,7 +302,6 @@ class ObjectSnapshots:
             else:  # a container has returned into its attribute's pickle, which changes the sizes
                 may_sort = True
         self._warn_if_slow(clock() - began_s)
-        self.pickled_bytes = size_bytes + containers.size_bytes()
         if has_changed or containers.changed_paths():
             self._require_loadable(pickled, attributes, order)
         return pickled, pickles, tables
@@ -325,7 +322,6 @@ class ObjectSnapshots:
         self, attributes: Mapping[str, Any], names: list[str], compared: _Compared, authors: Collection[Author]
     ) -> Changes:
         """The snapshot of a state of counters and tables, for which no other attribute has to be pickled."""
-        self.pickled_bytes = 0
         changes: Changes = {}
         for name in names:
             if (pieces := [pickle.dumps(attributes[name], pickle.HIGHEST_PROTOCOL)]) != self._pickles[name]:

@@ -1,7 +1,7 @@
 """The cases of the durable actor campaign, and their faults.
 
 The store and the callers are on the head node. The actors are on another node, which is killed and replaced. The case
-`leases` adds reading calls, and a threaded and an async counter whose calls share snapshots. The cases `large`, `list`,
+`leases` adds reading calls, and a threaded and an async counter whose calls overlap. The cases `large`, `list`,
 `write-behind`, and `take-overs` with `no-wait`, have files of their own.
 """
 
@@ -32,7 +32,7 @@ from tests.campaigns.durable_actors.subjects import (
     Caller,
     classes,
     make_calls,
-    sharer_classes,
+    overlapping_classes,
 )
 from tests.campaigns.durable_actors.take_overs import run_take_overs
 from tests.campaigns.durable_actors.write_behind import run_write_behind
@@ -148,7 +148,7 @@ def create_actors(case: str, lines: list[Any]) -> list[Any]:
         remote(type(cls.__name__, (cls,), {"lines": each})).options(name=f"{case}-{cls.__name__}").remote()
         for cls, each in zip(classes(case, CASES[case]), lines, strict=True)
     ]
-    for cls in sharer_classes(CASES[case] or {}) if case == "leases" else ():
+    for cls in overlapping_classes(CASES[case] or {}) if case == "leases" else ():
         actors.append(remote(cls).options(name=f"{case}-{cls.__name__}", max_concurrency=16).remote())
     return actors
 
@@ -233,14 +233,14 @@ def count_calls(case: str, stage: Stage, root: Path, rng: random.Random, *, call
         stage.actors = create_actors(case, [None, None])
         calls = min(calls, 3 * ROUND_CALLS) if is_plain else calls
         answers = under_faults(stage, calls, rng, only_kills=is_plain, reads=case == "leases")
-    count, ledger, *sharers = ray.get([actor.state.remote() for actor in stage.actors], timeout=TIMEOUT_S)
+    count, ledger, *counts = ray.get([actor.state.remote() for actor in stage.actors], timeout=TIMEOUT_S)
     for actor in stage.actors:
         ray.kill(actor)
     with kv.connect(STORE, timeout_s=TIMEOUT_S) as store:
         queue, jobs = store.queue(case), list[int]()
         while size := queue.qsize():
             jobs += queue.get_nowait_batch(min(size, 1000))
-    faults = list(answers.faults(count, ledger, jobs, sharers))
+    faults = list(answers.faults(count, ledger, jobs, counts))
     if not is_plain:
         yield from faults
     elif faults:
@@ -249,7 +249,6 @@ def count_calls(case: str, stage: Stage, root: Path, rng: random.Random, *, call
         yield "the undecorated actors counted each call once, so the faults prove nothing"
     verdict = "miscounted" if faults else "each counted once"
     calls = sum(not call.is_read for call in answers.calls)
-    if sharers:
-        shared = f"{sharers[0][1]:,} threaded and {sharers[1][1]:,} async calls joined a shared snapshot"
-        print(f"  {len(answers.calls) - calls:,} reads; {shared}")
+    if counts:
+        print(f"  {len(answers.calls) - calls:,} reads")
     print(f"  {calls:,} calls, {verdict} ({time.monotonic() - began_s:.0f} s)", flush=True)

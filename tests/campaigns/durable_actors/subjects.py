@@ -20,8 +20,6 @@ from typing import Any, Final
 import ray
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.commit.live import live_object_of
-from raft_actors.kv.durable_actors.scheduling import sharing
 
 STORE: Final = "durable"
 ACCOUNTS: Final = "abcdefgh"
@@ -29,7 +27,7 @@ WINDOW: Final = 8
 """A caller of two actors keeps this many calls open at once. A caller of four keeps twice as many."""
 TIMEOUT_S: Final = 300.0
 PROGRESS_S: Final = 60.0
-ACTORS: Final = ("counter", "ledger", "threaded sharer", "async sharer")
+ACTORS: Final = ("counter", "ledger", "threaded counter", "async counter")
 """In the order of their handles. Only the case `leases` has the last two."""
 
 
@@ -123,38 +121,33 @@ class LedgerMethods(Subject):
         return self.count, {name: account["balance"] for name, account in self.accounts.items()}
 
 
-class SharerMethods(Subject):
-    """A counter whose state is so large that overlapping calls share a snapshot."""
+class OverlappingMethods(Subject):
+    """A counter whose calls overlap, and so share their commits."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.count = self.shared = 0
-        self.ballast = bytearray(2 * sharing.STATE_BYTES_MIN)
+        self.count = 0
 
     def _add(self) -> int:
-        live = live_object_of(self)
-        assert live is not None
-        self.shared += live.scheduler.call.sharing.has_happened
         self.count += 1
         return self.count
 
-    def state(self) -> tuple[int, int]:
-        """Returns the count, and how many of those calls have joined the snapshot of another call."""
-        return self.count, self.shared
+    def state(self) -> int:
+        return self.count
 
 
-def sharer_classes(settings: dict[str, Any]) -> tuple[type, type]:
+def overlapping_classes(settings: dict[str, Any]) -> tuple[type, type]:
     @kv.durable(STORE, across_jobs=True, **settings)
-    class ThreadedSharer(SharerMethods):
+    class ThreadedCounter(OverlappingMethods):
         def add(self) -> int:
             return self._add()
 
     @kv.durable(STORE, across_jobs=True, **settings)
-    class AsyncSharer(SharerMethods):
+    class AsyncCounter(OverlappingMethods):
         async def add(self) -> int:
             return self._add()
 
-    return ThreadedSharer, AsyncSharer
+    return ThreadedCounter, AsyncCounter
 
 
 def classes(queue: str, settings: dict[str, Any] | None) -> tuple[type, type]:
@@ -208,21 +201,20 @@ class Answers:
         self.balances.update(other.balances)
 
     def faults(
-        self, count: int, ledger: tuple[int, dict[str, int]], jobs: list[int], sharers: Sequence[tuple[int, int]] = ()
+        self, count: int, ledger: tuple[int, dict[str, int]], jobs: list[int], counts: Sequence[int] = ()
     ) -> Iterator[str]:
         """Compares the answers with the actors' states, and with the ledger's queue."""
-        states = dict(zip(ACTORS[2:], sharers, strict=False))
+        states = dict(zip(ACTORS[2:], counts, strict=False))
         for what, numbers, total in (
             ("the counter's results", self.counts, count),
             ("the ledger's results", self.transfers, ledger[0]),
             ("the ledger's jobs", jobs, len(self.transfers)),
-            *((f"the {name}'s results", self.results(name), each[0]) for name, each in states.items()),
+            *((f"the {name}'s results", self.results(name), each) for name, each in states.items()),
         ):
             if sorted(numbers) != list(range(1, total + 1)):
                 yield f"{what} are {len(numbers):,} numbers, {len(set(numbers)):,} different, and not 1 to {total:,}"
         if ledger[1] != dict(self.balances):
             yield f"the balances are {ledger[1]}, and the transfers make {dict(self.balances)}"
-        yield from (f"no call of the {name} has shared a snapshot" for name, each in states.items() if not each[1])
         for actor in ACTORS:
             yield from self._wrong_reads(actor)
 

@@ -41,10 +41,10 @@ def test_a_read_below_an_earlier_answer_is_a_fault(sent_s: float, count: int, fa
     assert len(list(Answers([2, 1], [1], Counter(a=-5, b=5), calls).faults(**RIGHT))) == faults
 
 
-@pytest.mark.parametrize(("state", "faults"), [((1, 1), 0), ((2, 1), 1), ((1, 0), 1)])
-def test_a_sharer_that_miscounts_or_never_shares_is_a_fault(state: tuple[int, int], faults: int) -> None:
-    answers = Answers([2, 1], [1], Counter(a=-5, b=5), [TimedCall("threaded sharer", False, 0, 1, 1)])
-    assert len(list(answers.faults(**RIGHT, sharers=[state]))) == faults
+@pytest.mark.parametrize(("state", "faults"), [(1, 0), (2, 1)])
+def test_an_overlapping_counter_that_miscounts_is_a_fault(state: int, faults: int) -> None:
+    answers = Answers([2, 1], [1], Counter(a=-5, b=5), [TimedCall("threaded counter", False, 0, 1, 1)])
+    assert len(list(answers.faults(**RIGHT, counts=[state]))) == faults
 
 
 @pytest.mark.parametrize(

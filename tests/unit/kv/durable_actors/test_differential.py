@@ -17,7 +17,6 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
 from raft_actors.kv.durable_actors.commit import staging
-from raft_actors.kv.durable_actors.scheduling import sharing
 from raft_actors.kv.durable_actors.state import entries
 from tests.support.kv import diffs
 from tests.support.kv.differential.driver import FAULTS, WAYS, Crash, Fault, Send, Step, history_of, scripts
@@ -43,13 +42,10 @@ def test_the_plain_class_explains_every_history(subject: Subject) -> None:
         database=None,
         suppress_health_check=[HealthCheck.too_slow],
     )
-    @given(scripts(subject, 6 if subject.is_large else 20), st.sampled_from(("linearizable", "lease")), st.booleans())
-    def explained(script: list[Step], consistency: str, shares_snapshots: bool) -> None:
+    @given(scripts(subject, 6 if subject.is_large else 20), st.sampled_from(("linearizable", "lease")))
+    def explained(script: list[Step], consistency: str) -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(entries, "BULK_ENTRIES_MIN", 1 + len(script) % 2)  # so that small tables have pages too
-            # These states are too small to share snapshots by themselves, and a prediction would depend on real time.
-            patch.setattr(sharing, "STATE_BYTES_MIN", 0)
-            patch.setattr(sharing.SharingPolicy, "_is_suitable", lambda *_: shares_snapshots)
             check(subject, history_of(subject, script, seen, subject.durable(consistency=consistency)))
 
     explained()

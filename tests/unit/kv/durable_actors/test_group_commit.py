@@ -1,4 +1,4 @@
-"""Calls of a durable actor that end during a commit share one snapshot, and still take effect once each.
+"""Calls of a durable actor that end during a commit share the next one, and still take effect once each.
 
 The tests run without Ray, and a second object of a class plays a restart. `call(id, method)` and `begin(id, method)`
 make a call under a Ray task id. A fault in `rig.writes` strikes the next commit (tests/support/kv/durable.py).
@@ -7,7 +7,6 @@ make a call under a Ray task id. A fault in `rig.writes` strikes the next commit
 from __future__ import annotations
 
 import asyncio
-import math
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -16,25 +15,21 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.scheduling import sharing
-from raft_actors.kv.durable_actors.scheduling.actor_call import BodyEnding
-from tests.support.kv.durable import DurableRig, Gate, begin, call, down, live, on_a_loop, passes, queued, settle
+from tests.support.kv.durable import DurableRig, Gate, begin, call, down, on_a_loop, passes, queued, settle
 from tests.support.kv.waiters import LONG_S, until
 
 EVENTS: list[str] = []
 
 
 @pytest.fixture(autouse=True)
-def _independent_of_time(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(sharing, "BODY_S_MAX", math.inf)
-    monkeypatch.setattr(sharing, "DELAY_S_MAX", 10 * LONG_S)
+def _forget_events(rig: DurableRig) -> Iterator[None]:
     yield
     EVENTS.clear()
 
 
-class Large:
-    def __init__(self, size_bytes: int = sharing.STATE_BYTES_MIN) -> None:
-        self.ballast, self.count = bytearray(size_bytes), 0
+class Counting:
+    def __init__(self) -> None:
+        self.waits, self.count = 0, 0
 
     def __getstate__(self) -> dict[str, Any]:
         return self._state()
@@ -57,7 +52,7 @@ class Large:
 
 
 @kv.durable
-class Counter(Large):
+class Counter(Counting):
     async def add(self, fault: str = "", _: object = None) -> int:
         return self._add(fault)
 
@@ -67,16 +62,16 @@ class Counter(Large):
     async def wait_for(self, count: int) -> int:
         if self.count < count:
             await asyncio.Event().wait()
-        self.ballast[0] += 1
+        self.waits += 1
         return self.count
 
     async def add_and_wait(self) -> None:
         await self.wait_for(self._add() + 100)
 
 
-async def busy(rig: DurableRig, fault: Any = passes, *arguments: int) -> tuple[Counter, Gate, asyncio.Task[int]]:
+async def busy(rig: DurableRig, fault: Any = passes) -> tuple[Counter, Gate, asyncio.Task[int]]:
     """Returns a counter at 2 whose methods have each run before, the gate that holds its commit, and that call."""
-    counter, gate = Counter(*arguments), Gate(fault)
+    counter, gate = Counter(), Gate(fault)
     assert [await counter.add(), await counter.get(), await counter.wait_for(1)] == [1, 1, 1]
     rig.writes.append(gate)
     first = begin("first", counter.add)
@@ -86,18 +81,15 @@ async def busy(rig: DurableRig, fault: Any = passes, *arguments: int) -> tuple[C
     return counter, gate, first
 
 
-@pytest.mark.parametrize(("size_bytes", "snapshots"), [(sharing.STATE_BYTES_MIN, 1), (10, 20)], ids=["large", "small"])
 @on_a_loop
-async def test_twenty_calls_share_a_snapshot_and_each_is_remembered(
-    rig: DurableRig, size_bytes: int, snapshots: int
-) -> None:
-    counter, gate, first = await busy(rig, passes, size_bytes)
+async def test_twenty_calls_share_a_commit_and_each_is_remembered(rig: DurableRig) -> None:
+    counter, gate, first = await busy(rig)
     calls = [begin(str(number), counter.add) for number in range(20)]
     await settle()
     assert not any(each.done() for each in calls)
     gate.open()
     assert await asyncio.gather(first, *calls) == list(range(2, 23))
-    assert (EVENTS.count("snapshot"), rig.write_count) == (snapshots, 1)
+    assert (EVENTS.count("snapshot"), rig.write_count) == (20, 1)
     restarted = Counter()
     assert [await begin(str(number), restarted.add) for number in range(20)] == list(range(3, 23))
     assert await restarted.get() == 22
@@ -205,13 +197,10 @@ async def test_the_change_of_a_cancelled_call_is_committed_without_another_call(
 
 
 @on_a_loop
-async def test_in_an_outage_the_calls_fail_with_the_commit_in_flight(
-    rig: DurableRig, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_in_an_outage_the_calls_fail_with_the_commit_in_flight(rig: DurableRig) -> None:
     counter, gate, first = await busy(rig, down)
-    monkeypatch.setattr(sharing, "DELAY_S_MAX", 0.01)
     calls = [begin(str(number), counter.add) for number in range(3)]
-    await asyncio.to_thread(until, lambda: queued(counter) == 2)
+    await asyncio.to_thread(until, lambda: queued(counter) == 4)
     gate.open()
     assert {type(each) for each in await asyncio.gather(first, *calls, return_exceptions=True)} == {kv.NoQuorum}
     assert await counter.get() == 1
@@ -222,7 +211,7 @@ def test_threads_get_their_answers_whatever_comes_next(rig: DurableRig, later: s
     release = threading.Event()
 
     @kv.durable
-    class Threaded(Large):
+    class Threaded(Counting):
         def add(self) -> int:
             return self._add()
 
@@ -236,19 +225,11 @@ def test_threads_get_their_answers_whatever_comes_next(rig: DurableRig, later: s
         first = threads.submit(call, "first", counter.add)
         asyncio.run(gate.reached())
         shared = threads.submit(call, "shared", counter.add)
-        until(lambda: bool(live(counter).unsent.sharers))
+        until(lambda: queued(counter) == 2)
         last = threads.submit(call, "shared", counter.add) if later == "duplicate" else threads.submit(counter.block)
-        until(lambda: queued(counter) > 1 or EVENTS.count("body") > 3)
+        until(lambda: queued(counter) > 2 or EVENTS.count("body") > 3)
         gate.open()
         assert (first.result(LONG_S), shared.result(LONG_S)) == (2, 3)
         release.set()
         assert last.result(LONG_S) == (3 if later == "duplicate" else True)
     assert EVENTS.count("body") == 3
-
-
-def test_only_small_plain_results_are_cheap_to_record() -> None:
-    cycle: list[Any] = []
-    cycle.append(cycle)
-    assert all(sharing.is_cheap_to_record(BodyEnding(each)) for each in (None, 7, {"done": [1, ("a",)]}))
-    assert not any(sharing.is_cheap_to_record(BodyEnding(each)) for each in (object(), {"a": "x" * 2000}, cycle))
-    assert not sharing.is_cheap_to_record(BodyEnding(failure=KeyError()))
