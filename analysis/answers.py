@@ -18,7 +18,7 @@ from raft_actors.analysis.run import Run, processes_with_gaps, trimmed_until_ns
 from raft_actors.analysis.stats.actors import actor_crashes, by_collection, call_times, unconfirmed_calls
 from raft_actors.analysis.stats.outages import longest_gap, unavailability
 from raft_actors.analysis.wording import actor_name, counted, duration, fault_name, left_out, main_phase
-from raft_actors.recording.schema import DURABLE_KEYS, WAKING
+from raft_actors.recording.schema import ACTIVATION, DURABLE_KEYS
 
 SLOW_MS: Final = 1000
 AT_ONCE_S: Final = 0.1
@@ -176,7 +176,7 @@ def _unmeasured(run: Run) -> Iterator[Finding]:
     if len(unfinished := run.calls[run.calls["outcome"] == "unfinished"]):
         name = actor_name(*unfinished.iloc[0][["key", "class_name", "method"]])
         yield Finding("open", f"Calls without a recorded answer: {len(unfinished):,}. The first is of {name}.")
-    if (run.calls["method"] == WAKING).any() and (count := run.meta.get("clients_cut_off")):
+    if (run.calls["method"] == ACTIVATION).any() and (count := run.meta.get("clients_cut_off")):
         text = f"Processes that were killed, or still at work at the end: {count:,}."
         yield Finding("open", f"{text} The time in which a host of entities was down is not recorded.")
     if any(trimmed_until_ns(run, frame) is not None for frame in ("ops", "calls")):

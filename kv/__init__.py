@@ -88,7 +88,9 @@ if TYPE_CHECKING:
     from raft_actors.kv.config import Config as Config
     from raft_actors.kv.config import Limits as Limits
     from raft_actors.kv.discovery import connect as connect
-    from raft_actors.kv.durable_actors.confirmation import committed as committed
+    from raft_actors.kv.durable_actors.admin.inspection import delete_durable as delete_durable
+    from raft_actors.kv.durable_actors.admin.inspection import read_durable as read_durable
+    from raft_actors.kv.durable_actors.admin.listing import list_durable as list_durable
     from raft_actors.kv.durable_actors.decorator import atomic as atomic
     from raft_actors.kv.durable_actors.decorator import cancel_timer as cancel_timer
     from raft_actors.kv.durable_actors.decorator import durable as durable
@@ -101,11 +103,9 @@ if TYPE_CHECKING:
     from raft_actors.kv.durable_actors.entities.deployment import entities as entities
     from raft_actors.kv.durable_actors.errors import ChangesLost as ChangesLost
     from raft_actors.kv.durable_actors.errors import Interrupted as Interrupted
-    from raft_actors.kv.durable_actors.inspection import delete_durable as delete_durable
-    from raft_actors.kv.durable_actors.inspection import read_durable as read_durable
-    from raft_actors.kv.durable_actors.listing import list_durable as list_durable
     from raft_actors.kv.durable_actors.lists import List as List
     from raft_actors.kv.durable_actors.table import Table as Table
+    from raft_actors.kv.durable_actors.write_behind.confirmation import committed as committed
     from raft_actors.kv.errors import ClaimLost as ClaimLost
     from raft_actors.kv.errors import Conflict as Conflict
     from raft_actors.kv.errors import Empty as Empty
@@ -121,11 +121,11 @@ if TYPE_CHECKING:
     from raft_actors.kv.lifecycle import shutdown as shutdown
     from raft_actors.kv.lifecycle import start as start
     from raft_actors.kv.lifecycle import status as status
+    from raft_actors.kv.pickling.type_rules import TypeRule as TypeRule
+    from raft_actors.kv.pickling.type_rules import register_types as register_types
     from raft_actors.kv.protocol.conditions import MISSING as MISSING
     from raft_actors.kv.protocol.conditions import value_of as value_of
     from raft_actors.kv.protocol.conditions import version_of as version_of
-    from raft_actors.kv.protocol.type_rules import TypeRule as TypeRule
-    from raft_actors.kv.protocol.type_rules import register_types as register_types
     from raft_actors.kv.protocol.values import decode as decode
     from raft_actors.kv.recipes.transaction import AsyncTransaction as AsyncTransaction
     from raft_actors.kv.recipes.transaction import Transaction as Transaction

@@ -20,7 +20,7 @@ import pandas as pd
 from raft_actors.analysis.arguments import clock_bound
 from raft_actors.analysis.frames import detail
 from raft_actors.analysis.run import Run
-from raft_actors.recording.schema import WAKING, WRITE_OPS
+from raft_actors.recording.schema import ACTIVATION, WRITE_OPS
 
 HEADS: Final = ".durable/heads/"
 _VERSIONED: Final = ("get", "put", "append", "add", "delete")
@@ -94,7 +94,7 @@ def loads(run: Run, seen: Accesses) -> pd.DataFrame:
     `is_found` says whether the first read since the load's beginning saw that commit or a later one.
     """
     starts = run.events[run.events["kind"].isin(["actor_start", "actor_restart"])]
-    wakings = run.calls[run.calls["method"] == WAKING]
+    wakings = run.calls[run.calls["method"] == ACTIVATION]
     keys, times = [*detail(starts, "key"), *wakings["key"]], [*starts["t_event"], *wakings["t_start"]]
     begun = pd.DataFrame({"key": [HEADS + key for key in keys], "t": times}).astype({"key": "string", "t": "int64"})
     after_commit = _paired(begun.sort_values("t"), seen.writes, "backward").query("version > 0")

@@ -43,7 +43,7 @@ from raft_actors.analysis.stats.replication import elections, rpc_latency
 from raft_actors.analysis.stats.summary import summary
 from raft_actors.analysis.wording import actor_name, byte_size, counted, fault_name, main_phase, number
 from raft_actors.errors import WrongArgumentType
-from raft_actors.recording.schema import WAKING
+from raft_actors.recording.schema import ACTIVATION
 
 TIMELINES_MAX: Final = 3
 """Maximum number of timelines of illegal keys."""
@@ -109,7 +109,7 @@ def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
 
 def _contents(run: Run) -> str:
     """Says what the program did, as in "35.3 s: 197 calls of 1 durable actor, on a store of 3 members"."""
-    is_waking = run.calls["method"] == WAKING
+    is_waking = run.calls["method"] == ACTIVATION
     actors = len({each.key for each in actor_processes(run.events, run.calls, run.commits)})
     entities, own_count = run.calls.loc[is_waking, "key"].nunique(), (~is_of_actors(run.ops)).sum()
     callees = [counted(actors, "durable actor")] if actors else []

@@ -34,10 +34,10 @@ if TYPE_CHECKING:
     from raft_actors.kv.admin.backup import recover_from_archive as recover_from_archive
     from raft_actors.kv.admin.backup import restore_snapshot as restore_snapshot
     from raft_actors.kv.admin.backup import save_snapshot as save_snapshot
-    from raft_actors.kv.durable_actors.copying import copy_durable as copy_durable
-    from raft_actors.kv.durable_actors.mail.repairing import DurableMessage as DurableMessage
-    from raft_actors.kv.durable_actors.mail.repairing import list_messages as list_messages
-    from raft_actors.kv.durable_actors.mail.repairing import remove_message as remove_message
-    from raft_actors.kv.durable_actors.mail.repairing import repeat_message as repeat_message
+    from raft_actors.kv.durable_actors.admin.copying import copy_durable as copy_durable
+    from raft_actors.kv.durable_actors.admin.repairing import DurableMessage as DurableMessage
+    from raft_actors.kv.durable_actors.admin.repairing import list_messages as list_messages
+    from raft_actors.kv.durable_actors.admin.repairing import remove_message as remove_message
+    from raft_actors.kv.durable_actors.admin.repairing import repeat_message as repeat_message
 else:
     __getattr__, __dir__, __all__ = lazy_exports(globals())

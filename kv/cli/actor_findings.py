@@ -18,8 +18,15 @@ from raft_actors import __version__, kv
 from raft_actors.cluster.start_reports import WINDOW_S, StartReport, read_reports
 from raft_actors.errors import HeadUnreachable, RaftActorsError
 from raft_actors.kv.cli.render import ago, cell
-from raft_actors.kv.durable_actors.collection_keys import CollectionPlan
-from raft_actors.kv.durable_actors.hosts.ray_host import is_running
+from raft_actors.kv.durable_actors.admin.listing import (
+    ListedActor,
+    ListedCollection,
+    listed_actors,
+    listed_collections,
+    running_other_releases,
+)
+from raft_actors.kv.durable_actors.admin.repairing import scan_messages
+from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan
 from raft_actors.kv.durable_actors.layout import (
     DELETE_IF_UNUSED,
     ENTITIES,
@@ -28,14 +35,7 @@ from raft_actors.kv.durable_actors.layout import (
     ActorNotes,
     LoggedWarning,
 )
-from raft_actors.kv.durable_actors.listing import (
-    ListedActor,
-    ListedCollection,
-    listed_actors,
-    listed_collections,
-    running_other_releases,
-)
-from raft_actors.kv.durable_actors.mail.repairing import scan_messages
+from raft_actors.kv.durable_actors.process.ray_process import is_running
 from raft_actors.network.actors import head_timeout
 
 EVENT_S: Final = 3600

@@ -13,8 +13,8 @@ from raft_actors.kv.cli.actor_findings import current_warnings, other_release_pr
 from raft_actors.kv.cli.keys import YesNoDataCommand, pickle_option
 from raft_actors.kv.cli.options import Common, DataCommand, command_options, say
 from raft_actors.kv.cli.render import ago, cell, document_text, rows_text, size_text, to_json_types
-from raft_actors.kv.durable_actors.inspection import read_with_sizes
-from raft_actors.kv.durable_actors.listing import describe_actors, listed_actors
+from raft_actors.kv.durable_actors.admin.inspection import read_with_sizes
+from raft_actors.kv.durable_actors.admin.listing import describe_actors, listed_actors
 
 COLUMNS: Final = ("key", "class_name", "version", "status", "restarts", "size", "quota_use", "last_commit")
 COLLECTION_COLUMNS: Final = ("live", "sleeping", "overdue", "failing")

@@ -1,8 +1,8 @@
 """The public API for writing a durable actor: a Ray actor whose attributes survive a restart.
 
 `durable` makes a class save its attributes in a store. `once`, `stale`, `exclusive` and `resumable` mark its methods,
-and `atomic`, `enqueue`, `send` and `cancel_timer` are used inside them. calls/wrappers.py turns the methods into calls
-that commit their changes.
+and `atomic`, `enqueue`, `send` and `cancel_timer` are used inside them. wrapping/wrappers.py turns the methods into
+calls that commit their changes.
 """
 
 from __future__ import annotations
@@ -15,21 +15,22 @@ from raft_actors.client.timeouts import limit_s
 from raft_actors.errors import ConfigError
 from raft_actors.kv import cpython
 from raft_actors.kv.calls import run
-from raft_actors.kv.durable_actors import probing
-from raft_actors.kv.durable_actors.calls import nested, sending
+from raft_actors.kv.durable_actors.calls import nested
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.calls.methods import MARKS, is_generator, target_of
-from raft_actors.kv.durable_actors.calls.wrappers import make_durable
 from raft_actors.kv.durable_actors.commit.live import LiveObject, live_object_of
 from raft_actors.kv.durable_actors.commit.owner import OutgoingItem
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.hosts.ray_host import is_actor_factory
+from raft_actors.kv.durable_actors.messages import sending
+from raft_actors.kv.durable_actors.process import probing
+from raft_actors.kv.durable_actors.process.ray_process import is_actor_factory
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending, is_on_event_loop
 from raft_actors.kv.durable_actors.settings import ActorConsistency, DurableSettings, Migration, checked_names
+from raft_actors.kv.durable_actors.wrapping.wrappers import make_durable
 from raft_actors.kv.errors import Conflict, UseAio
-from raft_actors.kv.protocol.type_rules import TypeRule, checked_rules
+from raft_actors.kv.pickling.type_rules import TypeRule, checked_rules
 
 if TYPE_CHECKING:
     from raft_actors.kv.recipes.queue import AsyncQueue, Queue

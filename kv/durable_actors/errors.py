@@ -67,5 +67,5 @@ class MigrationFailed(DurableActorError):
     """The stored state does not fit the class, and no migration has made it fit. The state is unchanged."""
 
 
-class MessageChanged(DurableActorError):
-    """The commit of a delivery was rejected, because someone else had just changed or removed the message."""
+class KeyChanged(DurableActorError):
+    """A commit was rejected, because a key outside the state no longer had the version that the commit required."""

@@ -20,11 +20,7 @@ For example, the actor "jobs/counter" has these keys. docs/internals/formats.md#
           r/2a-0-0                a piece of a result that is too large to be part of its record
           r/large/...             the hashes of the ids of calls that Ray may repeat much later
           reserve                 the hashes of the ids of calls for which a full store took no record
-      mail/jobs%2Fcounter/      the *messages* of `kv.send` that wait for this actor
-        s/t/idle                the timer "idle", which the actor has sent to itself
-        s/m/17f3...             a message without a name, which the actor has sent to itself
-        o/17f3...               a message from another sender
-        s/f/9c2e..., o/f/9c2e...    a *failed* message, whose method has raised after a change
+      mail/jobs%2Fcounter/      the messages of `kv.send` for this actor (messages/stored.py)
 
 A *generation* is a key prefix with a random name, and is unrelated to the archive's generations. A state that is
 created after a deletion gets new generations, so leftover keys of the old state are never read as part of the new
@@ -36,15 +32,13 @@ These formats only grow: a reader ignores what it does not know, and rejects a m
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import os
 import secrets
-import time
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
-from urllib.parse import quote, unquote
+from urllib.parse import quote
 
 from raft_actors._version import __version__
 from raft_actors.errors import IncompatibleVersion
@@ -60,11 +54,13 @@ UNNAMED_OBJECTS: Final = UNNAMED + "object-"
 """The prefix of the key of an object of Ray's subclass that a test has created directly."""
 ENTITIES: Final = ".entities/"
 """The key of an entity is this prefix, its collection's name, a slash and its id."""
-MAIL: Final = ".durable/mail/"
+MESSAGES: Final = ".durable/mail/"
 KEYS_AT_ONCE: Final = 2000
 """The most keys in one page of a scan, and in one commit of a staged change or of a clean-up."""
 REPLACED_MAX: Final = 32
 """The number of replaced actors that a manifest lists."""
+NO_RAY_ACTOR: Final = "e" * 32
+"""Stands in the head of a state that belongs to no Ray actor."""
 _NO_ACTOR: Final = "-" * 32
 """Releases 1.x padded the manifest's list of replaced actors with this."""
 MARKED: Final = " h"
@@ -87,7 +83,7 @@ ALIASES: Final = "__table_aliases__"
 """The name of a pseudo-attribute, which is pickled last. It lists the entries of tables that attributes refer to, as
 after `self.current = self.tasks[key]`."""
 CANCELLED: Final = "__cancelled__"
-"""The name of a pseudo-attribute that lists the cancelled tasks and timers of `__init__` (state/init_tasks.py)."""
+"""The name of a pseudo-attribute that lists the cancelled tasks and timers of `__init__` (init_tasks.py)."""
 TABLES: Final = "t/"
 CONTAINERS: Final = "d/"
 """The prefix of the large containers that are saved as diffs. The index names an attribute for each container."""
@@ -113,28 +109,14 @@ class ActorKeys:
         """The prefix of all generations. The quoting keeps the keys of actor "a/b" out of the prefix of actor "a"."""
         self.notes: Final = self.data + "notes"
         self.guard: Final = self.data + "guard"
-        self.mail: Final = mail_prefix(key) + "/"
+        self.messages: Final = messages_prefix(key) + "/"
         """The prefix of the messages that wait for this actor."""
-        self.own_mail: Final = self.mail + "s/"
+        self.own_messages: Final = self.messages + "s/"
         """The prefix of those that the actor has sent to itself. They are part of its state."""
-        self.others_mail: Final = self.mail + "o/"
+        self.others_messages: Final = self.messages + "o/"
 
     def prefix(self, generation: str) -> str:
         return f"{self.data}{generation}/"
-
-    def timer(self, name: str) -> str:
-        return f"{self.own_mail}t/{name}"
-
-    def new_message(self, *, is_own: bool) -> str:
-        """Returns a key that no other message has. Its time only sorts a listing."""
-        prefix = f"{self.own_mail}m/" if is_own else self.others_mail
-        return f"{prefix}{time.time_ns():016x}{os.urandom(8).hex()}"
-
-    def failed_message(self, message: StoredMessage) -> str:
-        """Returns the key under which this message is kept as failed. Equal messages have the same key."""
-        identity = repr((message.method, message.sender, message.timer)).encode() + message.data
-        prefix = self.own_mail if message.sender is None else self.others_mail
-        return f"{prefix}f/{hashlib.sha256(identity).hexdigest()[:32]}"
 
 
 def _quoted(key: str) -> str:
@@ -146,29 +128,9 @@ def data_prefix(key_prefix: str) -> str:
     return f".durable/data/{_quoted(key_prefix)}"
 
 
-def mail_prefix(key_prefix: str) -> str:
+def messages_prefix(key_prefix: str) -> str:
     """Returns the prefix of the messages for all actors whose keys begin with `key_prefix`."""
-    return MAIL + _quoted(key_prefix)
-
-
-def target_of_message(message_key: str) -> str:
-    """Returns the key of the actor for which a message waits."""
-    return unquote(message_key.removeprefix(MAIL).partition("/")[0], errors="surrogatepass")
-
-
-def id_of_message(message_key: str) -> str:
-    """Returns what tells the message from the others of its target, such as "s/t/idle"."""
-    return message_key.removeprefix(MAIL).partition("/")[2]
-
-
-def timer_of_message(message_key: str) -> str | None:
-    """Returns None if the key is not that of a named timer."""
-    path = id_of_message(message_key)
-    return path.removeprefix("s/t/") if path.startswith("s/t/") else None
-
-
-def is_failed_message(message_key: str) -> bool:
-    return id_of_message(message_key).startswith(("s/f/", "o/f/"))
+    return MESSAGES + _quoted(key_prefix)
 
 
 def attribute_of(path: str, holders: Mapping[str, str]) -> str:
@@ -202,7 +164,7 @@ class ActorHead(NamedTuple):
     """Counts the instance's writes of the head, modulo `SERIALS`."""
     committed_s: int = 0
     """The time of the last commit, in seconds since 1970; 0: unknown. An entity's horizon depends on it
-    (commit/expiring_calls.py)."""
+    (entities/expiring_calls.py)."""
 
     @property
     def is_of_this_release(self) -> bool:
@@ -255,9 +217,9 @@ class ActorManifest:
     cluster: str | None = None
     """The Ray cluster whose actor has created the state; None: it is not known."""
     job: str | None = None
-    """The job whose actor has last started with the state, as `Host.job` names it; None: before release 2.0.0."""
+    """The job whose actor has last started with the state, as `Process.job` names it; None: before release 2.0.0."""
     sent_by_init: tuple[str, ...] = ()
-    """The methods to which any `__init__` of this state has sent a message (start/init_messages.py). Unknown below
+    """The methods to which any `__init__` of this state has sent a message (messages/init_messages.py). Unknown below
     format 5."""
     format: int = FORMAT
 
@@ -385,58 +347,6 @@ class CallsRecord(NamedTuple):
                 case _:
                     pass
         raise damaged("records")
-
-
-class StoredMessage(NamedTuple):
-    """The value of a key under `MAIL`: a request for one call of the actor that the key names."""
-
-    due_ms: int
-    """Milliseconds since 1970; 0: at once, whatever the clocks say."""
-    method: str
-    data: bytes
-    """The encoded pair of the positional and the keyword arguments."""
-    sender: str | None
-    """The sender's key; None: the actor has sent the message to itself."""
-
-    sent_ms: int = 0
-    """When the message was sent, by its sender's clock; 0: by release 2.0.0."""
-    timer: str | None = None
-    """The timer's name, if the message has failed and so has left the key with that name."""
-    attempts: int = 0
-    """How often the method has raised, or could not be committed."""
-    attempt_ms: int = 0
-    """When the last of these attempts has ended."""
-    error: str | None = None
-    """What the last attempt has raised."""
-    equal_count: int = 1
-    """For how many equal messages a failed message stands."""
-
-    def encode(self) -> list[Any]:
-        return list(self if self.attempts or self.timer else self[:5])
-
-    @staticmethod
-    def decode(value: Any) -> StoredMessage:
-        """Raises `ValueUnreadable`."""
-        match value:
-            case [int(), str(), bytes(), str() | None, int(), str() | None, int(), int(), str() | None, int(), *_]:
-                return StoredMessage(*value[:10])
-            case [int(due_ms), str(method), bytes(data), str() | None as sender, *rest]:
-                return StoredMessage(due_ms, method, data, sender, rest[0] if rest and type(rest[0]) is int else 0)
-            case _:
-                raise damaged("messages")
-
-    @staticmethod
-    def decode_leniently(value: Any) -> StoredMessage:
-        """A damaged message is due at once, has no arguments, and has the method "?"."""
-        try:
-            return StoredMessage.decode(value)
-        except ValueUnreadable:
-            return StoredMessage(0, "?", b"", None)
-
-    @staticmethod
-    def summary_of(value: Any) -> StoredMessage:
-        """Returns the message without its arguments, which may be large."""
-        return StoredMessage.decode_leniently(value)._replace(data=b"")
 
 
 class LoggedWarning(NamedTuple):

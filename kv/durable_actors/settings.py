@@ -13,7 +13,7 @@ from typing import Any, Literal, TypeAlias
 
 from raft_actors.client.sender import check_timeout
 from raft_actors.errors import ConfigError
-from raft_actors.kv.protocol.type_rules import TypeRule
+from raft_actors.kv.pickling.type_rules import TypeRule
 from raft_actors.network.names import check_group
 
 Migration: TypeAlias = Callable[[dict[str, Any], int], dict[str, Any]]
@@ -105,8 +105,8 @@ class Method:
     is_generator: bool = False
     names_atomic: bool = False
     """Whether the method's own code uses the name `atomic`. Only warnings depend on this."""
-    is_delivery: bool = False
-    """Whether this stands for the delivery of a message, which has no caller and no call id."""
+    is_internal: bool = False
+    """Whether this stands for a call of our own, which has no caller and no call id."""
     repeats_items: bool = False
     """Whether this is a generator with `kv.resumable`: the user's promise that a second run yields the same items.
     `is_resumable` stays false, because a generator never starts again on a part of its own changes."""

@@ -1,7 +1,7 @@
 """The functions that the stored pickles of durable actors call. Never rename or move one, or change its parameters.
 
 For example, an attribute that holds a `kv.Table` is pickled as the call `load_table(3)`, and every later release has to
-find that function here. kv/protocol/renamed.py has the names that release 1.0.0 wrote.
+find that function here. kv/pickling/renamed.py has the names that release 1.0.0 wrote.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.hosts import placement_groups, ray_host, ray_objects
-from raft_actors.kv.durable_actors.hosts.ray_objects import DeadHandle
 from raft_actors.kv.durable_actors.lists import List
+from raft_actors.kv.durable_actors.process import placement_groups, ray_objects, ray_process
+from raft_actors.kv.durable_actors.process.ray_objects import DeadHandle
 from raft_actors.network import ray_internals
 
 
@@ -34,7 +34,7 @@ class LoadContext:
     reference_to: Callable[[bytes, Any], Any]
     """Returns the `ObjectRef` for a token and an outcome."""
     resolve: Callable[[str, Any], Any] | None
-    """Returns the object that stands for a loaded one of this attribute (state/in_place.py)."""
+    """Returns the object that stands for a loaded one of this attribute (state/objects/in_place.py)."""
 
 
 LOAD_CONTEXT: Final[ContextVar[LoadContext]] = ContextVar("durable unpickler")
@@ -60,13 +60,13 @@ def load_reference(value: Any) -> Any:
 
 
 def load_outcome(token: bytes, kind: str, content: Any) -> Any:
-    """Returns an `ObjectRef` with the saved value or error (state/references.py)."""
+    """Returns an `ObjectRef` with the saved value or error (state/objects/references.py)."""
     context = LOAD_CONTEXT.get()
     return None if context.is_trial else context.reference_to(token, (kind, content))
 
 
 def load_in_place(name: str, loaded: Any) -> Any:
-    """Returns the event, lock or queue that was directly in this attribute (state/in_place.py)."""
+    """Returns the event, lock or queue that was directly in this attribute (state/objects/in_place.py)."""
     context = LOAD_CONTEXT.get(None)
     return loaded if context is None or context.resolve is None else context.resolve(name, loaded)
 
@@ -88,7 +88,7 @@ def load_named_handle(name: str, namespace: str | None, actor_id: str | None) ->
     """Returns the handle of the actor that has this name now. `actor_id`: of the actor whose handle was saved."""
     context = LOAD_CONTEXT.get(None)
     with contextlib.suppress(ValueError):
-        return None if context and context.is_trial else ray_host.find_actor(name, namespace)
+        return None if context and context.is_trial else ray_process.find_actor(name, namespace)
     return DeadHandle(actor_id, (name, namespace), (load_named_handle, (name, namespace, actor_id)))
 
 
@@ -106,7 +106,7 @@ def new_primitive(cls: Any, base: Any, *arguments: Any) -> Any:
     return primitive
 
 
-# -- what has ended with an earlier process (state/ended.py) ----------------------------------------------------------
+# -- what has ended with an earlier process (state/objects/ended.py) ---------------------------------------------------
 
 
 def ended_thread(cls: Any, name: str, is_daemon: bool) -> Any:

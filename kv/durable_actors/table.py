@@ -1,7 +1,7 @@
 """`kv.Table`, a mapping in a durable actor whose entries are saved one by one.
 
 A table notes which entries the code uses, so that a call need not pickle the whole table to find its changes
-(state/entries.py).
+(state/changes/entries.py).
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMappin
 from dataclasses import dataclass, field
 from typing import Any, Self, TypeVar, final
 
-from raft_actors.kv.durable_actors.state.kinds import SCALARS
+from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS
 from raft_actors.kv.errors import InvalidArgument
 
 K = TypeVar("K")

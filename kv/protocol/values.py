@@ -30,7 +30,7 @@ from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, Value
 from raft_actors.protocol.codec import require_whole
 
 if TYPE_CHECKING:
-    from raft_actors.kv.protocol.pickles import Reducer
+    from raft_actors.kv.pickling.pickles import Reducer
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
@@ -102,7 +102,7 @@ def decode(encoded: Any, allow_pickle: bool = True) -> Any:
             "the value is a pickle, which runs its writer's code when it is opened: if you trust the writer, "
             "connect with allow_pickle=True"
         )
-    from raft_actors.kv.protocol import pickles  # noqa: PLC0415 - a caller with only native values is spared it
+    from raft_actors.kv.pickling import pickles  # noqa: PLC0415 - a caller with only native values is spared it
 
     try:
         return pickles.loads(body)
@@ -179,7 +179,7 @@ def _stopping_at_finalizers(reducer: Reducer) -> Reducer:
 
 def _dumped(value: Any, reducer: Reducer) -> tuple[bytes, bool]:
     """Returns the pickle, and whether it holds an object with a `__del__`."""
-    from raft_actors.kv.protocol import pickles  # noqa: PLC0415 - a caller with only native values is spared it
+    from raft_actors.kv.pickling import pickles  # noqa: PLC0415 - a caller with only native values is spared it
 
     try:
         return pickles.dumps(value, _stopping_at_finalizers(reducer)), False
@@ -190,7 +190,7 @@ def _dumped(value: Any, reducer: Reducer) -> tuple[bytes, bool]:
 def _pickled(value: Any, non_native: str, allow_handles: bool, value_bytes_max: int) -> bytes:
     """Pickles the value, and loads the pickle once as a trial: whether that works depends on the data as well as the
     class. `non_native`: describes the part that needs the pickle, for messages."""
-    from raft_actors.kv.protocol import library_types, pickles  # noqa: PLC0415 - as in `_dumped`
+    from raft_actors.kv.pickling import library_types, pickles  # noqa: PLC0415 - as in `_dumped`
 
     try:
         pickled, has_finalizer = _dumped(value, _reject_references if allow_handles else _reject_references_and_handles)

@@ -15,8 +15,8 @@ from typing import Any, Final
 import ray
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.calls.wrappers import instance_of
 from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics
+from raft_actors.kv.durable_actors.wrapping.wrappers import instance_of
 from tests.benchmarks.figures import Figure
 from tests.benchmarks.stores import fresh_store
 

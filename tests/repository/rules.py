@@ -109,7 +109,7 @@ BANS = (
         # A crash test exchanges the user's scenario with its own subprocess, in a folder that only this user can write.
         # A driver on Ray Client exchanges a call with its own task, whose argument and result Ray unpickles anyway.
         allowed_in=(
-            "kv/protocol/pickles.py",
+            "kv/pickling/pickles.py",
             "kv/testing/survival/driver.py",
             "kv/testing/survival/runs.py",
             "raft_actors/cluster/caller/ray_client.py",
@@ -154,7 +154,7 @@ BANS = (
             "raft_actors/archive/real_bucket.py",  # obstore is an extra
             "raft_actors/cluster/packages.py",  # a task asks whether its node has our package
             "raft_actors/network/ray_internals.py",  # a release of Ray may lack a private module
-            "kv/protocol/classes.py",  # the module that a stored class names
+            "kv/pickling/classes.py",  # the module that a stored class names
             "analysis/load.py",  # Run.plot: only plotting needs matplotlib
         ),
     ),
@@ -176,6 +176,28 @@ def banned_uses(sources: Sources, bans: tuple[Ban, ...] = BANS) -> Iterator[str]
 def matches_name(name: str, patterns: tuple[str, ...]) -> bool:
     """Whether a used name matches; here `time.*` does not match `time`."""
     return any(fnmatchcase(name, pattern) for pattern in patterns)
+
+
+CLIENT_FILES = ("kv/client.py", "kv/recipes/transaction.py", "kv/recipes/watch.py")
+STORE_BOUNDARY = "kv/durable_actors/store.py"
+
+
+def private_uses_of_the_client(sources: Sources) -> Iterator[str]:
+    """Of the files of durable actors, only `STORE_BOUNDARY` uses a private member of a client, a transaction or a
+    watch. A member is recognised by its name."""
+    nodes = [node for file in sources.files if file.path in CLIENT_FILES for node in file.nodes]
+    members = {node.attr for node in nodes if isinstance(node, ast.Attribute) and _is_own_member(node)}
+    members |= {node.name for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)}
+    private = {name for name in members if name.startswith("_") and not name.endswith("__")}
+    for file in sources.files:
+        if file.path.startswith("kv/durable_actors/") and file.path != STORE_BOUNDARY:
+            for node in file.nodes:
+                if isinstance(node, ast.Attribute) and node.attr in private and not _is_own_member(node):
+                    yield f"{file.path}:{node.lineno}: {ast.unparse(node)} is private; wrap it in {STORE_BOUNDARY}"
+
+
+def _is_own_member(node: ast.Attribute) -> bool:
+    return ast.unparse(node.value) in ("self", "super()")
 
 
 NEEDS_THE_HEAD = (

@@ -17,6 +17,7 @@ from tests.support.repository.sources import Sources
 RULES: tuple[Callable[[Sources], Iterator[str]], ...] = (
     rules.import_cycles,
     rules.banned_uses,
+    rules.private_uses_of_the_client,
     rules.unbounded_head_calls,
     rules.missing_docstrings,
     rules.vague_docstrings,
@@ -39,7 +40,7 @@ def test_the_product_obeys_the_rule(rule: Callable[[Sources], Iterator[str]], ou
 def test_every_pattern_of_the_rules_matches_a_file(ours: Sources) -> None:
     """A file that has moved would otherwise escape its rule in silence."""
     allowed = chain.from_iterable(ban.allowed_in for ban in rules.BANS)
-    paths = (*rules.IMPURE, *rules.PURE, *rules.WAITS_FOR_THE_HEAD, *allowed)
+    paths = (*rules.IMPURE, *rules.PURE, *rules.WAITS_FOR_THE_HEAD, *rules.CLIENT_FILES, rules.STORE_BOUNDARY, *allowed)
     assert [each for each in paths if not any(rules.matches(file.path, (each,)) for file in ours.files)] == []
 
 

@@ -75,6 +75,11 @@ BROKEN = [
     (rules.unbounded_head_calls, {"kv/lifecycle.py": "import ray\nray.cluster_resources()"}, "cluster_resources"),
     (rules.unbounded_head_calls, {"kv/lifecycle.py": "Keeper.options(name=name).remote()"}, "pass it to ask_head"),
     (rules.unbounded_head_calls, {"kv/lifecycle.py": "task.remote()"}, "task.remote hangs"),
+    (
+        rules.private_uses_of_the_client,
+        {"kv/client.py": "self._calls = 1", "kv/durable_actors/commit/x.py": "self._store._calls.wait(request)"},
+        "self._store._calls is private",
+    ),
     (rules.missing_docstrings, {"kv/server/x.py": "import json"}, "no module docstring"),
     (rules.vague_docstrings, {"kv/server/x.py": 'X = 1\n"""Of one call."""'}, "kv/server/x.py:2: 'Of' in a docstring"),
     (rules.vague_docstrings, {"kv/server/x.py": 'def f():\n """Nobody knows."""'}, "'Nobody' in a docstring"),
@@ -88,12 +93,20 @@ BROKEN = [
 ]
 
 PERMITTED = [
+    (
+        rules.private_uses_of_the_client,
+        {
+            "kv/client.py": "self._calls = 1",
+            "kv/durable_actors/store.py": "store._calls",
+            "kv/durable_actors/x.py": "self._calls",
+        },
+    ),
     (rules.import_cycles, {"kv/__init__.py": LAZY, "kv/client.py": "from raft_actors.kv import Client"}),
     (
         rules.import_cycles,
         {"kv/a.py": "from raft_actors.kv.b import x", "kv/c.py": "from raft_actors.kv.b import y", "kv/b.py": ""},
     ),
-    (rules.banned_uses, {"kv/protocol/pickles.py": "import cloudpickle\ncloudpickle.loads(b)"}),
+    (rules.banned_uses, {"kv/pickling/pickles.py": "import cloudpickle\ncloudpickle.loads(b)"}),
     (rules.banned_uses, {"raft_actors/application/actor.py": "import time\ntime.monotonic()"}),
     (rules.banned_uses, {"raft_actors/core/timer.py": "def f(random, time):\n return random.random() + time.time()"}),
     (rules.banned_uses, {"raft_actors/peer/peer.py": "import random, time\ndice: random.Random\ntime.monotonic()"}),

@@ -15,7 +15,7 @@ import pytest
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, OperationError
 from raft_actors.kv.config import Limits
-from raft_actors.kv.protocol import pickles
+from raft_actors.kv.pickling import pickles
 from raft_actors.kv.protocol.encoded import ValueKind
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.network.names import check_group, keeper_name, peer_name

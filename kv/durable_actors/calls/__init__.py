@@ -7,7 +7,7 @@
 - lifecycle.py: builds the object for the calls, at the start and after a failed commit.
 - crashes.py: stops a call that keeps killing its process, and slows other crash loops down.
 - nested.py: methods and blocks that run inside a call, or as background work.
-- sending.py: builds a message of `kv.send`. delivery.py: applies one. own_mail.py: an actor's messages to itself.
+- sending.py: builds a message of `kv.send`. delivery.py: applies one. own_messages.py: an actor's messages to itself.
 - lock_waits.py: cancels a message that waits for a lock which no code could release.
 - progress.py: commits in the middle of a body, as in a resumable loop.
 - streams.py: the body of a generator's call. generators.py: hands its items to the consumer.

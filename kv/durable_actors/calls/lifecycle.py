@@ -15,27 +15,25 @@ import asyncio
 import logging
 import time
 import weakref
-from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from raft_actors.errors import RaftActorsError, Superseded, UnknownStore
 from raft_actors.kv import cpython
-from raft_actors.kv.durable_actors.advice import log_error, warn_of_event
 from raft_actors.kv.durable_actors.calls import watchdog
-from raft_actors.kv.durable_actors.calls.crashes import CrashHistory
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES
 from raft_actors.kv.durable_actors.errors import DurableActorError, StateRejected
-from raft_actors.kv.durable_actors.hosts.host import Host
-from raft_actors.kv.durable_actors.hosts.placement_groups import InitGroups
 from raft_actors.kv.durable_actors.layout import UNNAMED_OBJECTS
 from raft_actors.kv.durable_actors.monitoring.monitor import ActorMonitor
+from raft_actors.kv.durable_actors.process.advice import log_error
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, own_copy
 from raft_actors.kv.durable_actors.scheduling.mutex import BodyMutex
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, Timers
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.start import cleanup
+from raft_actors.kv.durable_actors.start.dependencies import Dependencies
 from raft_actors.kv.durable_actors.start.starting import ClassFailed, Construction, ObjectBuilder
+from raft_actors.kv.durable_actors.store import scope_of
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
@@ -53,26 +51,19 @@ MAY_BE_COMMITTED: Final = "an earlier attempt of this call may have been committ
 class ObjectLifecycle:
     """Provides an object that matches the store. `DurableInstance` adds the calls. Thread-safe."""
 
-    _object_class: type[LiveObject] = LiveObject
-
-    def __init__(
-        self, construction: Construction, settings: DurableSettings, host: Host, on_built: Callable[[Any], None]
-    ) -> None:
-        """`on_built`: called with each new object of the user's class."""
+    def __init__(self, construction: Construction, settings: DurableSettings, dependencies: Dependencies) -> None:
         self.live: LiveObject | None = None
         """The latest object, which may be discarded; None: none could be built yet."""
         self._class_name = construction.cls.__name__
         self._settings = settings
-        self._host = host
-        self._on_built = on_built
-        self._is_async = construction.is_async
-        self._is_entity = construction.shared is not None
-        self._crashes = CrashHistory(host, self._class_name, is_async=construction.is_async)
-        groups = InitGroups(host, self._crashes.groups, self._crashes.note_groups)
-        self._builder = ObjectBuilder(
-            self._object_class, construction, settings, host, groups, is_new=not self._crashes.has_loaded
-        )
-        self._monitor = ActorMonitor(settings, host, self._class_name, construction.key, self._builder.meter)
+        self._dependencies = dependencies
+        self.process: Final = dependencies.process
+        self.is_async: Final = construction.is_async
+        self._has_started = False
+        """Whether `start` was called. Otherwise the first call builds the first object."""
+        self._crashes = dependencies.history
+        self._builder = ObjectBuilder(construction, settings, dependencies)
+        self._monitor = ActorMonitor(settings, self.process, self._class_name, construction.key, self._builder.meter)
         self._build_mutex = BodyMutex(is_used_on_a_loop=construction.is_async)
         """Lets one call at a time build an object."""
         self._outage: tuple[float, Exception] | None = None
@@ -97,6 +88,7 @@ class ObjectLifecycle:
             the class's code raises anything else                    raised here, as by the plain class
 
         The class's code is `__init__` and `__setstate__`. At a restart without a store, a timer tries again too."""
+        self._has_started = True
         if self._crashes.is_restarted:
             self._report_start()
         await self._crashes.before_start(waiter)
@@ -108,7 +100,7 @@ class ObjectLifecycle:
         except ClassFailed as failed:
             failure = self._start_failure = failed.failure
             is_ours = isinstance(failure, RaftActorsError)
-            if not (isinstance(failure, NO_STORE) or (is_ours and self._host.is_restarted())):
+            if not (isinstance(failure, NO_STORE) or (is_ours and self.process.is_restarted())):
                 if failed.has_state or self._crashes.is_restarted:
                     self._report_start(failure)
                 raise failure from failure.__cause__
@@ -121,7 +113,7 @@ class ObjectLifecycle:
         if self._start_failure is not None and not isinstance(self._start_failure, NO_STORE):
             self._report_start(self._start_failure)
         if self._crashes.is_restarted and isinstance(self._start_failure, NO_STORE):
-            _build_later(weakref.ref(self), self._builder.timers, cpython.running_loop() if self._is_async else None)
+            _build_later(weakref.ref(self), self._builder.timers, cpython.running_loop() if self.is_async else None)
         if not self._builder.has_left_resources:
             self._start_failure = None
 
@@ -131,7 +123,7 @@ class ObjectLifecycle:
         return self._rejection is not None
 
     def close(self) -> None:
-        """Lets an entity fall asleep: ends the object and its timers. No call may be open, and none may follow."""
+        """Ends the object and its timers. No call may be open, and none may follow."""
         self._builder.timers.close()
         if self.live is not None:
             self.live.discard()
@@ -151,9 +143,9 @@ class ObjectLifecycle:
             if old is not None:
                 await old.committer.drain(waiter)
             may_have_run = self._may_have_run(call)
-            # Any call that wakes an entity may be a repeat, and most are not. So it keeps to `timeout_s`, and fails
-            # with an unknown outcome.
-            waits = may_have_run and not (self._is_entity and old is None)
+            # Any call that builds the first object may be a repeat, and most are not. So it keeps to `timeout_s`, and
+            # fails with an unknown outcome.
+            waits = may_have_run and (self._has_started or old is not None)
             if not waits and self._outage is not None and self._outage[0] > arrived_s:
                 # Another call's build has met an outage while this call waited. Do not wait for a second timeout.
                 raise own_copy(self._outage[1])
@@ -177,14 +169,14 @@ class ObjectLifecycle:
 
     def _is_worth_waiting(self, failure: Exception) -> bool:
         """Whether a build that has failed in this way can succeed once the store is back."""
-        if not self._host.has_own_process:  # an ordinary object's caller should not wait for a store that is gone
+        if not self.process.has_own_process:  # an ordinary object's caller should not wait for a store that is gone
             return isinstance(failure, OUTAGES)
-        return isinstance(failure, NO_STORE) and (self._start_failure is None or self._host.will_restart())
+        return isinstance(failure, NO_STORE) and (self._start_failure is None or self.process.will_restart())
 
     def _may_have_run(self, call: ActorCall) -> bool:
         """Whether a commit may hold this call, which must then not fail as not done."""
         if self.live is None:  # no records are loaded yet, so after a restart any call may be a repeat
-            return self._host.is_restarted()
+            return self.process.is_restarted()
         return call.earlier_runs.may_have_part or (call.id is not None and self.live.committer.find(call.id)[1])
 
     async def _build_for_a_call(self, waiter: CallWaiter, *, may_have_run: bool, waits: bool) -> LiveObject:
@@ -197,7 +189,7 @@ class ObjectLifecycle:
                 self._rejection = rejection
                 LOG.error("%s", rejection)
                 self._report_start(rejection)
-                self._host.end()
+                self.process.end()
                 raise own_copy(rejection) from None
             except ClassFailed as failed:
                 self._restart_if_stuck(failed.failure)
@@ -214,7 +206,7 @@ class ObjectLifecycle:
     def _restart_if_stuck(self, failure: BaseException) -> None:
         """Restarts the process if `__init__` has worked once and now fails. The discarded object may still have a port
         or memory that `__init__` needs, and only a new process frees those."""
-        if self.live is not None and not isinstance(failure, RaftActorsError) and self._host.will_restart():
+        if self.live is not None and not isinstance(failure, RaftActorsError) and self.process.will_restart():
             LOG.error("%s.__init__ has failed to run a second time in this process: %r", self._class_name, failure)
             self._crashes.exit_as_planned()
 
@@ -226,11 +218,11 @@ class ObjectLifecycle:
 
         The call gets an error instead of a restart if Ray would not restart the actor, and for the first
         `FAILED_START_S` in which calls meet a failed start."""
-        if not self._host.has_own_process:
+        if not self.process.has_own_process:
             return
         if not (self._builder.has_left_resources or (self.live is not None and self.live.has_resources)):
             return
-        will_restart = self._host.will_restart()
+        will_restart = self.process.will_restart()
         if self._start_failure is not None:
             # Give the calls the error for a while first. The next start may fail in the same way, and with immediate
             # restarts no call would ever be answered.
@@ -263,22 +255,14 @@ class ObjectLifecycle:
         assert self.live is not None
         if old is None and (current := self.live.current).key.startswith(UNNAMED_OBJECTS):
             cleanup.delete_with(self, current.store, current.key)
-        if old is None and self._builder.asks:
-            self._crashes.note_load()
-        self._on_built(self.live.actor)
-        if (scope := self.live.current.store._scope) is not None:
+        self._dependencies.on_built(self.live)
+        if (scope := scope_of(self.live.current.store)) is not None:
             scope.at_end(self.live, _end_with_test)
         watchdog.watch(self.live)
         self._monitor.follow(self.live)
         has_gone_back, self.live.current.has_gone_back = self.live.current.has_gone_back, False
-        # Deleting an entity is routine, and so is its move to another host and back.
-        if old is not None and (old.committer.has_head_changed or has_gone_back) and not self._is_entity:
-            warn_of_event(
-                "the state %r was restored or deleted, or replaced by a copy, under the running %s, which has run "
-                "__init__ again and continues from what the store holds now",
-                self.live.current.key,
-                self._class_name,
-            )
+        if old is not None and (old.committer.has_head_changed or has_gone_back):
+            self._dependencies.succession.note_state_replaced(self.live.current.key)
         return self.live
 
 

@@ -122,7 +122,7 @@ def has_changed(live: LiveObject) -> bool:
 
     In the middle of a method, an attribute may hold what cannot be saved. The result is then True, the safe answer."""
     try:
-        return live.try_snapshot()
+        return live.try_find_changes()
     except Exception:  # `__getstate__` may raise anything
         return True
 
@@ -137,7 +137,7 @@ async def enqueue(live: LiveObject, build: Callable[[], Outgoing], name: str) ->
         with await _begin_hold(live, Blocking(), name):
             live.enqueue(item)
     except RaftActorsError as failure:
-        live.send_errors.add(failure)
+        live.outgoing_errors.add(failure)
         raise
 
 
@@ -157,7 +157,7 @@ class InnerBlock:
         """Commits if this block has to, even after an ordinary exception, but not after one such as Ctrl-C, or after an
         error of `kv.send`. Raises `ObjectDiscarded`."""
         try:
-            may_commit = isinstance(failure, Exception | None) and not self._live.is_send_error(failure)
+            may_commit = isinstance(failure, Exception | None) and not self._live.is_outgoing_error(failure)
             if self._commits and self._call.is_open and may_commit:
                 await commit_block(self._live, self._call)
         finally:
@@ -194,7 +194,7 @@ class AtomicBlock:
         with self._hold:
             if not isinstance(failure, (*ENDINGS, type(None))):
                 return
-            if isinstance(failure, Exception) and self._live.is_send_error(failure):
+            if isinstance(failure, Exception) and self._live.is_outgoing_error(failure):
                 if (call := self._live.scheduler.call).is_background:
                     self._live.undo(call, failure)
                 return
@@ -211,6 +211,6 @@ class AtomicBlock:
             raise block.failure or call.failure or undone(is_in_doubt=call.commit.is_in_doubt)
 
     async def _checkpoint(self, block: ActorCall) -> StateCheckpoint:
-        self._live.snapshot(block)
+        self._live.find_changes(block)
         # In a resumable call, a block without changes does not ask the store, so an outage cannot end the loop there.
         return self._live.checkpoint(block, is_stale=self._live.scheduler.call.is_resumable)

@@ -13,9 +13,9 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator
 
-from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.monitoring.measuring import COMMIT, WAIT
+from raft_actors.kv.durable_actors.process.advice import warn_once
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter
 
@@ -28,7 +28,7 @@ async def commit_block(live: LiveObject, call: ActorCall) -> None:
     """Commits what a sync resumable call has changed so far. Raises `ObjectDiscarded`."""
     # The block waits as a call of its own. An outage then fails only the block, and the real call can resume later.
     block, waiter = ActorCall(call.name), Blocking()
-    live.snapshot(block)
+    live.find_changes(block)
     checkpoint = live.checkpoint(block, is_stale=True)  # stale: with nothing to save, the store is not asked
     # A sync method on the actor's event loop keeps the mutex: no other call could run while it blocks that loop.
     blocks_the_loop = live.is_async and not waiter.may_call_store

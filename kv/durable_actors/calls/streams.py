@@ -76,7 +76,7 @@ class StreamBody:
         if needs_record:
             self._items.is_recorded = True
             live.record_part(call)
-        live.snapshot(call)
+        live.find_changes(call)
         compares = not self._method.is_stale and time.monotonic() >= self._compare_at_s
         if compares:
             self._compare_at_s = time.monotonic() + COMPARE_EVERY_S

@@ -1,4 +1,4 @@
-"""Warns of a long call without a commit, of a task or thread that nothing restarts, and of a message that blocks calls.
+"""Warns of work that a crash would lose: a long call without a commit, and a task or thread that nothing restarts.
 
 One thread for each process checks the durable objects from time to time, so that a call need not start a timer.
 """
@@ -13,8 +13,12 @@ from collections.abc import Hashable, Iterable
 from functools import partial
 from typing import Final, Generic, TypeVar
 
-from raft_actors.kv.durable_actors.advice import RESTART_THE_WORK, RESUME_A_LOOP, renew_event, warn_of_event, warn_once
 from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.process.advice import (
+    RESTART_THE_WORK,
+    RESUME_A_LOOP,
+    warn_once,
+)
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter
 
@@ -47,15 +51,12 @@ class _Watch:
         """By call and its number of checkpoints, so that each checkpoint starts the call's time again."""
         self._starters = _Stopwatches[ActorCall]()
         """The calls that have ended, and whose tasks or threads still run."""
-        self._deliveries = _Stopwatches[ActorCall]()
-        """The delivery of a message, while it blocks calls."""
-        self._logged_delivery: ActorCall | None = None
 
     def check(self, live: LiveObject, now_s: float) -> None:
-        if live.running or self._deliveries.since_s:
-            self._check_delivery(live, now_s)
         if not (live.running or live.has_background_work or self._calls.since_s or self._starters.since_s):
-            return  # a host has thousands of idle entities
+            return  # a process may have thousands of idle objects
+        for on_check in filter(None, [call.on_check for call in live.running.copy()]):
+            on_check(now_s)
         running = [(call, call.checkpoints) for call in live.running.copy() if _could_commit_sooner(call)]
         suspended = []
         for call, _ in self._calls.overdue(running, now_s):
@@ -75,19 +76,6 @@ class _Watch:
                     LONG_S,
                 )
 
-    def _check_delivery(self, live: LiveObject, now_s: float) -> None:
-        blocking = [call for call in live.running.copy() if call.blocks_calls is not None and call.blocks_calls()]
-        for call in self._deliveries.overdue(blocking, now_s):
-            is_new, self._logged_delivery = call is not self._logged_delivery, call
-            (warn_of_event if is_new else renew_event)(
-                "%s of %r has run for over %g s, and a message runs alone, so any call waits for it. If the method "
-                "waits for another entity, ask that entity by kv.send, and let it answer by kv.send. If the method "
-                "waits for a call or task of its own object, let that code continue the work by kv.send",
-                call.name,
-                live.current.key,
-                LONG_S,
-            )
-
 
 def _could_commit_sooner(call: ActorCall) -> bool:
     return call.method is not None and call.method.can_be_resumable and not call.commits_in_steps
@@ -101,7 +89,7 @@ async def _warn_if_changed(live: LiveObject, calls: list[ActorCall], waiter: Cal
         # In the middle of a body an attribute may hold what cannot be saved, and a warning must not fail the call.
         with live.scheduler.as_holder(), contextlib.suppress(Exception):
             live.queue_deferred()
-            live.try_snapshot()
+            live.try_find_changes()
         for call in live.unsent.authors.intersection(calls):
             _warn_of_long_call(call)
     finally:

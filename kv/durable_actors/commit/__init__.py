@@ -11,5 +11,5 @@ A *checkpoint* is all that must be committed before a call may answer. An *insta
 - staging.py: changes that are too large for one commit.
 - owner.py: the head key, which names the current instance and keeps older instances from writing.
 - lease.py: for how long an instance answers reads alone. outside.py: how a deletion or a copy waits for that.
-- rounds.py: the entities of a host share their commits. shared_parts.py: what else they share.
+- group_commit.py: the entities of a host share their commits. shared_parts.py: what else they share.
 """

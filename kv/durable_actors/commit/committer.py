@@ -29,16 +29,16 @@ from itertools import islice, takewhile
 from typing import Final
 
 from raft_actors.errors import OperationError, UnknownStore
-from raft_actors.kv.durable_actors.advice import log_error
 from raft_actors.kv.durable_actors.commit.gathering import Gathering
-from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, MailChange, Outgoing
+from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, KeyChange, Outgoing
 from raft_actors.kv.durable_actors.commit.remembered_calls import RecordsUpdate, RememberedCalls
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atomically
 from raft_actors.kv.durable_actors.layout import ActorManifest, Changes, RecordedEnding
-from raft_actors.kv.durable_actors.monitoring.measuring import CommitMeasurement, SnapshotCost, stored_bytes
+from raft_actors.kv.durable_actors.monitoring.measuring import CommitMeasurement, DirtyCheckCost, stored_bytes
+from raft_actors.kv.durable_actors.process.advice import log_error
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, open_all
-from raft_actors.kv.durable_actors.time_of_day import time_of_day_s
+from raft_actors.kv.durable_actors.store import time_of_day_s
 from raft_actors.kv.errors import StoreFull
 
 CALLS_AT_ONCE: Final = 1000
@@ -54,7 +54,7 @@ class StateCheckpoint:
     growth_bytes: int = 0
     """How much larger the changes make the attributes; negative for smaller."""
     items: list[Outgoing] = field(default_factory=list)
-    """The items from `kv.enqueue`, and the messages that are sent, cancelled or applied."""
+    """The items from `kv.enqueue`, and the changes of keys outside the state."""
     endings: dict[str, RecordedEnding] = field(default_factory=dict)
     """The endings to record, by the call's id."""
     authors: set[ActorCall] = field(default_factory=set)
@@ -69,7 +69,7 @@ class StateCheckpoint:
     """With write-behind: when the first of its calls was answered, by the monotonic clock."""
     number: int = 0
     """Counts the checkpoints of this process, so that a recorded call finds its commit."""
-    cost: SnapshotCost | None = None
+    cost: DirtyCheckCost | None = None
     """In a recorded run: the time and the bytes of this checkpoint's snapshots."""
 
     @property
@@ -82,8 +82,8 @@ class StateCheckpoint:
         none of its calls."""
         return not self.writes and self.answered_s is None
 
-    def changes_mail(self, key: str) -> bool:
-        return any(isinstance(item, MailChange) and item.key == key for item in self.items)
+    def changes_key(self, key: str) -> bool:
+        return any(isinstance(item, KeyChange) and item.key == key for item in self.items)
 
     def blame(self, failure: Exception) -> None:
         """Gives the error to the calls that have caused it. If only background work has, the waiting call gets it.
@@ -96,10 +96,6 @@ class StateCheckpoint:
         for call in calls or waiting:
             if not call.sharing.has_happened:
                 call.failure = failure
-
-
-ANSWER_NOW: Final = StateCheckpoint()
-"""Stands for the checkpoint of a write-behind call, which does not wait for it."""
 
 
 def _are_reads(checkpoints: Iterable[StateCheckpoint]) -> bool:
@@ -191,10 +187,10 @@ class Committer:
         with self._lock:
             return self._remembered.may_have_forgotten(sent_s)
 
-    def changes_mail(self, key: str) -> bool:
-        """Whether a checkpoint in the queue stores or removes the message with this key."""
+    def changes_key(self, key: str) -> bool:
+        """Whether a checkpoint in the queue writes or removes this key outside the state."""
         with self._lock:
-            return any(checkpoint.changes_mail(key) for checkpoint in self._queue)
+            return any(checkpoint.changes_key(key) for checkpoint in self._queue)
 
     def admit_answer(self, age_s_max: float) -> bool:
         """For write-behind: returns whether a call may answer before its commit, and if so counts the call as part of

@@ -2,7 +2,7 @@
 
 A commit costs ten times what Ray spends on a call. Without this wait, 16 callers would fall into a commit for the
 quickest caller and one for the other 15. The calls of one actor gather (committer.py), and so do the entities of one
-host (rounds.py). The wait decides only speed.
+host (group_commit.py). The wait decides only speed.
 """
 
 from __future__ import annotations

@@ -23,6 +23,7 @@ from typing import Final
 from raft_actors.clock import ACTOR_LEASE_S, ACTOR_LEASE_WAIT_S, COUNTS_SLEEP
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.layout import ENTITIES
+from raft_actors.kv.durable_actors.store import stand_in_of
 from raft_actors.kv.recipes.renewal import clock_s
 
 
@@ -50,8 +51,8 @@ IN_MEMORY = NO_LEASE
 def timing_of(store: Client, key: str) -> LeaseTiming:
     """Returns the timing for the state with this key.
 
-    Entities wake up too often to wait, and so take no lease. The key decides that, and not the kind of object, so that
-    the holder of a head and its successor always agree."""
+    The holder of a head and its successor must agree on the timing, and a deletion knows only the key. So the key
+    decides, and not the kind of object."""
     if key.startswith(ENTITIES):
         return NO_LEASE
-    return ON_RAY if store._scope is None or store._scope.stand_in is None else IN_MEMORY
+    return ON_RAY if stand_in_of(store) is None else IN_MEMORY

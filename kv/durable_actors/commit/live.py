@@ -30,24 +30,23 @@ from functools import cached_property
 from typing import Any, Final
 
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.commit.committer import Committer, StateCheckpoint
-from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, MailChange, Outgoing
+from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, Outgoing
 from raft_actors.kv.durable_actors.layout import ATTRIBUTES, Changes, RecordedEnding
-from raft_actors.kv.durable_actors.monitoring.measuring import SnapshotCost, warn_of_lost_measurement
+from raft_actors.kv.durable_actors.monitoring.measuring import DirtyCheckCost, warn_of_lost_measurement
+from raft_actors.kv.durable_actors.process.advice import warn_once
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scheduler
 from raft_actors.kv.durable_actors.scheduling.threads import ActorThreads
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Timers, is_on_event_loop
 from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.state import resources
-from raft_actors.kv.durable_actors.state.attributes import all_attributes, saved_attributes
-from raft_actors.kv.durable_actors.state.class_attributes import ClassContainers
-from raft_actors.kv.durable_actors.state.kinds import TypeKind, kind_of
-from raft_actors.kv.durable_actors.state.pickling import StateCodec
-from raft_actors.kv.durable_actors.state.primitives import PrimitiveReducer, is_held
-from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
-from raft_actors.kv.protocol.conditions import MISSING
+from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes, saved_attributes
+from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
+from raft_actors.kv.durable_actors.state.objects import resources
+from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.kv.durable_actors.state.objects.primitives import PrimitiveReducer, is_held
+from raft_actors.kv.durable_actors.state.warnings.class_attributes import ClassContainers
 
 AUTOSAVE_S: Final = 1.0
 """Seconds after which the changes of background work are committed, if no call has ended before."""
@@ -66,7 +65,7 @@ class LiveObject:
 
     # `open` sets these three, at the end of the start.
     committer: Committer
-    _snapshots: ObjectSnapshots
+    _tracker: ChangeTracker
     _class_containers: ClassContainers
 
     def __init__(
@@ -85,6 +84,8 @@ class LiveObject:
             self.actor, allow_pickle=settings.allow_pickle, timeout_s=settings.timeout_s, primitives=self._primitives
         )
         self.is_discarded = False
+        self.has_neighbours = False
+        """Whether other durable objects share the process, and perhaps tasks that this object has started."""
         self.has_blocks_in_threads = False
         """Whether a thread of the actor has entered a `kv.atomic` block."""
         self.made_again = resources.ResourceAttributes(cls.__name__, {})
@@ -98,9 +99,9 @@ class LiveObject:
         """The calls whose bodies have begun and not ended."""
         self.running_once: Final[dict[str, asyncio.Event]] = {}
         """The nested async `once` methods that are running, by id."""
-        self.on_own_mail: Callable[[], None] = lambda: None
-        """Called when the object sends a message to itself."""
-        self.send_errors: Final = weakref.WeakSet[BaseException]()
+        self.on_outgoing: Callable[[Outgoing], None] = lambda _: None
+        """Called with each item of `enqueue`."""
+        self.outgoing_errors: Final = weakref.WeakSet[BaseException]()
         """The errors that `kv.send`, `kv.cancel_timer` and `kv.enqueue` have raised in this object's code."""
         self._settings = settings
         self._deferred_changes: Changes = {}
@@ -128,19 +129,19 @@ class LiveObject:
 
     def attributes(self) -> dict[str, Any]:
         """Returns the attributes to save, by name, for a snapshot that begins now."""
-        self._primitives.begin_snapshot()
+        self._primitives.begin_dirty_check()
         attributes = saved_attributes(self.actor, self._settings.transient)
         if self.made_again.names:
             self.made_again.leave_out(attributes)
         return attributes
 
-    def open(self, snapshots: ObjectSnapshots, committer: Committer, deferred: Changes) -> None:
+    def open(self, tracker: ChangeTracker, committer: Committer, deferred: Changes) -> None:
         """Ends the start, so that calls can run.
 
         `deferred`: changes that the start could not write because the store was full, as when a loaded attribute now
         pickles to other bytes. The next snapshot compares with the new bytes, so they are committed with the first real
         change."""
-        self._snapshots, self.committer, self._deferred_changes = snapshots, committer, deferred
+        self._tracker, self.committer, self._deferred_changes = tracker, committer, deferred
         self._class_containers = ClassContainers(type(self.actor))
         self.unsent, self._author = StateCheckpoint(), None
         self.constructor.close()
@@ -152,12 +153,12 @@ class LiveObject:
     def discard(self) -> None:
         """Ends this object, whose memory no longer matches the store. Any thread may call this."""
         self.is_discarded = True
-        self.scheduler.cancel_all(self.constructor, has_neighbours=self.current.is_entity)
+        self.scheduler.cancel_all(self.constructor, has_neighbours=self.has_neighbours)
 
     @property
     def saved_names(self) -> list[str]:
         """The attributes in the last snapshot. Any thread may ask."""
-        return self._snapshots.names
+        return self._tracker.names
 
     @property
     def has_background_work(self) -> bool:
@@ -205,7 +206,7 @@ class LiveObject:
         """Takes a snapshot if other code has run since the last one, so that each change has its author."""
         if call is not self._author:
             if self._author is not None or self._unscheduled:
-                self.snapshot(call)
+                self.find_changes(call)
             self._author = self._last_call = call
         if call.is_background:
             self._schedule_autosave()
@@ -244,17 +245,17 @@ class LiveObject:
                 del self._possible_callers[thread], self._pool_starters[thread]
             self._schedule_autosave()
 
-    def snapshot(self, waiting: ActorCall) -> bool:
+    def find_changes(self, waiting: ActorCall) -> bool:
         """Adds what has changed since the last snapshot to the next checkpoint, and returns whether anything has. If a
         value cannot be saved, the object is discarded, and the authors get the error, or else the `waiting` call."""
         try:
-            return self.try_snapshot()
+            return self.try_find_changes()
         except Exception as failure:  # `__getstate__` may raise anything
             StateCheckpoint(authors=self._authors(), call=waiting).blame(failure)
             self.committer.close(failure)
             return False
 
-    def try_snapshot(self) -> bool:
+    def try_find_changes(self) -> bool:
         """Adds what has changed to the next checkpoint, with a record of each author, and returns whether anything has.
         If a value cannot be saved, raises the error and discards nothing."""
         if self.is_discarded or self.constructor.is_open:
@@ -270,7 +271,7 @@ class LiveObject:
                 self._unscheduled.add(self.scheduler.background)
                 self._schedule_autosave()
         try:
-            changes = self.take_measured(self._snapshots, authors)
+            changes = self.take_measured(self._tracker, authors)
         except BaseException:
             self._unscheduled |= unscheduled_so_far
             raise
@@ -287,21 +288,21 @@ class LiveObject:
             self._save_ready_references()
         return bool(changes)
 
-    def take_measured(self, snapshots: ObjectSnapshots, authors: set[ActorCall]) -> Changes:
+    def take_measured(self, tracker: ChangeTracker, authors: set[ActorCall]) -> Changes:
         """Returns the changes since the last snapshot, and adds their growth to the next checkpoint. In a recorded run,
         charges their cost to the authors."""
         began_s = time.perf_counter()
-        changes = snapshots.take(self.made_again.tasks.with_cancellations(self.attributes()), authors)
-        self.unsent.growth_bytes += snapshots.growth_bytes
+        changes = tracker.take(self.made_again.tasks.with_cancellations(self.attributes()), authors)
+        self.unsent.growth_bytes += tracker.growth_bytes
         if not self.current.meter.is_recording:
             return changes
-        cost = SnapshotCost(time.perf_counter() - began_s, {})
+        cost = DirtyCheckCost(time.perf_counter() - began_s, {})
         try:
-            cost.written = snapshots.bytes_by_attribute(changes)
+            cost.written = tracker.bytes_by_attribute(changes)
         except Exception as error:  # the changes must be committed all the same
             warn_of_lost_measurement(error)
         for author in authors:
-            author.measured.note_snapshot(cost.took_s, cost.written, len(authors))
+            author.measured.note_dirty_check(cost.took_s, cost.written, len(authors))
         if self.unsent.cost is None:
             self.unsent.cost = cost
         else:
@@ -315,9 +316,9 @@ class LiveObject:
         its author."""
         everywhere, self._is_poll_due = self._is_poll_due, False
         if self.codec.references.poll(everywhere=everywhere):
-            for entries in self._snapshots.tables():
+            for entries in self._tracker.tables():
                 entries.note_ready_references()
-            if changes := self.take_measured(self._snapshots, self._unscheduled.copy()):
+            if changes := self.take_measured(self._tracker, self._unscheduled.copy()):
                 self.unsent.changes |= self._deferred_changes | changes
                 self._deferred_changes = {}
                 for author in (self.scheduler.background, *self._unscheduled.copy()):
@@ -328,7 +329,7 @@ class LiveObject:
     def _release_references(self) -> None:
         """Ends the snapshot for the `ObjectRef`s, and sets the timer if one is pending or background work is
         unsaved."""
-        self.codec.references.end_snapshot()
+        self.codec.references.end_dirty_check()
         if self.codec.references.pending or self.scheduler.background in self.unsent.authors:
             self._schedule_autosave()
 
@@ -339,8 +340,8 @@ class LiveObject:
         return all(path.removeprefix(ATTRIBUTES) in signals for path in changes)
 
     def _call_that_ran(self) -> ActorCall | None:
-        """Returns the call that has run since the last snapshot, for the saving of locks (state/primitives.py). The
-        start does not count: a lock that the start has loaded as acquired is part of the state."""
+        """Returns the call that has run since the last snapshot, for the saving of locks (state/objects/primitives.py).
+        The start does not count: a lock that the start has loaded as acquired is part of the state."""
         return None if self.constructor.is_open else self._author
 
     def _has_call_run(self) -> bool:
@@ -410,31 +411,25 @@ class LiveObject:
     def enqueue(self, item: Outgoing) -> None:
         self._note_own_change()
         self.unsent.items.append(item)
-        if (
-            isinstance(item, MailChange)
-            and item.value is not MISSING
-            and item.key.startswith(self.current.keys.own_mail)
-        ):
-            self.current.has_own_mail = True
-            self.on_own_mail()
+        self.on_outgoing(item)
 
-    def is_send_error(self, failure: BaseException | None) -> bool:
-        """Whether this is one of `send_errors`, or a group that holds one, as from an `asyncio.TaskGroup`."""
+    def is_outgoing_error(self, failure: BaseException | None) -> bool:
+        """Whether this is one of `outgoing_errors`, or a group that holds one, as from an `asyncio.TaskGroup`."""
         if isinstance(failure, ExceptionGroup):
-            return any(map(self.is_send_error, failure.exceptions))
-        return isinstance(failure, RaftActorsError) and failure in self.send_errors
+            return any(map(self.is_outgoing_error, failure.exceptions))
+        return isinstance(failure, RaftActorsError) and failure in self.outgoing_errors
 
     def undo(self, call: ActorCall, failure: Exception) -> None:
         """Discards the object if the running call has changes that no checkpoint holds. The call then gets the error,
         as if its commit had been rejected."""
-        self.snapshot(call)
+        self.find_changes(call)
         if call in self.unsent.authors and not self.is_discarded:
             StateCheckpoint(authors={call}).blame(failure)
             self.committer.close(failure)
 
-    def is_changing_mail(self, key: str) -> bool:
-        """Whether a change that is not committed yet stores or removes the message with this key."""
-        return self.unsent.changes_mail(key) or self.committer.changes_mail(key)
+    def is_changing_key(self, key: str) -> bool:
+        """Whether a change that is not committed yet writes or removes this key outside the state."""
+        return self.unsent.changes_key(key) or self.committer.changes_key(key)
 
     def end_call(self, call: ActorCall, ending: BodyEnding, *, is_recorded: bool, is_stale: bool) -> StateCheckpoint:
         """Takes the call's last snapshot, records its result or exception (`ending`), and queues a checkpoint. Returns
@@ -443,7 +438,7 @@ class LiveObject:
         `is_recorded`: record the ending even if the call has changed nothing. `is_stale`: the call need not check that
         this process still owns the state."""
         call.close()
-        self.snapshot(call)
+        self.find_changes(call)
         return self._queue_ending(call, ending, is_recorded=is_recorded, is_stale=is_stale)
 
     def _queue_ending(
@@ -497,7 +492,7 @@ class LiveObject:
             with self.scheduler.as_holder():
                 self.queue_deferred()
                 self._is_poll_due = True
-                self.snapshot(timer)
+                self.find_changes(timer)
             self._author = None
             has_work = self.scheduler.background in self.unsent.authors
             checkpoint = self.checkpoint(timer) if has_work else None

@@ -21,12 +21,17 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from raft_actors.errors import Timeout
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.commit.lease import timing_of
-from raft_actors.kv.durable_actors.commit.rounds import add_changes
 from raft_actors.kv.durable_actors.layout import MARKED, ActorKeys, head_from_outside, is_marked
-from raft_actors.kv.durable_actors.time_of_day import time_of_day_s
+from raft_actors.kv.durable_actors.store import (
+    add_changes,
+    add_conditions,
+    allow_overdraft,
+    read_together,
+    time_of_day_s,
+    timeout_of,
+)
 from raft_actors.kv.errors import Conflict, VersionMismatch
 from raft_actors.kv.protocol.encoded import Versioned
-from raft_actors.kv.protocol.values import decode_listed
 
 if TYPE_CHECKING:
     from raft_actors.kv.recipes import Transaction
@@ -75,8 +80,7 @@ class HeadReader:
 
     def _read_once(self) -> HeadAndManifest:
         """Opens no pickle, because a state with damaged keys has to be deleted too."""
-        found = self._store._calls.wait(self._store._requests.get_encoded([self._keys.head, self._keys.manifest]))
-        return HeadAndManifest(*(x and Versioned(decode_listed(x.value, False), x.version) for x in found.values()))
+        return HeadAndManifest(*read_together(self._store, [self._keys.head, self._keys.manifest]))
 
 
 class OutsideWriter:
@@ -89,7 +93,7 @@ class OutsideWriter:
         self.keys: Final = ActorKeys(key)
         self._store, self._timing = store, timing_of(store, key)
         # A later call does not remember how long this one has watched a mark, so each must be able to outwait it.
-        timeout_s = store._calls.timeout_s
+        timeout_s = timeout_of(store)
         abandoned_s = min(ABANDONED_S, timeout_s / 2) if waits_for_mark else 0
         self.head, self.manifest = HeadReader(store, key, abandoned_s).read(timeout_s)
         self.versions = {self.keys.manifest: 0 if self.manifest is None else self.manifest.version}
@@ -108,7 +112,7 @@ class OutsideWriter:
             return
         mark = {self.keys.head: head_from_outside(self.head, MARKED, time_of_day_s(self._store))}
         with self.transaction() as transaction:
-            transaction._may_overdraw = True  # a head of release 1.0.0, or a damaged one, is shorter than its mark
+            allow_overdraft(transaction)  # a head of release 1.0.0, or a damaged one, is shorter than its mark
             add_changes(
                 transaction, mark if self.manifest is None else {**mark, self.keys.manifest: self.manifest.value}
             )
@@ -126,7 +130,6 @@ class OutsideWriter:
         """Like `commit`, for changes that depend on reads."""
         self._timing.sleep_until(self._lease_end_s)
         with self._store.transaction() as transaction:
-            for key, version in self.versions.items():
-                transaction._count_written_key(key, version)
+            add_conditions(transaction, self.versions)
             yield transaction
         self.versions |= {key: x for key, x in transaction.versions.items() if key in self.versions}

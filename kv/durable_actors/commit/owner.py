@@ -48,15 +48,14 @@ from raft_actors.errors import (
     UnknownStore,
 )
 from raft_actors.kv import discovery
+from raft_actors.kv.durable_actors.commit.connection import StoreConnection
 from raft_actors.kv.durable_actors.commit.lease import timing_of
 from raft_actors.kv.durable_actors.commit.outside import HeadReader
-from raft_actors.kv.durable_actors.commit.rounds import EncodedCommit, add_changes
-from raft_actors.kv.durable_actors.commit.shared_parts import SharedParts, StoreClients
-from raft_actors.kv.durable_actors.errors import ActorReplaced, MessageChanged
-from raft_actors.kv.durable_actors.hosts.host import Host
+from raft_actors.kv.durable_actors.errors import ActorReplaced, KeyChanged
 from raft_actors.kv.durable_actors.layout import SERIALS, ActorHead, ActorKeys, new_instance_id
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter
 from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.kv.durable_actors.store import EncodedCommit, add_changes, add_conditions, allow_overdraft, scope_of
 from raft_actors.kv.errors import AnswerMalformed, VersionMismatch
 from raft_actors.kv.protocol.encoded import Encoded, Versioned
 from raft_actors.retry import Backoff
@@ -93,21 +92,19 @@ class OutgoingItem(NamedTuple):
         return len(self.value.data)
 
 
-class MailChange(NamedTuple):
-    """A message of `kv.send` that is stored or removed with a commit."""
+class KeyChange(NamedTuple):
+    """A key outside the state that is written or removed with a commit."""
 
     key: str
     value: Any
-    """`MISSING` removes the message."""
+    """`MISSING` removes the key."""
     size_bytes: int
     """By how much the change grows the store, as far as that is known; negative if it frees space."""
     if_version: int | None = None
     """The version that the key must have at the commit; None: any."""
-    method: str | None = None
-    """The method of a message that is sent."""
 
 
-Outgoing: TypeAlias = OutgoingItem | MailChange
+Outgoing: TypeAlias = OutgoingItem | KeyChange
 """What a commit writes outside the actor's own state. It is never staged: it joins the commit that takes effect."""
 
 
@@ -130,17 +127,24 @@ class CurrentInstance:
     """This process's connection to the store, and what the process has last written to the head."""
 
     def __init__(
-        self, settings: DurableSettings, host: Host, key: str, meter: ActorMeter, shared: SharedParts | None
+        self,
+        settings: DurableSettings,
+        connection: StoreConnection,
+        key: str,
+        meter: ActorMeter,
+        actor_id: str,
+        step_down: Callable[[str, ActorHead], ActorReplaced],
     ) -> None:
-        """`shared`: None unless the object is an entity. Raises what `kv.connect` does."""
+        """`actor_id`: the Ray actor that the head names. `step_down`: ends this instance, because the later one in
+        that head has taken the state with that key. It returns the error for all further calls."""
         self.key: Final = key
         self.meter: Final = meter
         self.keys: Final = ActorKeys(key)
         self._settings = settings
-        self._host = host
-        self.is_entity: Final = shared is not None
-        self._clients = StoreClients(settings) if shared is None else shared.clients()
-        self.store: Final = self._clients.store
+        self.actor_id: Final = actor_id
+        self._step_down = step_down
+        self._connection = connection
+        self.store: Final = connection.store
         """The client for all reads and writes. It leaves pickles unopened: only the call that takes a value opens
         it."""
         self.head_reader: Final = HeadReader(self.store, key)
@@ -153,7 +157,7 @@ class CurrentInstance:
         self.instance_id: Final = new_instance_id()
         self.committed_s = 0
         """The time of the last commit, in seconds since 1970. The next write of the head stores it."""
-        self._last_sent = ActorHead(self.instance_id, host.actor_id, began=0, serial=0)
+        self._last_sent = ActorHead(self.instance_id, actor_id, began=0, serial=0)
         """The head that this instance has sent last, applied or not. Its `began` is 0 until `take` first succeeds."""
         self._last_applied = Versioned("", 0)
         """The head's value and version after the last write of this instance that is known to be applied."""
@@ -165,8 +169,6 @@ class CurrentInstance:
         self.has_unsaved_answers: Callable[[], object] = bool
         """Returns a true value if giving up in an outage would lose calls that write-behind has answered. The default,
         `bool`, returns False."""
-        self.has_own_mail = False
-        """Whether this instance has ever loaded or sent a message of the actor to itself."""
         self._first_attempt_version = 0
         """Stands in for `began` if this instance has tried to take the head, and failed (`note_attempt`). 0: no such
         failure."""
@@ -185,7 +187,7 @@ class CurrentInstance:
 
     def encode_item(self, item: Any) -> Encoded:
         """Encodes an item for a queue. Any thread may call this."""
-        return self._clients.encoder.encode(item)
+        return self._connection.encoder.encode(item)
 
     def require_store(self) -> None:
         """Raises `UnknownStore` if the store is not merely down, but gone."""
@@ -241,30 +243,14 @@ class CurrentInstance:
         self._first_attempt_version = self._first_attempt_version or version
 
     def yield_to(self, successor: ActorHead) -> NoReturn:
-        """Ends this instance, because `successor` has taken the state.
-
-        If the successor is another process of the same Ray actor, this process exits at once. Otherwise the whole Ray
-        actor ends, and this method raises `ActorReplaced`. An entity has only moved to another host, which is no cause
-        for a log line, and its host handles that error (entities/residents.py)."""
-        if successor.actor == self._last_sent.actor and not self.is_entity:
-            LOG.warning(
-                "another process of the durable actor %r has taken over its state, so this process exits and Ray "
-                "retries its calls",
-                self.key,
-            )
-            self._host.restart()
-        self._replaced_message = (
-            f"a later actor has taken over the durable state {self.key!r}, so this one has ended: call the later one, "
-            "or give each actor a name or key of its own"
-        )
-        LOG.log(logging.DEBUG if self.is_entity else logging.ERROR, "%s", self._replaced_message)
-        self._host.end()
-        raise ActorReplaced(self._replaced_message)
+        """Ends this instance, because `successor` has taken the state. Raises `ActorReplaced`, if the process lives."""
+        self._replaced_message = str(error := self._step_down(self.key, successor))
+        raise error
 
     def take(self, head_version: int | None, manifest: Versioned[Any] | None) -> None:
         """Writes this instance's id to the head. Raises `HeadChanged` if a key that the write compares has changed.
 
-        `head_version` is the result of `require_latest`, or for an entity the version that its start has read; None:
+        `head_version` is the result of `require_latest`, or else the version that the start has read; None:
         this instance has never held the head. `manifest` has the value to write, and the version that the caller has
         read; None: no state is stored.
 
@@ -319,11 +305,11 @@ class CurrentInstance:
         may_overdraw: bool = False,
         may_share: bool = False,
     ) -> None:
-        """Commits if the keys have these `versions`. `may_share`: whether the commit may join a round (rounds.py)."""
+        """Commits if the keys have these `versions`. `may_share`: whether the connection may join it with others."""
         commit = EncodedCommit.of(self.store, versions, {self.keys.head: head, **changes})
         began_s = self._timing.now_s()
         if may_share and not may_overdraw:
-            committed = self._clients.rounds.commit(commit)
+            committed = self._connection.commit(commit)
         else:
             committed = commit.send(self.store, may_overdraw=may_overdraw)
         if not committed.held:
@@ -359,31 +345,29 @@ class CurrentInstance:
     def write(
         self, changes: Mapping[str, Any], outgoing: Sequence[Outgoing] = (), *, may_overdraw: bool = False
     ) -> None:
-        """Commits the changes, queue items and messages, provided that the head is still this instance's last write.
+        """Commits the changes and the `outgoing` ones, provided that the head is still this instance's last write.
         `may_overdraw`: whether the commit may exceed the store's quota by the overdraft.
 
         Once the commit may have been sent, this method waits through any outage to learn the outcome. Raises
         `HeadChanged`, or an `OperationError` after which the commit is known not to be applied."""
         self.outwait_earlier_leases()
         items = [each for each in outgoing if isinstance(each, OutgoingItem)]
-        changes, outage = {**changes, **_mail_by_key(outgoing)}, None
-        mail_versions = {x.key: x.if_version for x in outgoing if type(x) is MailChange and x.if_version is not None}
+        changes, outage = {**changes, **_last_changes(outgoing)}, None
+        conditions = {x.key: x.if_version for x in outgoing if type(x) is KeyChange and x.if_version is not None}
         while True:
             head = self._next_head()
             try:
                 if items:
-                    self._transact(mail_versions, head, changes, items, may_overdraw=may_overdraw)
+                    self._transact(conditions, head, changes, items, may_overdraw=may_overdraw)
                 else:
-                    versions = self._if_head_unchanged() | mail_versions
-                    self._commit_if(versions, head, changes, may_overdraw=may_overdraw, may_share=self.is_entity)
+                    versions = self._if_head_unchanged() | conditions
+                    self._commit_if(versions, head, changes, may_overdraw=may_overdraw, may_share=True)
                 self.last_op_id = LAST_OP_ID.get()
             except HeadChanged:
-                if not mail_versions:
+                if not conditions:
                     raise
-                self.compare()  # raises `HeadChanged` unless the failed condition was that of a message
-                raise MessageChanged(
-                    "a message was removed or changed while its method ran, so that run was undone: try again"
-                ) from None
+                self.compare()  # raises `HeadChanged` unless the failed condition was another key's
+                raise KeyChanged("a key was changed while this call ran, so the call was undone: try again") from None
             except OperationError as failure:
                 self.last_op_id = LAST_OP_ID.get()
                 if failure.outcome == "not_done":
@@ -409,10 +393,10 @@ class CurrentInstance:
         began_s = self._timing.now_s()
         try:
             with self.store.transaction() as transaction:
-                transaction._may_overdraw = may_overdraw
+                if may_overdraw:
+                    allow_overdraft(transaction)
                 transaction.put(self.keys.head, head, if_version=self._last_applied.version)
-                for key, version in versions.items():
-                    transaction._count_written_key(key, version)
+                add_conditions(transaction, versions)
                 add_changes(transaction, changes)
                 for queue, value, item_key, delay_s in items:
                     handle = self.store.queue(queue) if isinstance(queue, str) else queue
@@ -441,7 +425,7 @@ class CurrentInstance:
             except Superseded:  # this store will never answer, and its successor may have the commit
                 raise HeadChanged(is_in_doubt=True) from None
             except (OperationError, UnknownStore) as failure:
-                if self.store._scope is not None and self.store._scope.has_ended:  # a test's store never comes back
+                if (scope := scope_of(self.store)) is not None and scope.has_ended:  # a test's store never comes back
                     raise HeadChanged(is_in_doubt=True) from None
                 outage.pause(failure)
         if found is None or found.value not in (sent, barrier):
@@ -450,14 +434,14 @@ class CurrentInstance:
         return bool(found.value == sent)
 
 
-def _mail_by_key(outgoing: Sequence[Outgoing]) -> dict[str, Any]:
-    """Returns the last change of each message. Their order gives the keys the versions that order deliveries."""
-    mail: dict[str, Any] = {}
+def _last_changes(outgoing: Sequence[Outgoing]) -> dict[str, Any]:
+    """Returns the last change of each key. They keep their order, which decides the versions that the keys get."""
+    last: dict[str, Any] = {}
     for each in outgoing:
-        if isinstance(each, MailChange):
-            mail.pop(each.key, None)
-            mail[each.key] = each.value
-    return mail
+        if isinstance(each, KeyChange):
+            last.pop(each.key, None)
+            last[each.key] = each.value
+    return last
 
 
 def _version(found: Versioned[Any] | None) -> int:

@@ -30,10 +30,10 @@ from itertools import chain, islice, pairwise
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors.commit.large_calls import LargeCalls, hash_of, hashes_in
-from raft_actors.kv.durable_actors.commit.rounds import Expiring
 from raft_actors.kv.durable_actors.layout import LARGE_CALLS, RESERVE, RESULTS, CallsRecord, Changes, RecordedEnding
 from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.state.chunks import split
+from raft_actors.kv.durable_actors.state.changes.chunks import split
+from raft_actors.kv.durable_actors.store import Expiring
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.network.ray_internals import inline_limits
 
@@ -44,10 +44,6 @@ RESULT_TTL_S_MIN: Final = 60.0
 RECORD_CALLS_MAX: Final = 200
 FORGOTTEN_AT_ONCE: Final = 16
 """The most records that a commit removes for each record that it adds, so a backlog shrinks."""
-EARLY_KEEP_S: Final = 60.0
-EARLY_KEEP_FACTOR: Final = 10
-"""With write-behind, `keep_calls` calls may take only two seconds, and Ray can retry later than that. So up to this
-many times as many calls are kept while they are younger than `EARLY_KEEP_S`."""
 RESERVE_CALLS: Final = 1024
 
 
@@ -119,16 +115,19 @@ class Series:
 class RememberedCalls:
     """The endings of the committed calls, by id. Not thread-safe."""
 
+    _KEEP_S_MIN = 0.0
+    """Seconds for which a new record stays, even if `keep_calls` later calls are recorded."""
+
     def __init__(
-        self, settings: DurableSettings, stored: Mapping[str, Any], now_s: float, *, slept_s: float = 0
+        self, settings: DurableSettings, stored: Mapping[str, Any], now_s: float, *, inactive_s: float = 0
     ) -> None:
-        """`stored`: the records' generation, by path. `now_s`, here and below: a monotonic clock. `slept_s`: seconds
+        """`stored`: the records' generation, by path. `now_s`, here and below: a monotonic clock. `inactive_s`: seconds
         since the last commit that count as age. Raises `ValueUnreadable`."""
         names = sorted(path for path in stored if path != RESERVE and not path.startswith(RESULTS))
         found = [CallsRecord.decode(name, stored) for name in names]
         self._settings = settings
         self._last_number = found[-1].number if found else 0
-        self._start_ms = found[-1].age_ms + 1 + int(1000 * slept_s) if found else 0
+        self._start_ms = found[-1].age_ms + 1 + int(1000 * inactive_s) if found else 0
         """The actor's age when this instance loaded."""
         self._loaded_s = now_s
         self._endings: dict[str, RecordedEnding] = {}
@@ -148,8 +147,7 @@ class RememberedCalls:
         The next commit with a record adds them. A loaded reserve does not say which results were large, so all its
         hashes count."""
         self._series = self._new_series()
-        """One series, or two with write-behind: first the ordinary calls, then the `once` calls. With write-behind even
-        reads have records, so in a single series a few seconds of reads would push the `once` ids out."""
+        """One series, or in a subclass two: first the ordinary calls, then the `once` calls."""
         # Suppose that instances have loaded at the ages 0 and 50, and this one at 90. `keep_after_start_s` then counts
         # from 50 for the first instance's records, and from 90 for the second's: `next_start_ms` is {0: 50, 50: 90}.
         # If it always counted from the latest load, frequent restarts would keep a record for ever.
@@ -168,15 +166,21 @@ class RememberedCalls:
         if stored.get(RESERVE, b"") != (hashes := b"".join(self._reserve)):
             self.repairs[RESERVE] = hashes or MISSING
 
+    @classmethod
+    def load(
+        cls, settings: DurableSettings, stored: Mapping[str, Any], now_s: float, committed_s: int | None, loaded_s: int
+    ) -> RememberedCalls:
+        """`now_s` is monotonic. The others are times of day: of the state's last commit (None if new), and of now."""
+        return cls(settings, stored, now_s)
+
     def _new_series(self) -> list[Series]:
-        calls_max = EARLY_KEEP_FACTOR * self._settings.keep_calls
-        return [Series(calls_max=calls_max) for _ in range(1 if self._settings.write_behind_s is None else 2)]
+        return [Series(calls_max=math.inf)]
 
     def _result_ttl_s(self) -> float:
         return max(self._settings.keep_after_start_s, RESULT_TTL_S_MIN)
 
     def may_have_forgotten(self, sent_s: float) -> bool:
-        """Whether a call that was sent at this time of day may have lost its record to expiry (expiring_calls.py)."""
+        """Whether a call that was sent at this time of day may have lost its record to expiry."""
         return False
 
     def find(self, call_id: str) -> RecordedEnding | None:
@@ -304,9 +308,7 @@ class RememberedCalls:
                     del self._endings[call_id]
         for record in update.added:
             self._last_number = record.number
-            # 0: the record has no minimum time, so only `keep_calls` keeps it.
-            until_ms = 0 if self._settings.write_behind_s is None else record.age_ms + 1000 * EARLY_KEEP_S
-            self._keep(record, until_ms)
+            self._keep(record, record.age_ms + 1000 * self._KEEP_S_MIN)
             self._remember(record)
         if update.reserve is not None:
             self._reserve = update.reserve

@@ -23,7 +23,6 @@ from itertools import islice
 from typing import Any, Final
 
 from raft_actors.errors import OperationError, RaftActorsError
-from raft_actors.kv.durable_actors import probing
 from raft_actors.kv.durable_actors.commit.owner import (
     OUTAGES,
     CurrentInstance,
@@ -31,8 +30,9 @@ from raft_actors.kv.durable_actors.commit.owner import (
     OutageWait,
     Outgoing,
 )
-from raft_actors.kv.durable_actors.commit.rounds import Expiring
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, RESULTS, ActorKeys, Changes
+from raft_actors.kv.durable_actors.process import probing
+from raft_actors.kv.durable_actors.store import Expiring
 from raft_actors.kv.errors import BATCH_TOO_LARGE, SizeLimitExceeded
 from raft_actors.kv.protocol.commands import CALL_KEYS_MAX
 from raft_actors.kv.protocol.conditions import MISSING

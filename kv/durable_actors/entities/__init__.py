@@ -14,7 +14,7 @@ In the caller's process:
 In a host:
 
 - host_actor.py: the Ray actor, which follows the plan, and forwards calls once it is replaced.
-- residents.py: the entities in memory, their calls and their eviction. It needs no Ray.
+- activations.py: the entities in memory, their calls and their eviction. It needs no Ray.
 - reporting.py: the host's status and metrics.
 - context.py: what each entity is told about its process.
 - suspects.py: bars an entity that keeps killing its host.

@@ -1,11 +1,11 @@
-"""`EntityContext`: answers an entity's questions about its process (hosts/host.py), which it shares with others."""
+"""`EntityContext`: answers an entity's questions about the process that it shares (process/interface.py)."""
 
 from __future__ import annotations
 
 from contextvars import ContextVar
 from typing import Final, NamedTuple
 
-from raft_actors.kv.durable_actors.hosts.host import LocalHost
+from raft_actors.kv.durable_actors.process.interface import LocalProcess
 
 
 class CallIdentity(NamedTuple):
@@ -22,21 +22,16 @@ PRESENT_CALL: Final[ContextVar[CallIdentity | None]] = ContextVar("entity call",
 """None: the running code is no part of a host."""
 
 
-class EntityContext(LocalHost):
-    """The `Host` of one entity. All hosts count as processes of one actor, so an entity's move is a restart."""
+class EntityContext(LocalProcess):
+    """What one entity is told about its process, which is a host, and about its present call."""
 
-    def __init__(self, key: str) -> None:
-        super().__init__(key)
-        self.actor_id = "e" * 32
+    has_neighbours = True
+    retries_exceptions = False  # a repeat comes from a host that has forwarded the call, and died
+
+    def __init__(self) -> None:
+        super().__init__(None)
         self.has_ended = False
         """Whether another host has taken the entity's state, or that state is newer than the class."""
-
-    def job(self) -> str:
-        return "e" * 16
-
-    def is_detached_in_namespace(self) -> bool:
-        """An entity always continues across jobs."""
-        return True
 
     def is_restarted(self) -> bool:
         """Any call may be a retry, so a failed load must not say that the call was not done."""

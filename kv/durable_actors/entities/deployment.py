@@ -14,17 +14,17 @@ from typing import Any
 
 from raft_actors.errors import ConfigError
 from raft_actors.kv import stand_ins
-from raft_actors.kv.durable_actors.advice import warn_once
-from raft_actors.kv.durable_actors.calls.wrappers import SETTINGS, is_async_class, methods_of
-from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, MethodKind
+from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, MethodKind
 from raft_actors.kv.durable_actors.entities.context import PRESENT_CALL
 from raft_actors.kv.durable_actors.entities.handles import ID_BYTES_MAX, Entities, blocking, is_valid_id, route_to
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.hosts.ray_host import is_actor_factory
 from raft_actors.kv.durable_actors.layout import new_generation
+from raft_actors.kv.durable_actors.process.advice import warn_once
+from raft_actors.kv.durable_actors.process.ray_process import is_actor_factory
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
-from raft_actors.kv.durable_actors.state.fingerprints import fingerprint
+from raft_actors.kv.durable_actors.state.changes.fingerprints import fingerprint
+from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS, is_async_class, methods_of
 
 
 def entities(

@@ -1,7 +1,7 @@
 """The handles of a collection, of an entity and of its method, as in `sessions["ann"].say.remote("hi")`.
 
 A handle holds only names, so it can be pickled and saved in a state. Stored pickles name these three classes, so never
-move one without a row in kv/protocol/renamed.py. What a process knows about the hosts is in routes.py.
+move one without a row in kv/pickling/renamed.py. What a process knows about the hosts is in routes.py.
 """
 
 from __future__ import annotations
@@ -17,17 +17,18 @@ from typing import Any, Final, TypeVar
 
 from raft_actors.errors import Timeout
 from raft_actors.kv import stand_ins
-from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, state_prefix
+from raft_actors.kv.durable_actors.admin.inspection import delete_state
+from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, state_prefix
 from raft_actors.kv.durable_actors.entities.in_memory import MemoryRoute
 from raft_actors.kv.durable_actors.entities.ray_route import RayRoute
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.inspection import delete_state
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, mail_prefix
-from raft_actors.kv.durable_actors.mail.addresses import Addressed
-from raft_actors.kv.durable_actors.mail.backlog import wait_until_none_is_due
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, messages_prefix
+from raft_actors.kv.durable_actors.messages.addresses import Addressed
+from raft_actors.kv.durable_actors.messages.backlog import wait_until_none_is_due
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.waiting import is_on_event_loop, submit_once
+from raft_actors.kv.durable_actors.store import deadline_of
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.protocol.values import plain
 from raft_actors.network.actors import connection
@@ -160,7 +161,7 @@ class Entities:
             Timeout: Some entities were not checked within `timeout_s`. The deletions so far remain in effect.
         """
         unchanged_s, store = _checked_age_s(unchanged_s), self._route.store
-        until_s, count, last = store._calls.until_s(timeout_s), 0, None
+        until_s, count, last = deadline_of(store, timeout_s), 0, None
         while page := self.ids(start_after=last):
             for last in page:
                 if time.monotonic() >= until_s:
@@ -181,8 +182,8 @@ class Entities:
         Raises:
             Timeout: No such moment was seen within `timeout_s`, for example because a message's method keeps raising.
         """
-        store, prefix = self._route.store, mail_prefix(state_prefix(self.name))
-        until_s = store._calls.until_s(timeout_s)
+        store, prefix = self._route.store, messages_prefix(state_prefix(self.name))
+        until_s = deadline_of(store, timeout_s)
         if not blocking(lambda: wait_until_none_is_due(store, prefix, until_s)):
             raise Timeout(
                 f"messages to the entities {self.name!r} may still be due after {timeout_s:g} s, and none is lost: "

@@ -20,15 +20,15 @@ import ray
 from ray import cloudpickle
 
 from raft_actors.errors import HeadUnreachable, RaftActorsError
-from raft_actors.kv.durable_actors.advice import warn_once
-from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan
+from raft_actors.kv.durable_actors.entities.activations import Activations, Displaced, to_its_end
+from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, CollectionPlan
 from raft_actors.kv.durable_actors.entities.context import NO_CALL, PRESENT_CALL, CallIdentity
 from raft_actors.kv.durable_actors.entities.order import EarlierCalls
 from raft_actors.kv.durable_actors.entities.reporting import HostReporter
-from raft_actors.kv.durable_actors.entities.residents import Displaced, Residents, to_its_end
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.hosts.ray_host import RayHost, find_actor
-from raft_actors.kv.durable_actors.mail.dispatcher import Dispatcher
+from raft_actors.kv.durable_actors.messages.dispatcher import Dispatcher
+from raft_actors.kv.durable_actors.process.advice import warn_once
+from raft_actors.kv.durable_actors.process.ray_process import RayProcess, find_actor
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, copy_arguments
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import runtime_context
@@ -89,11 +89,13 @@ class HostActor:
 
     async def __init__(self, index: int) -> None:  # type: ignore[misc]  # Ray runs it on the event loop
         self._index = index
-        self._process = RayHost()
+        self._process = RayProcess()
         PRESENT_CALL.set(NO_CALL)  # the class's module may call `kv.entities`, which must not start further hosts
         cls = cloudpickle.loads(self.setup.pickled_class)
-        self._residents = Residents(cls, self.setup.name, self.setup.plan, self._process)
-        self._reporter = HostReporter(self._residents, self.setup.name, self.setup.plan, index, self._process.actor_id)
+        self._activations = Activations(cls, self.setup.name, self.setup.plan, self._process)
+        self._reporter = HostReporter(
+            self._activations, self.setup.name, self.setup.plan, index, self._process.actor_id
+        )
         self._for_ever = contextlib.ExitStack()
         if not self.setup.plan.is_async:  # Ray would warn of a `ray.get` in a sync method, which blocks no event loop
             self._for_ever.enter_context(ray_internals.no_blocking_get_warning())
@@ -118,7 +120,9 @@ class HostActor:
             while (successor := await self._successor(envelope, displaced)) is None:
                 spare = copy_arguments(arguments, may_pickle=True)
                 try:
-                    return await self._residents.call(envelope.entity_id, envelope.method, arguments, envelope.identity)
+                    return await self._activations.call(
+                        envelope.entity_id, envelope.method, arguments, envelope.identity
+                    )
                 except Displaced as failure:
                     displaced, arguments = failure, _untouched(spare, failure)
             forwarded = envelope.send(successor, arguments, is_stream=False)
@@ -134,7 +138,7 @@ class HostActor:
                 successor = await self._successor(envelope, displaced)
                 spare = copy_arguments(arguments, may_pickle=True)
                 if successor is None:
-                    items = self._residents.stream(envelope.entity_id, envelope.method, arguments, envelope.identity)
+                    items = self._activations.stream(envelope.entity_id, envelope.method, arguments, envelope.identity)
                 else:
                     items = self._forwarded_items(envelope, successor, arguments)
                 try:
@@ -216,7 +220,7 @@ class HostActor:
         return await asyncio.shield(self._plan_read)
 
     def _read_plan_blocking(self) -> CollectionPlan | None:
-        value = self._residents.shared.clients().store.get(PLANS + self.setup.name, None, timeout_s=PLAN_TIMEOUT_S)
+        value = self._activations.shared.connection().store.get(PLANS + self.setup.name, None, timeout_s=PLAN_TIMEOUT_S)
         plan = None if value is None else CollectionPlan.decode(value)
         self._is_named = plan is not None and plan.generation == self.setup.plan.generation
         return plan
@@ -234,22 +238,22 @@ class HostActor:
     async def _serve(self) -> None:
         self._unused_s_max, self._needed_s = FORWARD_S, time.monotonic()
         if self._dispatcher is None:
-            self._dispatcher = self._residents.start_dispatcher(asyncio.get_running_loop(), self._index)
+            self._dispatcher = self._activations.start_dispatcher(asyncio.get_running_loop(), self._index)
         if self._dispatcher.is_synced:
-            self._residents.suspects.begin_countdown()
+            self._activations.suspects.begin_countdown()
         await asyncio.to_thread(self._reporter.report, self._dispatcher)
 
     async def _retire(self) -> None:
         if self._dispatcher is not None:
             self._dispatcher.close()
             self._dispatcher = None
-        self._residents.evict(idle_s=0)
+        self._activations.evict(idle_s=0)
         if not self._open_count and time.monotonic() > self._needed_s + self._unused_s_max:
             ray.kill(runtime_context().current_actor, no_restart=True)
 
     async def _evict_and_watch_loop(self) -> None:
         while True:
-            self._residents.evict()
+            self._activations.evict()
             due_s = time.monotonic() + TICK_S
             await asyncio.sleep(TICK_S)
             if self.setup.plan.is_async and time.monotonic() > due_s + TICK_S:

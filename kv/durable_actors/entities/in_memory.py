@@ -17,11 +17,11 @@ from contextvars import Context
 from dataclasses import replace
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.collection_keys import CollectionPlan
+from raft_actors.kv.durable_actors.entities.activations import Activations, Displaced
+from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan
 from raft_actors.kv.durable_actors.entities.context import CallIdentity
-from raft_actors.kv.durable_actors.entities.residents import Displaced, Residents
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
-from raft_actors.kv.durable_actors.hosts.host import LocalHost
+from raft_actors.kv.durable_actors.process.interface import LocalProcess
 from raft_actors.kv.durable_actors.scheduling.actor_call import pickled_copy
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.stand_ins import StoreScope
@@ -79,24 +79,24 @@ class LocalStream:
 class _MemoryHost:
     """The entities of one deployment, with their event loop and their dispatcher."""
 
-    def __init__(self, residents: Residents) -> None:
-        self.residents: Final = residents
+    def __init__(self, activations: Activations) -> None:
+        self.activations: Final = activations
         self._ended = asyncio.Event()
         self._open_calls: set[Future[Any]] = set()
         started = Future[asyncio.AbstractEventLoop]()
         self._thread = threading.Thread(target=asyncio.run, args=(self._run(started),), name="kv-entities", daemon=True)
         self._thread.start()
         self._loop = started.result()
-        self._dispatcher = residents.start_dispatcher(self._loop, 0)
+        self._dispatcher = activations.start_dispatcher(self._loop, 0)
 
     async def _run(self, started: Future[asyncio.AbstractEventLoop]) -> None:
         started.set_result(asyncio.get_running_loop())
         await self._ended.wait()
-        self.residents.close()
+        self.activations.close()
 
     def begin(self, call: Coroutine[Any, Any, Any]) -> Future[Any]:
         async def run_call() -> Any:
-            self.residents.evict()  # now instead of by a timer, so that a test's clock has its effect at once
+            self.activations.evict()  # now instead of by a timer, so that a test's clock has its effect at once
             try:
                 return await call
             except Displaced as displaced:
@@ -134,10 +134,10 @@ class MemoryRoute(CollectionRoute):
         # Nothing retries a call in memory, so the call needs no time by which to judge a retry.
         call = entity_id, method, pickled_copy(arguments), CallIdentity(uuid.uuid4().hex, sent_s=None)
         if plan.methods[method] != "stream":
-            return LocalAnswer(host.begin(host.residents.call(*call)))
+            return LocalAnswer(host.begin(host.activations.call(*call)))
 
         async def fill(stream: LocalStream) -> None:
-            async with contextlib.aclosing(host.residents.stream(*call)) as items:
+            async with contextlib.aclosing(host.activations.stream(*call)) as items:
                 async for item in items:
                     stream.add(item)
 
@@ -149,8 +149,8 @@ class MemoryRoute(CollectionRoute):
 
     def start_hosts(self, plan: CollectionPlan, cls: type) -> None:
         if not self.has_hosts(plan):
-            residents = Residents(cls, self.name, replace(plan, hosts=1), LocalHost(None), self._clock)
-            host = self._hosts[plan.generation] = _MemoryHost(residents)
+            activations = Activations(cls, self.name, replace(plan, hosts=1), LocalProcess(None), self._clock)
+            host = self._hosts[plan.generation] = _MemoryHost(activations)
             self._scope.at_end(host, _MemoryHost.end)
 
     def retire_hosts(self, plan: CollectionPlan) -> None:

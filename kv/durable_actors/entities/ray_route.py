@@ -12,16 +12,18 @@ from ray import cloudpickle
 from ray.exceptions import RayError
 
 from raft_actors.errors import HeadUnreachable
-from raft_actors.kv.durable_actors.collection_keys import CollectionPlan
 from raft_actors.kv.durable_actors.commit.live import live_object_of
+from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan
 from raft_actors.kv.durable_actors.entities.host_actor import NAMESPACE, CallEnvelope, HostActor, HostSetup, host_name
 from raft_actors.kv.durable_actors.entities.order import EarlierCalls, OpenCalls
 from raft_actors.kv.durable_actors.entities.routes import REFRESH_S, CollectionRoute
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.hosts import package_files
-from raft_actors.kv.durable_actors.hosts.ray_host import find_actor
+from raft_actors.kv.durable_actors.layout import ENTITIES
+from raft_actors.kv.durable_actors.process import package_files
+from raft_actors.kv.durable_actors.process.ray_process import find_actor
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
+from raft_actors.kv.durable_actors.store import scope_of
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection, head_timeout
 from raft_actors.network.head import ask_head
@@ -60,7 +62,10 @@ class RayRoute(CollectionRoute):
         # Each entity of a host is a caller of its own. Otherwise its call could wait for a neighbour's call that in
         # turn waits for this entity.
         caller = live_object_of(running_object())
-        line_key = caller.current.key if caller is not None and caller.current.is_entity else None, entity_id
+        line_key = (
+            caller.current.key if caller is not None and caller.current.key.startswith(ENTITIES) else None,
+            entity_id,
+        )
         with self._lock:
             earlier = self._open_calls.earlier(line_key, host.fold.remote)
             answer = envelope._replace(earlier=earlier).send(host, arguments, is_stream=is_stream)
@@ -101,7 +106,7 @@ class RayRoute(CollectionRoute):
         ray_internals.export_class(factory, package_files.with_installer)
         hosts = [_create(factory, host_name(self._store_name, self.name, plan, index), index) for index in missing]
         self._hosts = {}
-        if (scope := self.store._scope) is not None:  # a detached host would outlive the test
+        if (scope := scope_of(self.store)) is not None:  # a detached host would outlive the test
             self._plans_of_test.append(plan)
             scope.at_end(self, RayRoute._end_with_test)
         try:

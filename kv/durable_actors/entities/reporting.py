@@ -7,41 +7,48 @@ import time
 from collections.abc import Iterable
 
 from raft_actors.kv.client import Client
-from raft_actors.kv.durable_actors.collection_keys import (
+from raft_actors.kv.durable_actors.entities.activations import Activations
+from raft_actors.kv.durable_actors.entities.collection_keys import (
     PLANS,
     CollectionPlan,
     HostStatus,
     state_prefix,
     status_prefix,
 )
-from raft_actors.kv.durable_actors.entities.residents import Residents
 from raft_actors.kv.durable_actors.layout import ENTITIES, MANIFESTS, ActorNotes
-from raft_actors.kv.durable_actors.mail.dispatcher import Dispatcher
+from raft_actors.kv.durable_actors.messages.dispatcher import Dispatcher
 from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics, are_served
 from raft_actors.kv.durable_actors.monitoring.monitor import PERIOD_S
 from raft_actors.kv.durable_actors.monitoring.notes import latest_warnings
+from raft_actors.kv.durable_actors.store import recorder_of
 from raft_actors.kv.protocol.conditions import value_of
 
 
 class HostReporter:
     """Reports on one host, while the plan names it. One thread at a time uses it."""
 
-    def __init__(self, residents: Residents, name: str, plan: CollectionPlan, index: int, actor_id: str) -> None:
-        self._residents, self._name, self._plan, self._index, self._actor_id = residents, name, plan, index, actor_id
+    def __init__(self, activations: Activations, name: str, plan: CollectionPlan, index: int, actor_id: str) -> None:
+        self._activations, self._name, self._plan, self._index, self._actor_id = (
+            activations,
+            name,
+            plan,
+            index,
+            actor_id,
+        )
         self._reported_s = -math.inf
         self._recorded: dict[str, int] = {}
         """The collection's counts that were last written into the recorded run."""
-        self._metrics = ActorMetrics(residents.settings.store, plan.class_name) if are_served() else None
+        self._metrics = ActorMetrics(activations.settings.store, plan.class_name) if are_served() else None
         if self._metrics is not None:
-            residents.shared.observers.append(self._metrics)
+            activations.shared.observers.append(self._metrics)
 
     def report(self, dispatcher: Dispatcher) -> None:
         """Does nothing more often than every `PERIOD_S`. Blocks, and raises the store's errors."""
         if time.monotonic() < self._reported_s + PERIOD_S:
             return
         self._reported_s = time.monotonic()
-        store, notes = self._residents.shared.clients().store, ActorNotes({}, latest_warnings())
-        status = HostStatus(self._plan.generation, self._actor_id, len(self._residents), *dispatcher.counts(), notes)
+        store, notes = self._activations.shared.connection().store, ActorNotes({}, latest_warnings())
+        status = HostStatus(self._plan.generation, self._actor_id, len(self._activations), *dispatcher.counts(), notes)
         if self._metrics is not None:  # before any request, so that an outage does not hide the overdue messages
             self._metrics.export(unsaved_age_s=0)
             self._metrics.export_collection(self._name, _sums([status]))
@@ -54,7 +61,7 @@ class HostReporter:
 
     def _report_collection(self, store: Client, statuses: Iterable[HostStatus | None]) -> None:
         """Reports what belongs to no single host."""
-        recorder, counts = store._calls.records.recorder, _sums([each for each in statuses if each is not None])
+        recorder, counts = recorder_of(store), _sums([each for each in statuses if each is not None])
         if self._metrics is None and not recorder.enabled:
             return
         counts["sleeping"] = max(0, store.count(MANIFESTS + state_prefix(self._name)) - counts["live"])

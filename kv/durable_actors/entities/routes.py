@@ -18,12 +18,12 @@ from typing import Any, Final
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv import discovery
 from raft_actors.kv.client import Client
-from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan, status_prefix
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES
-from raft_actors.kv.durable_actors.commit.rounds import EncodedCommit
+from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, CollectionPlan, status_prefix
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.layout import new_generation
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
+from raft_actors.kv.durable_actors.store import EncodedCommit
 from raft_actors.kv.protocol.conditions import MISSING
 
 REFRESH_S: Final = 10.0

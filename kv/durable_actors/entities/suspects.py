@@ -24,9 +24,9 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Final
 
-from raft_actors.kv.durable_actors.advice import log_error
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.hosts.host import Host
+from raft_actors.kv.durable_actors.process.advice import log_error
+from raft_actors.kv.durable_actors.process.interface import Process
 
 CAREFUL_S: Final = 10.0
 """Seconds for which a restarted host notes every entity. Ray's retries arrive in that time."""
@@ -39,7 +39,7 @@ BARRED_S: Final = 600.0
 class EntitySuspects:
     """What one process of a host knows about its earlier deaths. Only the host's event loop uses it."""
 
-    def __init__(self, process: Host) -> None:
+    def __init__(self, process: Process) -> None:
         self._process = process
         is_restarted = process.is_restarted()
         earlier_deaths, barred_until_s = json.loads((is_restarted and process.read_history()) or "[{}, {}]")

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from time import perf_counter
 from typing import Any, Final, Literal, Protocol, TypeAlias
 
-from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.errors import Interrupted
+from raft_actors.kv.durable_actors.process.advice import warn_once
 
 # The phases of a call, as positions in `CallMeasurement.seconds`.
 WAIT: Final = 0
@@ -43,7 +43,7 @@ class CallEvents:
     def body_ended(self) -> None:
         """The body has returned or raised, and the snapshot follows."""
 
-    def note_snapshot(self, took_s: float, written: Mapping[str, int], author_count: int) -> None:
+    def note_dirty_check(self, took_s: float, written: Mapping[str, int], author_count: int) -> None:
         """A snapshot has covered this call, as one of `author_count` calls. Called in the snapshot's thread."""
 
     def answers_early(self) -> None:
@@ -112,7 +112,7 @@ class CallMeasurement(CallEvents):
         self.enter(PICKLE)
         self.outcome, self.checkpoint = "returned", self._meter.next_checkpoint
 
-    def note_snapshot(self, took_s: float, written: Mapping[str, int], author_count: int) -> None:
+    def note_dirty_check(self, took_s: float, written: Mapping[str, int], author_count: int) -> None:
         """Moves the snapshot's time out of the present phase, and adds this call's share of the bytes."""
         self.seconds[PICKLE] += took_s
         self._since_s += took_s
@@ -151,14 +151,14 @@ class CallMeasurement(CallEvents):
 
 
 @dataclass(slots=True)
-class SnapshotCost:
+class DirtyCheckCost:
     """What the snapshots of one checkpoint have cost."""
 
     took_s: float
     written: dict[str, int]
     """Bytes by attribute."""
 
-    def add(self, other: SnapshotCost) -> None:
+    def add(self, other: DirtyCheckCost) -> None:
         self.took_s += other.took_s
         for name, size_bytes in other.written.items():
             self.written[name] = self.written.get(name, 0) + size_bytes
@@ -174,7 +174,7 @@ class CommitMeasurement:
     """The results and exceptions that are stored for repeats of their calls."""
     checkpoints: tuple[int, int] | None
     """The numbers of its first and last checkpoint. None: the commit of a start."""
-    costs: Collection[SnapshotCost]
+    costs: Collection[DirtyCheckCost]
     """Empty unless `ActorMeter.is_recording`."""
     op_id: str | None = None
     """The commit's row in `ops` of a recorded run."""

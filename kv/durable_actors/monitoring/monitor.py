@@ -16,12 +16,12 @@ from typing import Final
 
 from raft_actors.cluster.start_reports import StartReport, write_report
 from raft_actors.kv import stand_ins
-from raft_actors.kv.durable_actors import advice
 from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter
 from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics, are_served
 from raft_actors.kv.durable_actors.monitoring.notes import TEXT_CHARACTERS_MAX, NotesWriter
+from raft_actors.kv.durable_actors.process import advice
+from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.network.actors import head_timeout
 
@@ -41,15 +41,15 @@ class ActorMonitor:
     """Monitors one process of an actor. Does nothing outside Ray, or with a test's store."""
 
     def __init__(
-        self, settings: DurableSettings, host: Host, class_name: str, key: str | None, meter: ActorMeter
+        self, settings: DurableSettings, process: Process, class_name: str, key: str | None, meter: ActorMeter
     ) -> None:
         """`key`: None is the host's default."""
         self._key = key
         self._report: StartReport | None = None
         self._settings = settings
-        self._host = host
+        self._process = process
         self._class_name = class_name
-        self._is_on = host.has_own_process and not stand_ins.is_replaced(settings.store)
+        self._is_on = process.has_own_process and not stand_ins.is_replaced(settings.store)
         self._live: LiveObject | None = None
         self._metrics: ActorMetrics | None = None
         if self._is_on and are_served():
@@ -61,10 +61,10 @@ class ActorMonitor:
         """Returns when Ray's head has the report, since `__init__` may kill the process."""
         if self._is_on:
             with _logging_errors("report its start"), head_timeout(HEAD_TIMEOUT_S):
-                key = self._key if isinstance(self._key, str) else self._host.default_key()
+                key = self._key if isinstance(self._key, str) else self._process.default_key()
                 reason = None if failure is None else advice.without_secrets(failure)[:TEXT_CHARACTERS_MAX]
                 self._report = StartReport(
-                    self._host.actor_id, key, self._class_name, restarts_s, was_planned, reason, int(time.time())
+                    self._process.actor_id, key, self._class_name, restarts_s, was_planned, reason, int(time.time())
                 )
                 _in_thread("report", self._repeat_report)
                 write_report(self._settings.store, self._report)

@@ -11,11 +11,11 @@ from collections.abc import Collection
 from itertools import islice
 from typing import Final
 
-from raft_actors.kv.durable_actors import advice
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
 from raft_actors.kv.durable_actors.layout import ActorHead, ActorNotes, LoggedWarning
-from raft_actors.kv.durable_actors.state.attributes import WHOLE, all_attributes
+from raft_actors.kv.durable_actors.process import advice
+from raft_actors.kv.durable_actors.state.changes.attributes import WHOLE, all_attributes
 from raft_actors.kv.protocol.conditions import version_of
 
 WARNINGS_KEPT: Final = 20

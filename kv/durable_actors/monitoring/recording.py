@@ -14,16 +14,14 @@ import secrets
 from typing import Any, Final
 
 from raft_actors.client.remote_recorder import RemoteRecorder
-from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.monitoring.measuring import (
-    RUN,
-    ActorMeter,
     CallMeasurement,
     CommitMeasurement,
-    SnapshotCost,
+    DirtyCheckCost,
 )
+from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.recording.recorder import Recorder
-from raft_actors.recording.schema import ATTRIBUTES_MAX, WAKING
+from raft_actors.recording.schema import ATTRIBUTES_MAX
 
 OPEN_FOR_NS: Final = 100_000_000
 """A call that is older when a batch of rows is sent gets a row as "unfinished"."""
@@ -36,15 +34,15 @@ WAITS_MAX: Final = 100
 class ActorRecording:
     """The `ActorObserver` of a recorded run. Thread-safe."""
 
-    def __init__(self, recorder: Recorder, host: Host, key: str, class_name: str) -> None:
+    def __init__(self, recorder: Recorder, process: Process, key: str, class_name: str) -> None:
         """Records the start, and waits for the recorder."""
         self._recorder: Final = recorder
         self._actor: Final = {"key": key, "class_name": class_name, "process": f"{os.getpid()}-{secrets.token_hex(3)}"}
-        self._host = host
+        self._process = process
         self._numbers = itertools.count(1)
         self._open: dict[CallMeasurement, int] = {}
         """When each call began that has no row yet."""
-        self._is_restart = host.is_restarted()
+        self._is_restart = process.is_restarted()
         self._waits_left = WAITS_MAX
         self._methods_called: set[str] = set()
         self._started_ns = recorder.now_ns()
@@ -83,7 +81,7 @@ class ActorRecording:
         if (
             self._is_restart
             and self._waits_left > 0
-            and (call.method not in self._methods_called or self._host.is_retry())
+            and (call.method not in self._methods_called or self._process.is_retry())
         ):
             self._methods_called.add(call.method)
             self._record_unfinished(call)
@@ -125,7 +123,7 @@ class ActorRecording:
         self._recorder.record("calls", row)
 
     def committed(self, commit: CommitMeasurement) -> None:
-        cost = SnapshotCost(0.0, {})
+        cost = DirtyCheckCost(0.0, {})
         for each in commit.costs:
             cost.add(each)
         row: dict[str, Any] = {
@@ -142,21 +140,6 @@ class ActorRecording:
         if len(cost.written) > ATTRIBUTES_MAX:
             row["attributes"] = dict(heapq.nlargest(ATTRIBUTES_MAX, cost.written.items(), key=lambda item: item[1]))
         self._recorder.record("commits", row)
-
-
-class EntityRecording(ActorRecording):
-    """Records an entity. A waking is routine, so it is a row of `calls` instead of two events, and never waits."""
-
-    def _record_start(self) -> None:
-        self._waits_left = 0
-
-    def call_began(self, call: CallMeasurement) -> None:
-        """An entity has no heartbeats, and so no rows of unfinished calls."""
-
-    def loaded(self, took_s: float, is_first: bool) -> None:
-        waking = CallMeasurement(WAKING, ActorMeter())
-        waking.outcome, waking.seconds[RUN] = "returned", took_s
-        self.call_ended(waking)
 
 
 def _in_ms(seconds: float) -> float:

@@ -30,10 +30,10 @@ from types import FunctionType
 from typing import Any, Final
 
 from raft_actors.errors import OperationError
-from raft_actors.kv.durable_actors.advice import RESUME, log_error, warn_once
 from raft_actors.kv.durable_actors.errors import Interrupted
 from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.monitoring.measuring import RUN, UNMEASURED, CallEvents
+from raft_actors.kv.durable_actors.process.advice import RESUME, log_error, warn_once
 from raft_actors.kv.durable_actors.scheduling.call_states import (
     ENDED,
     RUNNING,
@@ -43,14 +43,14 @@ from raft_actors.kv.durable_actors.scheduling.call_states import (
     Sharing,
 )
 from raft_actors.kv.durable_actors.settings import Method
-from raft_actors.kv.durable_actors.state.finalizers import has_finalizer
-from raft_actors.kv.durable_actors.state.fingerprints import differ
-from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
-from raft_actors.kv.durable_actors.state.pickling import StateCodec
-from raft_actors.kv.durable_actors.state.unsaveable import Unsaveable
+from raft_actors.kv.durable_actors.state.changes.fingerprints import differ
+from raft_actors.kv.durable_actors.state.objects.finalizers import has_finalizer
+from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
 from raft_actors.kv.errors import Conflict, InvalidArgument
-from raft_actors.kv.protocol import classes, pickles
-from raft_actors.kv.protocol.type_rules import reducers_of
+from raft_actors.kv.pickling import classes, pickles
+from raft_actors.kv.pickling.type_rules import reducers_of
 
 ENDINGS: Final = (Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit)
 """What ends a body like a result does. Ray cancels a call, and exits an actor, by raising the last three."""
@@ -98,7 +98,7 @@ class ActorCall:
     has_changed: bool = False
     """Whether the call has changed the state, as a snapshot has found, or has added a queue item or a nested record."""
     needs_commit: bool = False
-    """Whether the call has used `kv.enqueue`, `kv.send` or a nested `once` method, or has run a message. Neither
+    """Whether the call has used `kv.enqueue`, `kv.send` or a nested `once` method, or is one of our own. Neither
     write-behind nor `kv.stale` then applies."""
     has_blocks: bool = False
     """Whether the call has entered a `kv.atomic` block."""
@@ -109,8 +109,8 @@ class ActorCall:
     """How many checkpoints have held a part of the call while it was open."""
     on_progress: Callable[[ActorCall], None] | None = None
     """Called when a commit has saved a change of the call while the call is open."""
-    blocks_calls: Callable[[], bool] | None = None
-    """Only for the delivery of a message: returns whether calls are waiting for its end. Any thread may ask."""
+    on_check: Callable[[float], None] | None = None
+    """Set if the call gives its own warning when it takes long. The watchdog's thread then calls this with the time."""
 
     @property
     def is_open(self) -> bool:
@@ -158,7 +158,9 @@ class ActorCall:
             if self.is_open:
                 self.measured.enter(RUN)
 
-    def begin_body(self) -> None:
+    def begin_body(self, *, has_record: bool) -> None:
+        if self.items is not None and self.method is not None:
+            self.items.is_first_run = not (has_record or self.method.may_run_again_after_items)
         self.stage = RUNNING
         self.measured.enter(RUN)
 

@@ -14,8 +14,8 @@ from typing import Any, Final, TypeAlias
 
 from raft_actors.kv.durable_actors.scheduling.actor_call import pickled_copy
 from raft_actors.kv.durable_actors.settings import Method
-from raft_actors.kv.durable_actors.state.fingerprints import DIGITS, fingerprint
-from raft_actors.kv.durable_actors.state.kinds import SCALARS, is_constant, is_read_only
+from raft_actors.kv.durable_actors.state.changes.fingerprints import DIGITS, fingerprint
+from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, is_constant, is_read_only
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.network.ray_internals import added_parameters
 

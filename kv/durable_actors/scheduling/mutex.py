@@ -13,7 +13,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Final
 
-from raft_actors.kv.durable_actors.advice import RESUME_A_LOOP, warn_once
+from raft_actors.kv.durable_actors.process.advice import RESUME_A_LOOP, warn_once
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Latch
 from raft_actors.kv.errors import UseAio
@@ -103,8 +103,8 @@ class BodyMutex:
             if holder.blocks_since_s is None:
                 holder.blocks_since_s = now_s
             blocked_s = now_s - holder.blocks_since_s
-        if holder.call is not None and holder.call.blocks_calls is not None:
-            return SLOW_S  # a message needs other advice, which the watchdog gives
+        if holder.call is not None and holder.call.on_check is not None:
+            return SLOW_S  # that call gives its own advice
         is_threaded = waiting is not None and not self._is_used_on_a_loop
         if is_threaded and blocked_s < SLOW_SYNC_S:
             return SLOW_SYNC_S - blocked_s

@@ -12,7 +12,7 @@ from typing import Final
 
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.pool import outside_pools
-from raft_actors.kv.durable_actors.state.parts import reachable
+from raft_actors.kv.durable_actors.state.objects.parts import reachable
 
 OBJECTS_MAX: Final = 200
 """The most objects that the walk from one thread visits."""

@@ -2,7 +2,7 @@
 
 - starting.py: the steps of a start.
 - loading.py: takes ownership of the stored state, and reads that state.
-- inheritance.py: whether a new actor may continue from the state of another job.
+- succession.py: whether a new actor may continue from the state of another job.
 - cleanup.py: deletes the states of unnamed actors and objects that have ended.
 - versions.py: makes a stored state fit the class.
 - init_messages.py: which timers of `__init__` an existing state gets.

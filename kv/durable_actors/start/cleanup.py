@@ -19,8 +19,8 @@ from typing import Final
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.commit.outside import OutsideWriter
-from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, UNNAMED, ActorManifest
+from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.protocol.conditions import MISSING
 
 ASKED_MAX: Final = 32
@@ -35,7 +35,7 @@ def in_background(job: Callable[[], None]) -> None:
     threading.Thread(target=job, name="kv-durable-clean-up", daemon=True).start()
 
 
-def delete_abandoned(store: Client, host: Host) -> None:
+def delete_abandoned(store: Client, process: Process) -> None:
     """Deletes the states of unnamed actors that are dead, or were on an earlier Ray cluster.
 
     Each round asks Ray about the actors whose ids follow this actor's own random id, and the rounds stop when none of
@@ -43,15 +43,15 @@ def delete_abandoned(store: Client, host: Host) -> None:
     prefix, has_deleted = MANIFESTS + UNNAMED, True
     with contextlib.suppress(RaftActorsError):  # the next unnamed actor tries again
         while has_deleted:
-            after = store.scan_iter(prefix, start_after=prefix + host.actor_id, limit=ASKED_MAX)
+            after = store.scan_iter(prefix, start_after=prefix + process.actor_id, limit=ASKED_MAX)
             every = chain(after, store.scan_iter(prefix, limit=ASKED_MAX))  # wraps around to the first ids
             # The key of an unnamed object outside Ray has the same prefix, but is no actor id.
             of_actors = (each for each in every if re.fullmatch("[0-9a-f]{32}", each[0].removeprefix(prefix)))
             abandoned = {}
             for name, value in dict(islice(of_actors, ASKED_MAX)).items():
                 actor_id = name.removeprefix(prefix)
-                is_of_other_cluster = ActorManifest.decode(value).cluster != host.cluster
-                if host.is_dead(actor_id) or (is_of_other_cluster and host.is_unknown(actor_id)):
+                is_of_other_cluster = ActorManifest.decode(value).cluster != process.cluster
+                if process.is_dead(actor_id) or (is_of_other_cluster and process.is_unknown(actor_id)):
                     abandoned[UNNAMED + actor_id] = store
             has_deleted = _delete_all(abandoned)
 
@@ -106,7 +106,7 @@ def _delete(store: Client, writer: OutsideWriter) -> None:
     """Unlike `kv.delete_durable`, removes the manifest last, so that an interrupted deletion is found again. The mark
     stays until then, so that an actor which was only thought dead does not load half a state."""
     keys = writer.keys
-    for prefix in (keys.own_mail, keys.data):
+    for prefix in (keys.own_messages, keys.data):
         while page := [each for each, _ in islice(store.scan_iter(prefix, limit=KEYS_AT_ONCE), KEYS_AT_ONCE)]:
             writer.commit(dict.fromkeys(page, MISSING) | writer.mark_change)
     writer.commit({keys.head: MISSING, keys.manifest: MISSING})

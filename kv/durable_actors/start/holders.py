@@ -24,12 +24,12 @@ from types import BuiltinMethodType, CellType, FunctionType, MethodType, MethodW
 from typing import Any, Final
 
 from raft_actors.kv import cpython
-from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.state.attributes import all_attributes
-from raft_actors.kv.durable_actors.state.kinds import FROZEN, RESOURCES, TypeKind, kind_of
-from raft_actors.kv.durable_actors.state.parts import NO_STATE, reachable, saved_parts
+from raft_actors.kv.durable_actors.process.advice import warn_once
+from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes
+from raft_actors.kv.durable_actors.state.objects.kinds import FROZEN, RESOURCES, TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.objects.parts import NO_STATE, reachable, saved_parts
 
 _CALLBACKS: Final = frozenset({MethodType, BuiltinMethodType, MethodWrapperType, CellType, FunctionType, partial})
 _HARMLESS: Final = (*NO_STATE, *FROZEN, *RESOURCES, TypeKind.FUTURE)

@@ -5,7 +5,7 @@ restart, the saved list replaces it (`install_saved`), directly or through the c
 
 If `__init__` has also given the list to a thread, the thread would go on using the old list. Such a thread is a
 *holder*, and both methods raise an error if they find one (holders.py), so the mistake shows before the first crash.
-The queues, events and locks of threads are not replaced, but filled in place (state/in_place.py).
+The queues, events and locks of threads are not replaced, but filled in place (state/objects/in_place.py).
 
 A *part* of an attribute is its value, or any object that is saved with that value. A *primitive* is a queue, event or
 lock of threads. The *originals* are the primitives that `__init__` has put directly into attributes.
@@ -18,17 +18,17 @@ import threading
 from collections.abc import Collection, Iterable
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.advice import RESTART_THE_WORK, warn_once
 from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.process.advice import RESTART_THE_WORK, warn_once
 from raft_actors.kv.durable_actors.scheduling.actor_call import pickled_copy
 from raft_actors.kv.durable_actors.start.holders import HolderSearch, can_be_replaced, parts_of
 from raft_actors.kv.durable_actors.start.versions import CreatedState
-from raft_actors.kv.durable_actors.state.attributes import all_attributes, set_attributes
-from raft_actors.kv.durable_actors.state.in_place import InPlaceLoad
-from raft_actors.kv.durable_actors.state.kinds import RESOURCES, TypeKind, is_constant, is_read_only, kind_of
-from raft_actors.kv.durable_actors.state.parts import reachable, saved_among
-from raft_actors.kv.durable_actors.state.resources import ResourceAttributes, releases_something, revive
-from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
+from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes, set_attributes
+from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
+from raft_actors.kv.durable_actors.state.objects.in_place import InPlaceLoad
+from raft_actors.kv.durable_actors.state.objects.kinds import RESOURCES, TypeKind, is_constant, is_read_only, kind_of
+from raft_actors.kv.durable_actors.state.objects.parts import reachable, saved_among
+from raft_actors.kv.durable_actors.state.objects.resources import ResourceAttributes, releases_something, revive
 from raft_actors.kv.durable_actors.stored_names import EndedTask
 from raft_actors.kv.protocol.conditions import MISSING
 
@@ -50,7 +50,7 @@ class StateInstaller:
         self.in_place: Final = InPlaceLoad(_without(all_attributes(live.actor), transient))
         live.made_again = ResourceAttributes(self._class_name, live.attributes())
         # Pickle the attributes once, only to raise now if one of them cannot be saved.
-        (trial := ObjectSnapshots(self._class_name, live.codec, {})).take(live.attributes(), is_trial=True)
+        (trial := ChangeTracker(self._class_name, live.codec, {})).take(live.attributes(), is_trial=True)
         self.created: Final = CreatedState.of(live.attributes(), live.made_again, trial.places)
         self._holders = HolderSearch(live, threads, arguments)
 
@@ -100,20 +100,20 @@ class StateInstaller:
         shared = [part for part in parts if kind_of(part) in _NEVER_COPIED or releases_something(part)]
         shared += [each for each in self.in_place.originals.values() if not _has_mutable_items(each)]
         with codec.sharing(shared):
-            stored = ObjectSnapshots(self._class_name, codec, {}).take(attributes, is_trial=True)
-            snapshots = ObjectSnapshots(self._class_name, codec, stored)
-            snapshots.load(copies, in_place=self.in_place)
-            for entries in snapshots.tables():
+            stored = ChangeTracker(self._class_name, codec, {}).take(attributes, is_trial=True)
+            tracker = ChangeTracker(self._class_name, codec, stored)
+            tracker.load(copies, in_place=self.in_place)
+            for entries in tracker.tables():
                 list(entries.table.values())  # an entry is loaded on its first use, which must be inside this block
         return copies
 
     # -- any other start ----------------------------------------------------------------------------------------------
 
-    def try_saved(self, attributes: dict[str, Any], snapshots: ObjectSnapshots) -> None:
+    def try_saved(self, attributes: dict[str, Any], tracker: ChangeTracker) -> None:
         """Raises what `install_saved` would, and changes nothing. `__setstate__` is not tried: it may start work."""
         if not self._has_setstate:
-            attributes = self._with_originals(attributes, snapshots)
-            snapshots.take(attributes)
+            attributes = self._with_originals(attributes, tracker)
+            tracker.take(attributes)
             new = self._not_replaced(attributes)
             self._require_released(_without(self.created.attributes, new), _without(attributes, new), is_restart=True)
 
@@ -122,17 +122,17 @@ class StateInstaller:
         ones. A restart gets the constructor's old arguments, which would undo a method's switch to another actor."""
         return {name: revive(value, self.created.attributes.get(name)) for name, value in attributes.items()}
 
-    def install_saved(self, attributes: dict[str, Any], snapshots: ObjectSnapshots) -> None:
+    def install_saved(self, attributes: dict[str, Any], tracker: ChangeTracker) -> None:
         """`snapshots`: from which the attributes were loaded. Raises `DurableActorError`, and whatever `__setstate__`
         raises."""
         live, created = self._live, self.created.attributes
-        live.made_again.tasks.restore_cancellations(attributes, snapshots.cancelled)
+        live.made_again.tasks.restore_cancellations(attributes, tracker.cancelled)
         live.kept_alive = [
             part
             for part in parts_of(created.values(), live.actor).values()
             if kind_of(part) is TypeKind.HANDLE or releases_something(part)
         ]
-        attributes = self._with_originals(attributes, snapshots)
+        attributes = self._with_originals(attributes, tracker)
         new = self._not_replaced(attributes)
         self._set(attributes)
         self._require_released(_without(created, new), _without(live.attributes(), new), is_restart=True)
@@ -149,13 +149,13 @@ class StateInstaller:
                     f"{self._class_name}.{name}",
                 )
 
-    def _with_originals(self, attributes: dict[str, Any], snapshots: ObjectSnapshots) -> dict[str, Any]:
+    def _with_originals(self, attributes: dict[str, Any], tracker: ChangeTracker) -> dict[str, Any]:
         """Returns the attributes, with the original in place of each loaded primitive where that is safe.
 
         Usually the load has done that already. But a migration, or a pickle of release 1.0.0, gives a new queue where
         `__init__`'s queue should stay. `__init__`'s queue can then stay only if no other attribute refers to the new
         one."""
-        attributes, tables = dict(attributes), {id(entries.table) for entries in snapshots.tables()}
+        attributes, tables = dict(attributes), {id(entries.table) for entries in tracker.tables()}
         originals = self.in_place.originals
         for name in originals.keys() & attributes.keys():
             value, others = attributes[name], list(_without(attributes, [name]).values())

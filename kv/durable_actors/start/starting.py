@@ -27,34 +27,29 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raft_actors.kv import stand_ins
-from raft_actors.kv.durable_actors.advice import warn_of_event, warn_once
 from raft_actors.kv.durable_actors.commit.committer import Committer
-from raft_actors.kv.durable_actors.commit.expiring_calls import ExpiringCalls
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, OutageWait
 from raft_actors.kv.durable_actors.commit.remembered_calls import RememberedCalls
-from raft_actors.kv.durable_actors.commit.shared_parts import SharedParts
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atomically
 from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
-from raft_actors.kv.durable_actors.hosts.host import Host
-from raft_actors.kv.durable_actors.hosts.placement_groups import InitGroups
-from raft_actors.kv.durable_actors.layout import DELETE_IF_UNUSED, ENTITIES, FORMAT, UNNAMED, ActorManifest, Changes
+from raft_actors.kv.durable_actors.layout import DELETE_IF_UNUSED, FORMAT, ActorManifest, Changes
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter, CommitMeasurement, stored_bytes
-from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording, EntityRecording
+from raft_actors.kv.durable_actors.process.advice import warn_of_event
+from raft_actors.kv.durable_actors.process.placement_groups import InitGroups
 from raft_actors.kv.durable_actors.scheduling.pool import outside_pools
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, Timers
 from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.start import cleanup, inheritance
-from raft_actors.kv.durable_actors.start.init_messages import InitMessages
+from raft_actors.kv.durable_actors.start.dependencies import Dependencies
 from raft_actors.kv.durable_actors.start.installing import StateInstaller
 from raft_actors.kv.durable_actors.start.loading import Loader, StoredState
 from raft_actors.kv.durable_actors.start.versions import CreatedState, fit, has_to_migrate
-from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
-from raft_actors.kv.durable_actors.state.unpickling import readable_attributes
-from raft_actors.kv.durable_actors.time_of_day import time_of_day_s
+from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
+from raft_actors.kv.durable_actors.state.objects.unpickling import readable_attributes
+from raft_actors.kv.durable_actors.store import recorder_of, scope_of, time_of_day_s
 from raft_actors.kv.errors import StoreFull, TypeMismatch
-from raft_actors.kv.protocol.type_rules import register_types
+from raft_actors.kv.pickling.type_rules import register_types
 
 T = TypeVar("T")
 
@@ -84,9 +79,7 @@ class Construction:
     preset: dict[str, Any]
     """The attributes that the object had before `__init__`, as from `__new__`."""
     key: str | None
-    """None: the host supplies it."""
-    shared: SharedParts | None = None
-    """What an entity shares with its neighbours. None: the object is no entity."""
+    """None: the default key."""
 
 
 class ClassFailed(Exception):
@@ -101,37 +94,23 @@ class ClassFailed(Exception):
 class ObjectBuilder:
     """Builds the objects of one instance, one at a time."""
 
-    def __init__(
-        self,
-        object_class: type[LiveObject],
-        construction: Construction,
-        settings: DurableSettings,
-        host: Host,
-        groups: InitGroups,
-        *,
-        is_new: bool,
-    ) -> None:
-        """`is_new`: False if an earlier process of this actor is known to have loaded a state."""
-        self._is_new = is_new
-        self.asks = False
-        """Whether the actor is new, and must not continue from another job's state. Known once it is connected."""
-        self._object_class = object_class
+    def __init__(self, construction: Construction, settings: DurableSettings, dependencies: Dependencies) -> None:
+        self._dependencies = dependencies
         self._construction = construction
         self._class_name = construction.cls.__name__
         self._settings = settings
-        self._host = host
-        self._groups = groups
+        self._process, history = dependencies.process, dependencies.history
+        self._groups = InitGroups(self._process, history.groups, history.note_groups)
         self._scope = stand_ins.scope_of(settings.store)
         """Set in a test. An object whose first connection has failed must not connect to the next test's store."""
         self.timers: Final = Timers()
-        self._thread = BackgroundThread(None if construction.shared is None else construction.shared.pool)
+        self._thread = BackgroundThread(dependencies.pool)
         self._store_lock = threading.Lock()
         """Lets one job at a time use the store. A load continues even after the call that started it is cancelled."""
         self.current: CurrentInstance | None = None
         """The connection to the store; None until the first connection succeeds."""
         self.meter: Final = ActorMeter()
-        if construction.shared is not None:
-            self.meter.observers.extend(construction.shared.observers)
+        self.meter.observers.extend(dependencies.observers)
         self.has_left_resources = False
         """Whether a build has failed after `__init__` had started threads, tasks or child actors."""
         self._has_reported = False
@@ -155,9 +134,10 @@ class ObjectBuilder:
             await self._in_store(waiter, self._admit_before_init, waits=waits)
             await before_init(waiter)
             assert self.current is not None
-            live = self._object_class(
+            live = self._dependencies.object_class(
                 self._construction.cls, self._settings, self.current, self.timers, is_async=self._construction.is_async
             )
+            live.has_neighbours = self._process.has_neighbours
             with live.scheduler.scoped(Scope(live.constructor)):
                 await live.scheduler.enter(waiter, live.constructor.name)
                 try:
@@ -165,7 +145,7 @@ class ObjectBuilder:
                     return live
                 except BaseException as failure:
                     live.discard()
-                    self.has_left_resources = self._host.has_own_process and live.has_resources
+                    self.has_left_resources = self._process.has_own_process and live.has_resources
                     if not isinstance(failure, HeadChanged):
                         raise
                 finally:
@@ -185,36 +165,41 @@ class ObjectBuilder:
             new_threads = [thread for thread in outside_pools(threading.enumerate()) if thread not in threads]
             arguments = (*self._construction.args, *self._construction.kwargs.values())
             installer = StateInstaller(live, self._settings.transient, new_threads, arguments)
-        created, sent = installer.created, InitMessages(live.current, self._class_name, live.unsent.items)
+        created, sent = installer.created, tuple(live.unsent.items)
         with live.scheduler.hold():  # steps 2 to 4
             trial = partial(self._try_state, live, installer)
             stored = await self._in_store(waiter, lambda: self._loader().load(trial), waits=waits)
             if stored.exists:
-                snapshots, attributes = self._load_attributes(live, installer, stored.manifest, stored.attributes)
-                if stored.is_inherited or (is_first and not self._host.is_restarted()):
+                tracker, attributes = self._load_attributes(live, installer, stored.manifest, stored.attributes)
+                if stored.is_inherited or (is_first and not self._process.is_restarted()):
                     attributes = installer.revived(attributes)
             with _blaming_the_class(has_state=stored.exists, is_inherited=stored.is_inherited):
                 if stored.exists:
-                    installer.install_saved(attributes, snapshots)
+                    installer.install_saved(attributes, tracker)
                 else:
-                    snapshots = ObjectSnapshots(self._class_name, live.codec, {})
+                    tracker = ChangeTracker(self._class_name, live.codec, {})
                     self._detach_arguments(installer)
                     installer.keep_created()
-                changes = live.take_measured(snapshots, set())
+                changes = live.take_measured(tracker, set())
         with live.scheduler.hold():  # step 5
-            sent_by_init, new_timers = await self._in_store(waiter, partial(sent.compare, stored), waits=waits)
-            manifest = replace(self._next_manifest(created, stored), sent_by_init=sent_by_init)
-            if stored.exists:  # whatever else `__init__` has enqueued or recorded belongs to the first start
-                live.unsent.items, live.unsent.endings = [*new_timers], {}
             remembered = self._remembered_calls(stored)
-            write = partial(
-                self._write_start, live, stored, manifest, changes, remembered, has_new_fields=snapshots.has_new_fields
-            )
-            deferred = await self._in_store(waiter, write, waits=waits)
+
+            def commit_start() -> tuple[ActorManifest, Changes]:
+                if (
+                    stored.exists
+                ):  # what `__init__` has enqueued or recorded belongs to the start that created the state
+                    live.unsent.items, live.unsent.endings = [], {}
+                manifest = self._dependencies.before_start_commit(
+                    live, stored, sent, self._next_manifest(created, stored)
+                )
+                has_new_fields = tracker.has_new_fields
+                return manifest, self._write_start(live, stored, manifest, changes, remembered, has_new_fields)
+
+            manifest, deferred = await self._in_store(waiter, commit_start, waits=waits)
             await self._in_store(waiter, partial(self._report, created, stored), waits=waits)
             await self._in_store(waiter, partial(self.meter.loaded, time.monotonic() - began_s, is_first), waits=waits)
         assert self.current is not None
-        live.open(snapshots, Committer(self.current, manifest, remembered, self._thread, on_close), deferred)
+        live.open(tracker, Committer(self.current, manifest, remembered, self._thread, on_close), deferred)
         installer.in_place.wake(has_threads=bool(new_threads) or live.has_threads())
 
     # -- the object ---------------------------------------------------------------------------------------------------
@@ -236,23 +221,23 @@ class ObjectBuilder:
         self, live: LiveObject, installer: StateInstaller, manifest: ActorManifest, stored: dict[str, Any]
     ) -> None:
         """Step 2: raises what the load of this state would raise, without changing the object."""
-        snapshots, attributes = self._load_attributes(live, installer, manifest, stored)
+        tracker, attributes = self._load_attributes(live, installer, manifest, stored)
         with _blaming_the_class(has_state=True):
-            installer.try_saved(attributes, snapshots)
+            installer.try_saved(attributes, tracker)
 
     def _load_attributes(
         self, live: LiveObject, installer: StateInstaller, manifest: ActorManifest, stored: dict[str, Any]
-    ) -> tuple[ObjectSnapshots, dict[str, Any]]:
+    ) -> tuple[ChangeTracker, dict[str, Any]]:
         """Returns the stored snapshot, and its attributes as they fit the class. Raises `MigrationFailed`."""
         allow_pickle, migrates = self._settings.allow_pickle, has_to_migrate(manifest, self._settings)
-        snapshots = ObjectSnapshots(self._class_name, live.codec, stored)
+        tracker = ChangeTracker(self._class_name, live.codec, stored)
         saved: dict[str, Any] = {}
         installer.in_place.begin()
         try:
             if migrates:
-                saved = readable_attributes(snapshots, allow_pickle=allow_pickle)
+                saved = readable_attributes(tracker, allow_pickle=allow_pickle)
             else:
-                snapshots.load(saved, in_place=installer.in_place)
+                tracker.load(saved, in_place=installer.in_place)
             attributes = fit(saved, installer.created, manifest, self._settings, live.actor)
             if migrates:
                 live.codec.dump(attributes.values(), lambda _: 0)  # only to raise if the result cannot be saved
@@ -260,7 +245,7 @@ class ObjectBuilder:
             raise
         except Exception as failure:  # `migrate` and the pickles run the user's code, which may raise anything
             raise self._unfit(manifest, failure) from failure
-        return snapshots, attributes
+        return tracker, attributes
 
     def _unfit(self, manifest: ActorManifest, failure: Exception) -> MigrationFailed:
         assert self.current is not None
@@ -303,47 +288,32 @@ class ObjectBuilder:
                     outage.pause(failure)
 
     def _admit_before_init(self) -> None:
-        """Spares an actor's `__init__` if the load is going to fail. The load checks the same again. So an entity,
-        whose `__init__` runs at every waking, saves this read."""
-        if not (loader := self._loader()).current.is_entity:
+        """Spares an actor's `__init__` if the load is going to fail. The load checks the same again, so an object that
+        is loaded often saves this read."""
+        if (loader := self._loader()).succession.belongs_to_an_actor:
             loader.admit()
 
     def _loader(self) -> Loader:
         self.current = self.current or self._connect()
-        return Loader(self.current, self._settings, self._host, self._class_name, self.asks)
+        return Loader(self.current, self._settings, self._dependencies.succession, self._class_name)
 
     def _connect(self) -> CurrentInstance:
         """Connects to the store, and adds the meter's observers. Succeeds once in each instance."""
+        succession = self._dependencies.succession
         with stand_ins.connecting_in(self._scope):
-            key = self._checked_key()
-            self.asks = self._is_new and inheritance.has_to_ask(self._settings, self._host, key)
-            current = CurrentInstance(self._settings, self._host, key, self.meter, self._construction.shared)
-        if (scope := current.store._scope) is not None:
+            key = succession.choose_key(self._construction.key)
+            connection = self._dependencies.connect(self._settings)
+        if (scope := scope_of(connection.store)) is not None:
             scope.at_end(self.timers, Timers.close)
             scope.at_end(self._thread, BackgroundThread.stop_lingering)
-        if (recorder := current.store._calls.records.recorder).enabled:
-            recording = EntityRecording if current.is_entity else ActorRecording
-            self.meter.record_with(recording(recorder, self._host, current.key, self._class_name))
-        return current
-
-    def _checked_key(self) -> str:
-        key = self._construction.key
-        if self._settings.key is None:
-            return key or self._host.default_key()
-        if not isinstance(key, str) or not key or key.startswith((UNNAMED, ENTITIES)):
-            raise DurableActorError(
-                f"key= has returned {key!r:.80} in kv.durable of {self._class_name}: let it return a str that is not "
-                f"empty, and does not begin with {UNNAMED!r} or {ENTITIES!r}"
-            )
-        return key
+        if (recorder := recorder_of(connection.store)).enabled:
+            self.meter.record_with(self._dependencies.recording(recorder, self._process, key, self._class_name))
+        return CurrentInstance(self._settings, connection, key, self.meter, succession.actor_id, succession.step_down)
 
     def _remembered_calls(self, stored: StoredState) -> RememberedCalls:
         assert self.current is not None
-        if not self.current.is_entity:
-            return RememberedCalls(self._settings, stored.records, time.monotonic())
-        committed_s = self.current.committed_s if stored.exists else None
-        woke_s = time_of_day_s(self.current.store)
-        return ExpiringCalls(self._settings, stored.records, time.monotonic(), committed_s, woke_s)
+        committed_s, loaded_s = self.current.committed_s if stored.exists else None, time_of_day_s(self.current.store)
+        return self._dependencies.records.load(self._settings, stored.records, time.monotonic(), committed_s, loaded_s)
 
     def _next_manifest(self, created: CreatedState, stored: StoredState) -> ActorManifest:
         old = stored.manifest
@@ -362,7 +332,6 @@ class ObjectBuilder:
         manifest: ActorManifest,
         changes: Changes,
         calls: RememberedCalls,
-        *,
         has_new_fields: bool,
     ) -> Changes:
         """Commits what the start has changed. Returns the changes that have to wait because the store is full."""
@@ -407,7 +376,7 @@ class ObjectBuilder:
         return {}
 
     def _report(self, created: CreatedState, stored: StoredState) -> None:
-        """Logs what may surprise the user of a new actor, and lets an unnamed one clean up after dead ones."""
+        """Logs what may surprise the user of a new actor."""
         if self._has_reported:
             return
         assert self.current is not None
@@ -421,15 +390,7 @@ class ObjectBuilder:
                 key,
                 ignored and f", and ignores the new values that __init__ gave to {ignored} (see transient=)",
             )
-        if self.asks:
-            inheritance.announce_question(self._settings, self._class_name, key)
-        if not self._host.will_restart():
-            warn_once(
-                "Ray will not restart the durable actor %s after a crash: remove max_restarts from its options",
-                self._class_name,
-            )
-        if key == UNNAMED + self._host.actor_id and not stored.exists:
-            cleanup.in_background(partial(cleanup.delete_abandoned, self.current.store, self._host))
+        self._dependencies.succession.note_start(self.current, has_state=stored.exists)
 
 
 @contextlib.contextmanager

@@ -14,16 +14,16 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.errors import MigrationFailed, StateRejected
 from raft_actors.kv.durable_actors.layout import ActorManifest
 from raft_actors.kv.durable_actors.lists import List
+from raft_actors.kv.durable_actors.process.advice import warn_once
 from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.state.fingerprints import differ, fingerprint
-from raft_actors.kv.durable_actors.state.kinds import TypeKind, kind_of
-from raft_actors.kv.durable_actors.state.parts import saved_among
-from raft_actors.kv.durable_actors.state.places import PLAIN, Places, classes_by_place, warn_of_plain
-from raft_actors.kv.durable_actors.state.resources import ResourceAttributes
+from raft_actors.kv.durable_actors.state.changes.fingerprints import differ, fingerprint
+from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.objects.parts import saved_among
+from raft_actors.kv.durable_actors.state.objects.resources import ResourceAttributes
+from raft_actors.kv.durable_actors.state.warnings.places import PLAIN, Places, classes_by_place, warn_of_plain
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Encoded

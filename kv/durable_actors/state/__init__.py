@@ -1,12 +1,12 @@
 """From the attributes of a durable object to bytes, and back.
 
-Start with snapshots.py. A *snapshot* pickles the attributes, and compares the bytes with those of the last snapshot. A
+Start with tracker.py. A *snapshot* pickles the attributes, and compares the bytes with those of the last snapshot. A
 *table* is a `kv.Table`, whose *entries* are pickled one by one. A *reduction* is what `__reduce__` returns: the recipe
 by which a load builds an object.
 
 - kinds.py: the table of types, which says what can change. parts.py: the objects that a value consists of.
 - attributes.py: which attributes are the state. class_attributes.py: warns of state that belongs to the class.
-- snapshots.py: what has changed in the attributes. entries.py: what has changed in a table.
+- tracker.py: what has changed in the attributes. entries.py: what has changed in a table.
 - items.py: what a `kv.List` adds to that. places.py: warns of a plain dict or list in the place of either.
 - diffs/: what has changed in a large dict, list, set or deque of constant items.
 - aliases.py: the objects that the entry of a table shares with an attribute, or with another entry.

@@ -19,8 +19,8 @@ from raft_actors.client.timeouts import limit_s
 from raft_actors.errors import ConfigError
 from raft_actors.kv.config import Config
 from raft_actors.kv.durable_actors.calls.methods import WRAPPED
-from raft_actors.kv.durable_actors.calls.wrappers import SETTINGS
-from raft_actors.kv.durable_actors.hosts.ray_host import is_actor_factory
+from raft_actors.kv.durable_actors.process.ray_process import is_actor_factory
+from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS
 from raft_actors.kv.stand_ins import crash_test_store
 from raft_actors.kv.testing.survival.driver import CrashTestCase, dumps
 from raft_actors.kv.testing.survival.failure import CrashTestFailed

@@ -27,8 +27,8 @@ from ray.exceptions import RayActorError, RayError
 
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv import cpython
-from raft_actors.kv.durable_actors.calls.wrappers import instance_of
 from raft_actors.kv.durable_actors.errors import Interrupted
+from raft_actors.kv.durable_actors.wrapping.wrappers import instance_of
 from raft_actors.kv.testing.survival.probe import ask_monitor, attach_probe, monitor_of_job
 from raft_actors.kv.testing.survival.values import outline
 from raft_actors.network import ray_internals

@@ -19,13 +19,13 @@ import signal
 from collections.abc import Iterator
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors import probing
 from raft_actors.kv.durable_actors.calls.methods import WRAPPED, is_generator, within
-from raft_actors.kv.durable_actors.calls.wrappers import SETTINGS, instance_of
 from raft_actors.kv.durable_actors.errors import Interrupted
-from raft_actors.kv.durable_actors.hosts.ray_host import StreamFailed
-from raft_actors.kv.durable_actors.state.attributes import saved_attributes
-from raft_actors.kv.durable_actors.state.losses import find_losses
+from raft_actors.kv.durable_actors.process import probing
+from raft_actors.kv.durable_actors.process.ray_process import StreamFailed
+from raft_actors.kv.durable_actors.state.changes.attributes import saved_attributes
+from raft_actors.kv.durable_actors.state.warnings.losses import find_losses
+from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS, instance_of
 from raft_actors.kv.stand_ins import crash_test_store
 from raft_actors.kv.testing.survival.monitor import CONSTRUCTOR, LISTED_MAX
 from raft_actors.network import ray_internals

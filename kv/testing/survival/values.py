@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from ray import cloudpickle
 
-from raft_actors.kv.durable_actors.state.attributes import all_attributes
+from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes
 
 OUTLINE_PATHS_MAX: Final = 20_000
 OUTLINE_ITEMS_MAX: Final = 500

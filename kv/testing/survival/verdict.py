@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from itertools import chain, zip_longest
 from typing import Final, NamedTuple, Protocol
 
-from raft_actors.kv.durable_actors.calls.wrappers import SETTINGS
+from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS
 from raft_actors.kv.testing.survival.driver import ScenarioEnding
 from raft_actors.kv.testing.survival.failure import CrashFailureKind, CrashTestFailed
 from raft_actors.kv.testing.survival.monitor import CrashPoint, RunNotes, listed

@@ -21,8 +21,8 @@ from unittest import mock
 import ray
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan
-from raft_actors.kv.durable_actors.layout import MAIL
+from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, CollectionPlan
+from raft_actors.kv.durable_actors.layout import MESSAGES
 from tests.campaigns import Finding, UnitResult
 from tests.campaigns.entities.accounts import BANK, Account, AsyncAccount
 from tests.campaigns.entities.calls import OPEN_CALLS, Caller
@@ -67,7 +67,7 @@ class Bank:
         with kv.start(NAME, data_dir="$NODE_DATA", storage_path=archive, start_timeout_s=PATIENCE_S) as started:
             began = started.began
         self._store = self._cluster.enter_context(kv.connect(NAME, timeout_s=PATIENCE_S))
-        self.counters[RESTORED_TIMERS] += sum("/s/t/" in key for key, _ in self._store.scan_iter(MAIL))
+        self.counters[RESTORED_TIMERS] += sum("/s/t/" in key for key, _ in self._store.scan_iter(MESSAGES))
         self._accounts = kv.entities(Account, BANK, live_max=self._live_max)
         self._say(f"the store was {began}, with {self.counters[RESTORED_TIMERS]:,} timers")
 
@@ -133,8 +133,8 @@ class Bank:
             self.counters["barred accounts"] += barred
             self._replace_hosts()
         with contextlib.suppress(AssertionError):  # the verdict names each call whose message has not arrived
-            eventually(lambda: not self._store.count(MAIL))
-        self._say(f"{self._store.count(MAIL)} messages wait")
+            eventually(lambda: not self._store.count(MESSAGES))
+        self._say(f"{self._store.count(MESSAGES)} messages wait")
         return self._read()
 
     def _read(self) -> dict[str, Any]:

@@ -27,7 +27,7 @@ from raft_actors.cluster import start_reports
 from raft_actors.kv.cli import doctor
 from raft_actors.kv.cli.actor_findings import start_findings, stored_findings
 from raft_actors.kv.durable_actors.commit.live import live_object_of
-from raft_actors.kv.durable_actors.hosts import ray_host
+from raft_actors.kv.durable_actors.process import ray_process
 from tests.support import error_cases
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 
@@ -116,7 +116,7 @@ def test_a_call_that_is_retried_after_a_crash_takes_effect_once(store: kv.Client
     assert get(successor.add.remote()) == 6
     history = get(successor.__ray_call__.remote(lambda _, given: (type(given), kv.List(given)), kv.List([1])))
     assert (history, type(history[1])) == ((list, [1]), list)
-    get(counter.__ray_call__.remote(lambda _: setattr(ray_host, "END_AFTER_S", 10 * PATIENCE_S)))
+    get(counter.__ray_call__.remote(lambda _: setattr(ray_process, "END_AFTER_S", 10 * PATIENCE_S)))
     with pytest.raises(kv.errors.ActorReplaced):
         get(counter.add.remote())
 
@@ -198,7 +198,7 @@ def test_an_unnamed_actor_keeps_references_and_handles_and_its_state_ends_with_i
 
     [key] = keys = unnamed_keys()
     ray.kill(unnamed)
-    eventually(lambda: ray_host._actor_row(key.removeprefix(".unnamed/")).state == "DEAD")
+    eventually(lambda: ray_process._actor_row(key.removeprefix(".unnamed/")).state == "DEAD")
     cleaning = actor_class.remote()
     assert get(cleaning.add.remote()) == 1
     eventually(lambda: not keys & unnamed_keys())
@@ -211,13 +211,13 @@ def test_tenants_with_uuids_as_namespaces_do_not_share_a_state(store: kv.Client)
     assert [get(cart.add.remote()) for cart in carts * 2] == [1, 1, 2, 2]
 
     def former_key(_: object) -> str | None:
-        (host := ray_host.RayHost()).default_key()
+        (host := ray_process.RayProcess()).default_key()
         return host.former_key
 
     assert get(carts[0].__ray_call__.remote(former_key)) == "cart"
 
     def check(_: object, other_id: str) -> Any:
-        host = ray_host.RayHost()
+        host = ray_process.RayProcess()
         return (
             host.default_key(),
             host.is_other_tenant(other_id),
@@ -397,7 +397,7 @@ def test_a_large_state_is_copied_between_busy_actors_and_from_an_archive(group_n
 def test_the_host_knows_whether_calls_can_overlap(store: kv.Client) -> None:
     actor_class = ray.remote(**RESTARTING)(counter_class())
     actors = actor_class.remote(), actor_class.options(max_concurrency=2).remote()
-    asked = [each.__ray_call__.remote(lambda _: ray_host.RayHost().takes_one_call_at_a_time()) for each in actors]
+    asked = [each.__ray_call__.remote(lambda _: ray_process.RayProcess().takes_one_call_at_a_time()) for each in actors]
     assert get(asked) == [True, False]
 
 

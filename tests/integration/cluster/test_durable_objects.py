@@ -27,9 +27,8 @@ from ray.util import ActorPool, metrics, placement_group, placement_group_table,
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors import advice
-from raft_actors.kv.durable_actors.hosts import ray_objects
-from raft_actors.kv.durable_actors.state import resources
+from raft_actors.kv.durable_actors.process import advice, ray_objects
+from raft_actors.kv.durable_actors.state.objects import resources
 from raft_actors.kv.durable_actors.stored_names import load_handle
 from raft_actors.network import ray_internals
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down

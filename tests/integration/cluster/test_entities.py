@@ -17,10 +17,10 @@ import ray
 from ray.exceptions import RayTaskError, TaskCancelledError
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.collection_keys import HostStatus, status_prefix
+from raft_actors.kv.durable_actors.entities.collection_keys import HostStatus, status_prefix
 from raft_actors.kv.durable_actors.entities.handles import route_to
 from raft_actors.kv.durable_actors.entities.host_actor import NAMESPACE, host_name
-from raft_actors.kv.durable_actors.layout import MAIL
+from raft_actors.kv.durable_actors.layout import MESSAGES
 from raft_actors.kv.durable_actors.scheduling.pool import EAGER_THREADS
 from tests.support.cluster.shell import Shell
 from tests.support.cluster.world import FAST, PATIENCE_S, Load, eventually, has_ended, shutting_down
@@ -293,7 +293,7 @@ def test_the_hosts_of_two_deployments_end_while_calls_and_messages_continue(name
             assert len(pids() - old_pids) == hosts
         eventually(lambda: all(map(has_ended, old_pids)))
         load.wait_for_more_of_each(10)
-    eventually(lambda: not store.count(MAIL))
+    eventually(lambda: not store.count(MESSAGES))
     assert not load.unknown + load.not_done
     load.check(Counter(line for each in ids for line in get(journals[each].read.remote())))
     named = [row["name"] for row in ray.util.list_named_actors(all_namespaces=True)]
@@ -319,9 +319,9 @@ def test_timers_fire_once_after_a_restore(keep_running: bool, group_name: str, d
     store = kv.start(group_name, **options, start_timeout_s=PATIENCE_S)
     assert store.began == "restored"
     if not keep_running:
-        assert store.count(MAIL) == 2
+        assert store.count(MESSAGES) == 2
         actor, journals = actor_class.remote(""), kv.entities(journal_class(store=group_name), "restored", hosts=1)
-    eventually(lambda: not store.count(MAIL))  # without any call
+    eventually(lambda: not store.count(MESSAGES))  # without any call
     assert get([each.read.remote() for each in (actor, journals["ann"])]) == [["tea"], ["tea"]]
     ray.kill(actor)
     journals.stop()

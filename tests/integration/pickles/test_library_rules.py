@@ -1,4 +1,4 @@
-"""The rows of kv/protocol/type_rules.py, against the real libraries. `make test-pickles` installs those."""
+"""The rows of kv/pickling/type_rules.py, against the real libraries. `make test-pickles` installs those."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import ray
 
 from raft_actors import kv
 from raft_actors.kv import testing
-from raft_actors.kv.durable_actors import advice
+from raft_actors.kv.durable_actors.process import advice
 from tests.support.kv.boxes import Sketch, box
 from tests.support.kv.shared_memory import assert_writes_reach_the_same
 

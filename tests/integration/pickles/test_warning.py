@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from raft_actors.kv.durable_actors.state.losses import find_losses
-from raft_actors.kv.protocol import pickles, type_rules
+from raft_actors.kv.durable_actors.state.warnings.losses import find_losses
+from raft_actors.kv.pickling import pickles, type_rules
 
 pytest.importorskip("torch")
 

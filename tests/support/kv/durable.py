@@ -19,11 +19,11 @@ from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.clock import ACTOR_LEASE_S, ACTOR_LEASE_WAIT_S
 from raft_actors.kv.calls import Calls
 from raft_actors.kv.config import Limits
-from raft_actors.kv.durable_actors.calls.wrappers import instance_of
 from raft_actors.kv.durable_actors.commit.lease import LeaseTiming
 from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.hosts.host import LocalHost
 from raft_actors.kv.durable_actors.layout import UNNAMED
+from raft_actors.kv.durable_actors.process.interface import LocalProcess
+from raft_actors.kv.durable_actors.wrapping.wrappers import instance_of
 from raft_actors.kv.recipes.renewal import process_renewer
 from raft_actors.kv.testing import ManualClock
 from tests.support.kv.waiters import LONG_S, until
@@ -39,8 +39,8 @@ class Exited(BaseException):
     """The process of the instance has ended without an answer."""
 
 
-class PlayedHost(LocalHost):
-    """A fake `Host`, with the answers that Ray would give to an actor whose key is "it"."""
+class PlayedProcess(LocalProcess):
+    """A fake `Process`, with the answers that Ray would give to an actor whose key is "it"."""
 
     def __init__(self, actor: int, job: int = 1, *, is_restarted: bool) -> None:
         super().__init__("it")
@@ -154,7 +154,7 @@ class DurableRig:
         self.reads: deque[Fault] = deque()
         self.sent: list[Any] = []
         """The requests of all instances."""
-        self.hosts: list[PlayedHost] = []
+        self.processes: list[PlayedProcess] = []
         self.actor = 1
         """The Ray actor whose process the next object is."""
         self.job = 1
@@ -172,10 +172,10 @@ class DurableRig:
     def make_client(self) -> GroupClient:
         return GroupClient(self.name, self.servers)
 
-    def choose_host(self, _: object) -> PlayedHost:
-        is_restarted = any(int(host.actor_id, 16) == self.actor for host in self.hosts)
-        self.hosts.append(PlayedHost(self.actor, self.job, is_restarted=is_restarted))
-        return self.hosts[-1]
+    def choose_process(self, _: object) -> PlayedProcess:
+        is_restarted = any(int(each.actor_id, 16) == self.actor for each in self.processes)
+        self.processes.append(PlayedProcess(self.actor, self.job, is_restarted=is_restarted))
+        return self.processes[-1]
 
     def intercept(self, wait: Callable[..., Any]) -> Callable[..., Any]:
         """Wraps `Calls.wait`. Only instances have a client that opens no pickles."""

@@ -11,7 +11,7 @@ from raft_actors import analysis
 from raft_actors.analysis.answers import was_anything_lost, was_anything_slow
 from raft_actors.analysis.frames import is_of_actors
 from raft_actors.analysis.plots.figures import conditions
-from raft_actors.recording.schema import FRAMES, WAKING
+from raft_actors.recording.schema import ACTIVATION, FRAMES
 
 S = 1_000_000_000
 HEAD = ".durable/heads/cart"
@@ -91,7 +91,7 @@ def test_a_restart_must_find_the_last_recorded_commit(loaded: int, headline: str
     """The killed process has lost rows, such as that of version 7. The read before the kill is no evidence."""
     starts = [(0, "actor_start"), (5 * S, "actor_restart")]
     if is_entity:
-        frames = {"calls": [CART | {"method": WAKING, "t_start": at, "outcome": "returned"} for at, _ in starts]}
+        frames = {"calls": [CART | {"method": ACTIVATION, "t_start": at, "outcome": "returned"} for at, _ in starts]}
     else:
         events = [(at, kind, CART | {"process": kind, "sender": kind}) for at, kind in starts]
         frames = {"events": [{"time": at, "kind": kind, "details": details} for at, kind, details in events]}

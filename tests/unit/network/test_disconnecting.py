@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 import ray
 
-from raft_actors.kv.durable_actors.hosts import kept_arguments
+from raft_actors.kv.durable_actors.process import kept_arguments
 from raft_actors.network import actors, disconnecting
 from tests.support.kv.waiters import until
 

@@ -26,14 +26,14 @@ from raft_actors.client.remote_recorder import RemoteRecorder, find_recorder
 from raft_actors.cluster import recorder
 from raft_actors.cluster.recorder import RunRecorder
 from raft_actors.errors import RecorderUnreachable
-from raft_actors.kv.durable_actors.hosts.host import LocalHost
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter, CallMeasurement
 from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording
+from raft_actors.kv.durable_actors.process.interface import LocalProcess
 from raft_actors.recording.columns import Lines, lines_of
 from raft_actors.recording.recorder import RunClock
 from raft_actors.recording.schema import Row
 from raft_actors.system import boot_id
-from tests.support.kv.durable import PlayedHost
+from tests.support.kv.durable import PlayedProcess
 from tests.support.kv.waiters import until
 
 EVENT: Row = {"time": 1, "kind": "term"}
@@ -211,7 +211,7 @@ def test_a_durable_actor_whose_call_hangs_is_seen_until_the_end(
     monkeypatch.setattr(remote_recorder, "result_of", lambda ref, timeout_s: ref)
     run = RunRecorder("g", "created", 1, str(tmp_path), {})
     client = RemoteRecorder("g", SimpleNamespace(append_with_heartbeat=SimpleNamespace(remote=append)), run.clock())
-    actor = ActorRecording(client, LocalHost("it"), "it", "Cart")
+    actor = ActorRecording(client, LocalProcess("it"), "it", "Cart")
     actor.call_began(CallMeasurement("hang", ActorMeter()))
     until(lambda: "calls" in arrived.get(timeout=20.0))
     assert [arrived.get(timeout=20.0) for _ in range(3)] == [[], [], []]
@@ -227,7 +227,7 @@ def test_a_stalled_recorder_delays_a_durable_actor_only_once(monkeypatch: pytest
     monkeypatch.setattr(remote_recorder, "result_of", lambda *_: resumed.wait())
     client = RemoteRecorder("g", SimpleNamespace(append=SimpleNamespace(remote=lambda *_: None)), RunClock.start())
     try:
-        actor = ActorRecording(client, PlayedHost(1, is_restarted=True), "it", "Cart")
+        actor = ActorRecording(client, PlayedProcess(1, is_restarted=True), "it", "Cart")
         monkeypatch.setattr(client, "send_now", lambda _: pytest.fail("a second wait"))
         actor.loaded(0.0, is_first=True)
         actor.call_began(CallMeasurement("add", ActorMeter()))

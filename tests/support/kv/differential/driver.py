@@ -23,12 +23,12 @@ from hypothesis import strategies as st
 
 from raft_actors import RaftActorsError, kv
 from raft_actors.kv.calls import Calls, discard_coroutine
-from raft_actors.kv.durable_actors.calls import ray_methods, wrappers
 from raft_actors.kv.durable_actors.layout import ActorManifest
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread
-from raft_actors.kv.durable_actors.state.attributes import saved_attributes
-from raft_actors.kv.durable_actors.state.pickling import StateCodec
-from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
+from raft_actors.kv.durable_actors.state.changes.attributes import saved_attributes
+from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
+from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.kv.durable_actors.wrapping import ray_methods, wrappers
 from raft_actors.kv.testing import memory_store
 from tests.support.kv import durable
 from tests.support.kv.differential import oracle
@@ -198,7 +198,7 @@ class Driver:
             prefix = keys.prefix(ActorManifest.decode(store.get(keys.manifest)).fields_generation)
             stored = {key.removeprefix(prefix): value for key, value in store.scan_iter(prefix)}
         saved: dict[str, Any] = {}
-        ObjectSnapshots("", StateCodec(live.actor, allow_pickle=True, timeout_s=0), stored).load(saved)
+        ChangeTracker("", StateCodec(live.actor, allow_pickle=True, timeout_s=0), stored).load(saved)
         self._seen["comparisons of the store with the object"] += 1
         in_memory = saved_attributes(live.actor, self._subject.transient)
         assert fingerprint(saved, live.actor) == fingerprint(in_memory, live.actor), "the store differs from the object"
@@ -440,7 +440,7 @@ def _driving(driver: Driver) -> Iterator[None]:
     with (
         memory_store(),
         mock.patch.object(ray_methods, "in_own_thread", _beside_the_loop),
-        mock.patch.object(wrappers, "choose_host", hosts.choose_host),
+        mock.patch.object(wrappers, "choose_process", hosts.choose_process),
         mock.patch.object(Calls, "wait", driver.intercepting(Calls.wait)),
         mock.patch.object(BackgroundThread, "submit", driver.submitting(BackgroundThread.submit)),
     ):

@@ -9,12 +9,14 @@ import pytest
 from raft_actors import kv
 from raft_actors.kv import stand_ins
 from raft_actors.kv.calls import Calls
-from raft_actors.kv.durable_actors import advice
-from raft_actors.kv.durable_actors.calls import crashes, lifecycle, wrappers
+from raft_actors.kv.durable_actors.calls import lifecycle
 from raft_actors.kv.durable_actors.commit import lease
-from raft_actors.kv.protocol import type_rules
+from raft_actors.kv.durable_actors.process import advice
+from raft_actors.kv.durable_actors.start import crashes
+from raft_actors.kv.durable_actors.wrapping import wrappers
+from raft_actors.kv.pickling import type_rules
 from raft_actors.kv.recipes import renewal
-from tests.support.kv.durable import DurableRig, LeaseClock, PlayedHost
+from tests.support.kv.durable import DurableRig, LeaseClock, PlayedProcess
 from tests.support.kv.watched import WatchedServers
 
 
@@ -29,7 +31,7 @@ def forget_warnings() -> None:
 def rig(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Iterator[DurableRig]:
     rig = DurableRig(servers)
     monkeypatch.setattr(renewal, "POLL_S", 0.02)  # each test waits for the renewal thread, which ends at a poll
-    monkeypatch.setattr(wrappers, "choose_host", rig.choose_host)
+    monkeypatch.setattr(wrappers, "choose_process", rig.choose_process)
     monkeypatch.setattr(Calls, "wait", rig.intercept(Calls.wait))
     with stand_ins.installed(rig, any_name=False):
         yield rig
@@ -40,10 +42,10 @@ def rig(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Iterator[Du
 def as_on_ray(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each object has its own process and a crash history, and every call after a restart is a retry."""
     histories: dict[str, str] = {}
-    monkeypatch.setattr(PlayedHost, "has_own_process", True)
-    monkeypatch.setattr(PlayedHost, "is_retry", PlayedHost.is_restarted)
-    monkeypatch.setattr(PlayedHost, "read_history", lambda host: histories.get(host.actor_id))
-    monkeypatch.setattr(PlayedHost, "write_history", lambda host, text: histories.update({host.actor_id: text}))
+    monkeypatch.setattr(PlayedProcess, "has_own_process", True)
+    monkeypatch.setattr(PlayedProcess, "is_retry", PlayedProcess.is_restarted)
+    monkeypatch.setattr(PlayedProcess, "read_history", lambda host: histories.get(host.actor_id))
+    monkeypatch.setattr(PlayedProcess, "write_history", lambda host, text: histories.update({host.actor_id: text}))
     monkeypatch.setattr(crashes, "PAUSE_S_MIN", 0.001)
     monkeypatch.setattr(crashes, "PAUSE_S_MAX", 0.005)
     monkeypatch.setattr(lifecycle, "EXIT_AFTER_S", 0)

@@ -29,9 +29,9 @@ import pytest
 from raft_actors import kv
 from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.scheduling.arguments import copy_arguments
-from raft_actors.kv.durable_actors.state import entries
-from raft_actors.kv.durable_actors.state.kinds import is_constant
-from raft_actors.kv.durable_actors.state.pickling import StateCodec
+from raft_actors.kv.durable_actors.state.changes import entries
+from raft_actors.kv.durable_actors.state.objects.kinds import is_constant
+from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from tests.support.kv.durable import DurableRig, live, on_a_loop, settle
 
 pytestmark = pytest.mark.usefixtures("rig")
@@ -100,7 +100,7 @@ def saved_steps() -> int:
 
 def compared_count(board: Board) -> int:
     """The number of entries that the next call will compare, even if that call uses none."""
-    return sum(len(list(each.compared_values())) for each in live(board)._snapshots.tables())
+    return sum(len(list(each.compared_values())) for each in live(board)._tracker.tables())
 
 
 CONSTANTS = [UUID(int=1), datetime(2026, 1, 1, tzinfo=UTC), Path("a"), Decimal(1), np.float32(1), np.dtype("f4"), len]

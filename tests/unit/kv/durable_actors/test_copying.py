@@ -15,10 +15,10 @@ from unittest import mock
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors import copying, inspection
+from raft_actors.kv.durable_actors.admin import copying, inspection
 from raft_actors.kv.durable_actors.commit import staging
-from raft_actors.kv.durable_actors.hosts import ray_host
 from raft_actors.kv.durable_actors.layout import UNNAMED, ActorKeys
+from raft_actors.kv.durable_actors.process import ray_process
 from raft_actors.kv.testing import ManualClock, memory_store
 from tests.support import error_cases
 from tests.support.kv.durable import DurableRig, Exited, after, answer_lost, call, die, passes
@@ -295,7 +295,7 @@ def test_a_lower_version_waits_for_the_end_of_the_actor_and_a_higher_one_ends_it
     rig.actor = 3
     with pytest.raises(kv.errors.DurableActorError, match=r"kv\.admin\.copy_durable"):
         shop()
-    with mock.patch.object(ray_host, "is_running", lambda actor: int(actor, 16) == 2):
+    with mock.patch.object(ray_process, "is_running", lambda actor: int(actor, 16) == 2):
         with pytest.raises(kv.errors.DurableActorError, match="would migrate it to version 2 again"):
             copy("saved")
         assert orders(store) == ["a", "b"]
@@ -306,7 +306,7 @@ def test_a_lower_version_waits_for_the_end_of_the_actor_and_a_higher_one_ends_it
     copy("migrated")
     with error_cases.CLASS_OUTDATED.raises():
         older.add("d")
-    assert rig.hosts[-1].has_ended
+    assert rig.processes[-1].has_ended
 
 
 @pytest.mark.usefixtures("small_steps", "leases")

@@ -17,7 +17,7 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
 from raft_actors.kv.durable_actors.commit import staging
-from raft_actors.kv.durable_actors.state import entries
+from raft_actors.kv.durable_actors.state.changes import entries
 from tests.support.kv import diffs
 from tests.support.kv.differential.driver import FAULTS, WAYS, Crash, Fault, Send, Step, history_of, scripts
 from tests.support.kv.differential.fingerprint import fingerprint

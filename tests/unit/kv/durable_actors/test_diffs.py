@@ -17,12 +17,12 @@ import pytest
 from raft_actors import kv
 from raft_actors.kv.durable_actors.commit.staging import apply_changes
 from raft_actors.kv.durable_actors.layout import CONTAINERS, Changes
-from raft_actors.kv.durable_actors.state import snapshots
-from raft_actors.kv.durable_actors.state.chunks import sizes_by_path
-from raft_actors.kv.durable_actors.state.diffs import container, journal, tracking
-from raft_actors.kv.durable_actors.state.diffs.edits import apply_edits, are_identical, find_edits
-from raft_actors.kv.durable_actors.state.pickling import StateCodec
-from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
+from raft_actors.kv.durable_actors.state.changes import tracker as snapshots
+from raft_actors.kv.durable_actors.state.changes.chunks import sizes_by_path
+from raft_actors.kv.durable_actors.state.changes.diffs import container, journal, tracking
+from raft_actors.kv.durable_actors.state.changes.diffs.edits import apply_edits, are_identical, find_edits
+from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
+from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from tests.support.kv import diffs
 from tests.support.kv.durable import DurableRig
 
@@ -37,8 +37,8 @@ class SavedAttributes:
         self.snapshots = self._open()
         self.save()
 
-    def _open(self) -> ObjectSnapshots:
-        return ObjectSnapshots("It", StateCodec(None, allow_pickle=True, timeout_s=0), self.stored)
+    def _open(self) -> ChangeTracker:
+        return ChangeTracker("It", StateCodec(None, allow_pickle=True, timeout_s=0), self.stored)
 
     def save(self) -> Changes:
         apply_changes(self.stored, changes := self.snapshots.take(vars(self.live)))
@@ -219,7 +219,7 @@ def test_an_equal_item_is_a_change_only_if_it_differs(saved: Counter[str]) -> No
 @pytest.mark.parametrize("value", [True, 1.0, Reading(1)])
 def test_a_change_of_numbers_after_many_reads_is_saved(value: Any) -> None:
     state = SavedAttributes(items=dict.fromkeys(range(100), 1))
-    assert not any(state.save() for _ in range(container.QUIET_SNAPSHOTS + 1))
+    assert not any(state.save() for _ in range(container.QUIET_DIRTY_CHECKS + 1))
     for each in (value, 1):
         state.live.items[50] = each
         assert state.save()

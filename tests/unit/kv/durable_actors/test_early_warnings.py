@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors import advice
 from raft_actors.kv.durable_actors.calls import watchdog
+from raft_actors.kv.durable_actors.process import advice
 from raft_actors.kv.durable_actors.scheduling import mutex
 from tests.support.kv import advised
 from tests.support.kv.advised import block_until, durable, is_reached, warnings

@@ -16,15 +16,17 @@ from typing import Any
 import pytest
 
 from raft_actors import analysis, kv
-from raft_actors.kv.durable_actors import advice, inspection
+from raft_actors.kv.durable_actors.admin import inspection
 from raft_actors.kv.durable_actors.calls import watchdog
 from raft_actors.kv.durable_actors.commit import live as live_objects
 from raft_actors.kv.durable_actors.commit import staging
-from raft_actors.kv.durable_actors.commit.expiring_calls import RECORD_TTL_S
 from raft_actors.kv.durable_actors.entities import routes
-from raft_actors.kv.durable_actors.layout import ActorKeys, StoredMessage
-from raft_actors.kv.durable_actors.mail import backlog
-from raft_actors.kv.durable_actors.time_of_day import time_of_day_ms
+from raft_actors.kv.durable_actors.entities.expiring_calls import RECORD_TTL_S
+from raft_actors.kv.durable_actors.layout import ActorKeys
+from raft_actors.kv.durable_actors.messages import backlog
+from raft_actors.kv.durable_actors.messages.stored import StoredMessage, timer_key
+from raft_actors.kv.durable_actors.process import advice
+from raft_actors.kv.durable_actors.store import time_of_day_ms
 from raft_actors.kv.testing import ManualClock
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.kv.recorded import recording_into
@@ -483,7 +485,7 @@ def test_the_wait_outlasts_an_outage_and_needs_no_pause_of_the_messages(
         store.delete(delivered)
 
     bank, pages, scan_numbers = kv.entities(Account, "bank"), backlog._pages, itertools.count()
-    delivered = ActorKeys(".entities/bank/eve").timer("t")
+    delivered = timer_key(".entities/bank/eve", "t")
     get(bank["bob"].add_later.remote(1))
     monkeypatch.setattr(backlog, "KEYS_AT_ONCE", 1)
     monkeypatch.setattr(backlog, "_pages", scan_after_a_change)
@@ -497,7 +499,7 @@ def test_the_wait_misses_no_chain_that_moves_to_a_page_already_read(
     """There are no hosts. The test moves the chain's one message, which is always due."""
 
     def key_of(user: str) -> str:
-        return ActorKeys(f".entities/bank/{user}").timer("t")
+        return timer_key(f".entities/bank/{user}", "t")
 
     def scan_while_the_chain_moves(*arguments: Any) -> Iterator[Any]:
         yield next(scan := pages(*arguments))

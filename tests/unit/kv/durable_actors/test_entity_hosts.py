@@ -21,20 +21,21 @@ from ray.util.metrics import Metric
 from raft_actors import analysis, kv
 from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.durable_actors.calls import lifecycle, watchdog
-from raft_actors.kv.durable_actors.collection_keys import PLANS, STATUSES
-from raft_actors.kv.durable_actors.commit import committer, expiring_calls, staging
+from raft_actors.kv.durable_actors.commit import committer, staging
 from raft_actors.kv.durable_actors.commit.gathering import Gathering
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
-from raft_actors.kv.durable_actors.commit.rounds import CommitRounds, EncodedCommit
-from raft_actors.kv.durable_actors.entities import host_actor, reporting, suspects
+from raft_actors.kv.durable_actors.entities import expiring_calls, host_actor, reporting, suspects
+from raft_actors.kv.durable_actors.entities.activations import Activations, Displaced
+from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, STATUSES
 from raft_actors.kv.durable_actors.entities.context import CallIdentity
 from raft_actors.kv.durable_actors.entities.deployment import _new_plan
-from raft_actors.kv.durable_actors.entities.residents import Displaced, Residents
-from raft_actors.kv.durable_actors.hosts.host import LocalHost
-from raft_actors.kv.durable_actors.hosts.ray_host import RayHost, StreamFailed
+from raft_actors.kv.durable_actors.entities.group_commit import GroupCommitter
 from raft_actors.kv.durable_actors.monitoring.metrics import COLLECTION_METRICS
+from raft_actors.kv.durable_actors.process.interface import LocalProcess
+from raft_actors.kv.durable_actors.process.ray_process import RayProcess, StreamFailed
 from raft_actors.kv.durable_actors.scheduling import pool
 from raft_actors.kv.durable_actors.start import loading, starting
+from raft_actors.kv.durable_actors.store import EncodedCommit
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.kv.durable import DurableRig, Exited, Gate, answer_lost, die, down, full, on_a_loop, passes, settle
 from tests.support.kv.recorded import recording_into
@@ -92,7 +93,7 @@ class World:
     def __init__(self, rig: DurableRig) -> None:
         self._rig = rig
         self.passed_s = 0.0
-        self.hosts: list[Residents] = []
+        self.hosts: list[Activations] = []
         self._sent_s: dict[str, float] = {}
 
     def time(self) -> float:
@@ -106,16 +107,16 @@ class World:
         self._rig.servers.group.stamp_ms += int(seconds * 1000)
         self._rig.servers.group.apply_due()
 
-    def host(self, cls: type = Tally, *, idle_s: float = 300, live_max: int = 100) -> Residents:
+    def host(self, cls: type = Tally, *, idle_s: float = 300, live_max: int = 100) -> Activations:
         plan = _new_plan(cls, hosts=1, idle_s=idle_s, live_max=live_max)
-        self.hosts.append(Residents(cls, "c", plan, LocalHost(None)))
+        self.hosts.append(Activations(cls, "c", plan, LocalProcess(None)))
         return self.hosts[-1]
 
     def identity(self, call_id: str) -> CallIdentity:
         """A repeat has the time of the first attempt."""
         return CallIdentity(call_id, self._sent_s.setdefault(call_id, self.time()))
 
-    async def call(self, host: Residents, call_id: str, method: str, *args: Any, entity_id: str = "ann") -> Any:
+    async def call(self, host: Activations, call_id: str, method: str, *args: Any, entity_id: str = "ann") -> Any:
         return await host.call(entity_id, method, (args, {}), self.identity(call_id))
 
 
@@ -234,7 +235,7 @@ class AsyncTally(Tally):
 async def test_the_retry_of_a_stream_is_interrupted_before_and_after_its_record_expires(
     cls: type, world: World, store: kv.Client
 ) -> None:
-    def stream(host: Residents, call_id: str) -> Any:
+    def stream(host: Activations, call_id: str) -> Any:
         return host.stream("ann", "tokens", ((), {}), world.identity(call_id))
 
     await world.call(host := world.host(cls), "start", "read")
@@ -335,7 +336,7 @@ async def test_any_error_of_a_stream_fails_the_whole_task_of_its_host(is_forward
         yield AsyncMock(side_effect=RayTaskError("stream", "", kv.InvalidArgument("no such generator")))()
 
     host: Any = object.__new__(host_actor.HostActor)
-    host._open_count, host._residents, host._process = 0, world.host(), object.__new__(RayHost)
+    host._open_count, host._activations, host._process = 0, world.host(), object.__new__(RayProcess)
     host._successor = AsyncMock(return_value=Mock(stream=Mock(remote=references)) if is_forwarded else None)
     with pytest.raises(StreamFailed) as failed:
         await anext(host.stream(host_actor.CallEnvelope("ann", "removed", world.time(), call_id="a")))
@@ -427,7 +428,7 @@ def test_a_cancelled_waiter_does_not_end_a_thread_of_the_pool() -> None:
 def in_one_round(rig: DurableRig, versions: dict[str, int], *faults: Any) -> list[Future[Any]]:
     """Commits one key for each of `versions`, behind a commit that is in flight."""
     client, threads = kv.connect(allow_pickle=False), pool.WorkerPool()
-    rounds, commits = CommitRounds(client), list[Future[Any]]()
+    rounds, commits = GroupCommitter(client), list[Future[Any]]()
     threads.stop_lingering()
     rig.writes.extend([gate := Gate(), *faults])
     for key, version in {"first": 0, **versions}.items():
@@ -449,7 +450,7 @@ def test_waiting_commits_share_one_round(rig: DurableRig, store: kv.Client) -> N
 def test_a_round_waits_for_the_callers_of_the_last_round(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Gathering, "note_duration", lambda self, _: setattr(self, "_gap_s", LONG_S))
     client, threads = kv.connect(allow_pickle=False), pool.WorkerPool()
-    rounds = CommitRounds(client)
+    rounds = GroupCommitter(client)
     threads.stop_lingering()
 
     def commit(key: str) -> Future[Any]:
@@ -471,7 +472,7 @@ def test_a_round_waits_for_the_callers_of_the_last_round(rig: DurableRig, monkey
 def test_a_commit_waits_for_its_round_no_longer_than_the_timeout(rig: DurableRig, store: kv.Client) -> None:
     """In an outage each round takes a whole timeout, and many rounds may be ahead of a commit."""
     client, threads = kv.connect(allow_pickle=False, timeout_s=1), pool.WorkerPool()
-    rounds = CommitRounds(client)
+    rounds = GroupCommitter(client)
     threads.stop_lingering()
 
     def commit(key: str) -> Future[Any]:
@@ -516,7 +517,7 @@ async def test_entities_settle_a_round_whose_answer_is_lost(world: World, rig: D
         await world.call(host, "start", "read", entity_id=entity_id)
     rig.writes.extend([gate := Gate(), answer_lost])
     calls = asyncio.gather(*(world.call(host, "x", "add", entity_id=entity_id) for entity_id in "abc"))
-    await asyncio.to_thread(until, lambda: len(host.shared.clients().rounds._waiters) == 3)
+    await asyncio.to_thread(until, lambda: len(host.shared.connection().group_committer._waiters) == 3)
     gate.open()
     assert await calls == [1, 1, 1]
     assert [await world.call(world.host(), "y", "read", entity_id=entity_id) for entity_id in "abc"] == [1, 1, 1]

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from tests.support.kv.durable import DurableRig, Gate, begin, call, down, on_a_loop, passes, queued, settle
+from tests.support.kv.durable import DurableRig, Gate, begin, call, down, live, on_a_loop, passes, queued, settle
 from tests.support.kv.waiters import LONG_S, until
 
 EVENTS: list[str] = []
@@ -227,7 +227,7 @@ def test_threads_get_their_answers_whatever_comes_next(rig: DurableRig, later: s
         shared = threads.submit(call, "shared", counter.add)
         until(lambda: queued(counter) == 2)
         last = threads.submit(call, "shared", counter.add) if later == "duplicate" else threads.submit(counter.block)
-        until(lambda: queued(counter) > 2 or EVENTS.count("body") > 3)
+        until(lambda: queued(counter) > 2 if later == "duplicate" else bool(live(counter).running))
         gate.open()
         assert (first.result(LONG_S), shared.result(LONG_S)) == (2, 3)
         release.set()

@@ -14,14 +14,13 @@ import pytest
 from raft_actors import kv
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv import stand_ins
-from raft_actors.kv.durable_actors import advice
 from raft_actors.kv.durable_actors.calls import lifecycle
-from raft_actors.kv.durable_actors.hosts import ray_host
 from raft_actors.kv.durable_actors.layout import ActorKeys
+from raft_actors.kv.durable_actors.process import advice, ray_process
 from raft_actors.kv.durable_actors.start import cleanup
 from raft_actors.network import ray_internals
 from tests.support import error_cases
-from tests.support.kv.durable import DurableRig, Exited, PlayedHost, after, die
+from tests.support.kv.durable import DurableRig, Exited, PlayedProcess, after, die
 
 MANIFEST = ActorKeys("it").manifest
 
@@ -68,7 +67,7 @@ class TestASecondJob:
         assert progress().add() == 1
 
     def test_a_detached_actor_in_a_namespace_continues_unless_told_otherwise(self, rig: DurableRig) -> None:
-        with mock.patch.object(PlayedHost, "is_detached_in_namespace", return_value=True):
+        with mock.patch.object(PlayedProcess, "is_detached_in_namespace", return_value=True):
             assert progress().add() == 2
             rig.actor = 3
             assert progress(across_jobs=False).add() == 1
@@ -78,9 +77,9 @@ class TestASecondJob:
     ) -> None:
         assert [progress(across_jobs=False).add() for _ in range(2)] == [1, 2]
         rig.actor = 3
-        with mock.patch.object(PlayedHost, "is_dead", lambda host, other: other != host.actor_id):
+        with mock.patch.object(PlayedProcess, "is_dead", lambda host, other: other != host.actor_id):
             assert progress(across_jobs=False).add() == 1
-        assert [state.key for state in kv.list_durable(store)] == [rig.hosts[-1].private_key, "it"]
+        assert [state.key for state in kv.list_durable(store)] == [rig.processes[-1].private_key, "it"]
         assert kv.read_durable(store, "it") == {"done": 1}
 
     def test_a_postponed_first_load_asks_and_ends_the_actor(self, rig: DurableRig) -> None:
@@ -88,7 +87,7 @@ class TestASecondJob:
         late = progress()
         with error_cases.STATE_OF_OTHER_JOB.raises():
             late.add()
-        assert rig.hosts[-1].has_ended
+        assert rig.processes[-1].has_ended
 
     @pytest.mark.usefixtures("as_on_ray")
     def test_a_crash_before_the_first_load_does_not_skip_the_question(self, rig: DurableRig) -> None:
@@ -129,7 +128,7 @@ def test_no_error_advises_deleting_or_continuing_the_state_of_a_running_actor(
     monkeypatch.setattr(cleanup, "in_background", lambda job: job())
     (first := progress(**running)).add()
     rig.actor, rig.job = 2, 2
-    monkeypatch.setattr(PlayedHost, "is_running", lambda _, actor: int(actor, 16) == 1, raising=False)
+    monkeypatch.setattr(PlayedProcess, "is_running", lambda _, actor: int(actor, 16) == 1, raising=False)
     with pytest.raises(kv.errors.DurableActorError, match=r"a running actor .*is using .*another name") as raised:
         progress(**settings).add()
     assert not re.search("delete|across_jobs=True|migrate|copy|newer class", str(raised.value))
@@ -178,10 +177,10 @@ def test_a_state_of_release_1_is_another_jobs_except_for_its_own_actor(rig: Dura
 def test_equal_job_ids_of_two_clusters_are_two_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     def job(cluster: str, job_id: str) -> str:
         context = mock.Mock(get_session_name=lambda: cluster, get_job_id=lambda: job_id)
-        monkeypatch.setattr(ray_host, "runtime_context", lambda: context)
-        return ray_host.current_job()
+        monkeypatch.setattr(ray_process, "runtime_context", lambda: context)
+        return ray_process.current_job()
 
-    monkeypatch.setattr(ray_host, "connection", lambda: "connected")
+    monkeypatch.setattr(ray_process, "connection", lambda: "connected")
     assert len({job("a", "01"), job("a", "01"), job("a", "02"), job("b", "01")}) == 3
 
 
@@ -205,7 +204,7 @@ def test_arguments_that_contradict_each_other_are_rejected(monkeypatch: pytest.M
         progress(across_jobs=False, key="it")
     with pytest.raises(kv.errors.ConfigError, match="must be True or False"):
         progress(across_jobs="no")
-    monkeypatch.setattr(PlayedHost, "is_named", False)
+    monkeypatch.setattr(PlayedProcess, "is_named", False)
     with pytest.raises(kv.errors.ConfigError, match="no name"):
         progress(across_jobs=True)
     assert progress(across_jobs=True, key="it").add() == 1

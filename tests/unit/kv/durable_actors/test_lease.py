@@ -16,7 +16,7 @@ from unittest import mock
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors import inspection
+from raft_actors.kv.durable_actors.admin import inspection
 from raft_actors.kv.durable_actors.commit import lease, outside
 from raft_actors.kv.durable_actors.layout import ENTITIES, UNNAMED, ActorKeys, is_marked
 from raft_actors.kv.durable_actors.start import cleanup
@@ -25,7 +25,7 @@ from tests.support.kv.durable import (
     Exited,
     Gate,
     LeaseClock,
-    PlayedHost,
+    PlayedProcess,
     after,
     begin,
     call,
@@ -146,7 +146,7 @@ READS: dict[str, Callable[[Any], int]] = {
 def test_with_write_behind_a_read_shows_a_copy_or_a_deletion(
     store: kv.Client, monkeypatch: pytest.MonkeyPatch, read: str, polls: int, is_copied: bool, consistency: Any
 ) -> None:
-    monkeypatch.setattr(PlayedHost, "takes_one_call_at_a_time", lambda _: True)
+    monkeypatch.setattr(PlayedProcess, "takes_one_call_at_a_time", lambda _: True)
     cls = type("Reader", (AsyncReader if read == "async" else Reader,), {})
     with kv.committed(actor := kv.durable(write_behind_s=3600, consistency=consistency)(cls)()):
         actor.add()
@@ -207,7 +207,7 @@ def test_a_key_of_an_entity_has_no_lease_and_no_wait(
     rig: DurableRig, store: kv.Client, leases: LeaseClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An ordinary actor gets such a key from its name."""
-    monkeypatch.setattr(PlayedHost, "default_key", lambda _: ENTITIES + "users/ann")
+    monkeypatch.setattr(PlayedProcess, "default_key", lambda _: ENTITIES + "users/ann")
     began_s, _, actor = leases.now_s, counter(1), counter(1)
     assert requests_of(rig, actor.get) == 1
     kv.delete_durable(store, ENTITIES + "users/ann")
@@ -276,7 +276,7 @@ def test_a_change_from_outside_waits_after_its_mark(
         assert kv.read_durable(store, key)["count"] == actor.get() == 1
 
     counter(5, key="source")
-    monkeypatch.setattr(PlayedHost, "default_key", lambda _: key)
+    monkeypatch.setattr(PlayedProcess, "default_key", lambda _: key)
     key = UNNAMED + "a" * 32
     actor = counter(1)
     leases.sleeps.append(in_the_wait)
@@ -288,7 +288,7 @@ def test_a_change_from_outside_waits_after_its_mark(
         cleanup.delete_abandoned(store, mock.Mock(actor_id="0", is_dead=lambda _: True))
     ended_s = leases.now_s
     assert actor.get() == (5 if change == "copy" else 0)
-    assert (list(leases.sleeps), rig.hosts[-1].has_ended) == ([], False)
+    assert (list(leases.sleeps), rig.processes[-1].has_ended) == ([], False)
     assert leases.now_s < ended_s + 1  # no mark is left
 
 
@@ -320,7 +320,7 @@ def test_clean_ups_wait_together_and_stop_at_a_living_actor(
     store: kv.Client, leases: LeaseClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     keys = [UNNAMED + letter * 32 for letter in "abc"]
-    monkeypatch.setattr(PlayedHost, "default_key", mock.Mock(side_effect=keys))
+    monkeypatch.setattr(PlayedProcess, "default_key", mock.Mock(side_effect=keys))
     actors, began_s = [counter(1) for _ in keys], leases.now_s
     outside.OutsideWriter(store, keys[0]).mark()  # by a clean-up that has died
     assert cleanup._delete_all(dict.fromkeys(keys[:2], store))
@@ -437,7 +437,7 @@ def test_a_deletion_gives_up_if_its_marks_are_taken(store: kv.Client, leases: Le
 def test_a_rejected_switch_releases_its_mark(store: kv.Client, leases: LeaseClock) -> None:
     counter(5, key="source")
     actor = counter(1)
-    leases.sleeps.append(lambda: (store.put(KEYS.others_mail + "1", 0), store.set_quota(1)))
+    leases.sleeps.append(lambda: (store.put(KEYS.others_messages + "1", 0), store.set_quota(1)))
     with pytest.raises(kv.errors.DurableActorError, match="another sender"):
         kv.admin.copy_durable(store, "source", "it")
     assert (is_marked(store.get_versioned(KEYS.head)), actor.get()) == (False, 1)

@@ -11,9 +11,10 @@ import pytest
 
 from raft_actors import analysis, kv
 from raft_actors.kv.cli.actor_findings import stored_findings
-from raft_actors.kv.durable_actors import listing
-from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan, HostStatus, status_prefix
-from raft_actors.kv.durable_actors.layout import ActorKeys, ActorManifest, ActorNotes, LoggedWarning, StoredMessage
+from raft_actors.kv.durable_actors.admin import listing
+from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, CollectionPlan, HostStatus, status_prefix
+from raft_actors.kv.durable_actors.layout import ActorKeys, ActorManifest, ActorNotes, LoggedWarning
+from raft_actors.kv.durable_actors.messages.stored import StoredMessage, failed_message_key, new_message_key, timer_key
 from raft_actors.recording.schema import CALL_PHASES
 from tests.support.kv.durable import DurableRig
 
@@ -31,8 +32,11 @@ def ray_states(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> dict[str, s
     """Stores the collection "chat" between two actors. Each entity has an overdue message and a later one."""
     manifest = ActorManifest(class_name="Session", version=3, fields_generation="f", records_generation="r").encode()
     store.put_many({ActorKeys(key).manifest: manifest for key in (".a", "z")})
-    for keys in (ActorKeys(f".entities/chat/{each}") for each in IDS):
-        timers = {keys.timer(str(due_ms)): StoredMessage(due_ms, "remind", b"", None).encode() for due_ms in (1, 2**45)}
+    for key in (f".entities/chat/{each}" for each in IDS):
+        keys = ActorKeys(key)
+        timers = {
+            timer_key(key, str(due_ms)): StoredMessage(due_ms, "remind", b"", None).encode() for due_ms in (1, 2**45)
+        }
         store.put_many({keys.manifest: manifest, keys.prefix("f") + "a/name": b"12345", **timers})
     store.put(PLANS + "chat", plan(2).encode())
     for index, actor in enumerate("ab"):
@@ -85,13 +89,13 @@ def test_the_messages_of_a_dead_host_are_counted_in_the_store(store: kv.Client, 
 def test_the_doctor_names_failed_messages_and_those_without_a_collection_or_a_method(store: kv.Client) -> None:
     credit = StoredMessage(0, "credit", b"", "ann", sent_ms=2**45)
     raised = credit._replace(attempts=1, error="KeyError (wallet.py:3)")
-    ann, actor = ActorKeys(".entities/chat/ann"), ActorKeys("z")
+    ann, actor = ".entities/chat/ann", "z"
     stored = {
-        ActorKeys(".entities/caht/ann").new_message(is_own=False): credit,
-        ann.new_message(is_own=False): credit,
-        ann.timer("private"): credit._replace(method="_tick", sender=None),
-        ann.failed_message(raised): raised._replace(equal_count=4),
-        actor.timer("tick"): raised._replace(sender=None),
+        new_message_key(".entities/caht/ann", is_own=False): credit,
+        new_message_key(ann, is_own=False): credit,
+        timer_key(ann, "private"): credit._replace(method="_tick", sender=None),
+        failed_message_key(ann, raised): raised._replace(equal_count=4),
+        timer_key(actor, "tick"): raised._replace(sender=None),
     }
     store.put_many({key: message.encode() for key, message in stored.items()})
     (no_collection, no_method), (_, failed, raising, _) = stored_findings("default", 30)

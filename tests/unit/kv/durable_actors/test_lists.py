@@ -26,12 +26,12 @@ import numpy as np
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors import advice
 from raft_actors.kv.durable_actors.errors import MigrationFailed
-from raft_actors.kv.durable_actors.state import aliases, entries, items
-from raft_actors.kv.durable_actors.state.pickling import StateCodec
+from raft_actors.kv.durable_actors.process import advice
+from raft_actors.kv.durable_actors.state.changes import aliases, entries, items
+from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.table import UnreadEntry
-from raft_actors.kv.protocol import classes
+from raft_actors.kv.pickling import classes
 from tests.support.kv.durable import DurableRig, call, live, on_a_loop, settle
 
 pytestmark = pytest.mark.usefixtures("rig")
@@ -65,7 +65,7 @@ def saved() -> Any:
 
 def watched_count(actor: object) -> int:
     """The number of items that the next call will compare, even if that call uses none."""
-    return sum(len(list(each.compared_values())) for each in live(actor)._snapshots.tables())
+    return sum(len(list(each.compared_values())) for each in live(actor)._tracker.tables())
 
 
 def unpickled_count(actor: Any) -> int:

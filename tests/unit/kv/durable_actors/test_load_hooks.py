@@ -19,7 +19,7 @@ import pandas as pd
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.state.pickling import StateCodec
+from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from tests.support.kv import diffs
 from tests.support.kv.durable import DurableRig
 

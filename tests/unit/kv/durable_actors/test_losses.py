@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.state import differences, losses
+from raft_actors.kv.durable_actors.state.warnings import differences, losses
 from tests.support.kv.boxes import Sketch, box
 
 pytestmark = pytest.mark.usefixtures("rig", "own_type_rules")

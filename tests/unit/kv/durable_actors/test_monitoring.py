@@ -32,18 +32,20 @@ from raft_actors.kv.cli import actor_findings
 from raft_actors.kv.cli.actor_findings import start_findings, stored_findings
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.cli.options import Common
-from raft_actors.kv.durable_actors import advice, layout, listing
-from raft_actors.kv.durable_actors.calls.crashes import CrashHistory
-from raft_actors.kv.durable_actors.inspection import read_with_sizes
+from raft_actors.kv.durable_actors import layout
+from raft_actors.kv.durable_actors.admin import listing
+from raft_actors.kv.durable_actors.admin.inspection import read_with_sizes
 from raft_actors.kv.durable_actors.layout import SERIALS, ActorKeys
 from raft_actors.kv.durable_actors.monitoring import notes
 from raft_actors.kv.durable_actors.monitoring.metrics import ACTOR_METRICS, ActorMetrics
 from raft_actors.kv.durable_actors.monitoring.notes import NotesWriter
-from raft_actors.kv.durable_actors.time_of_day import time_of_day_s
+from raft_actors.kv.durable_actors.process import advice
+from raft_actors.kv.durable_actors.start.crashes import CrashHistory
+from raft_actors.kv.durable_actors.store import measure, time_of_day_s
 from raft_actors.kv.protocol import commands
 from raft_actors.network import ray_internals
 from tests.support.kv.advised import durable
-from tests.support.kv.durable import DurableRig, PlayedHost, after, down, full, live
+from tests.support.kv.durable import DurableRig, PlayedProcess, after, down, full, live
 from tests.support.kv.waiters import LONG_S
 
 KEYS = ActorKeys("it")
@@ -115,7 +117,7 @@ class TestTheListing:
     def test_a_measurement_continues_within_a_prefix(self, store: kv.Client, keys_at_once: int) -> None:
         store.put_many({key: b"x" * 10**at for at, key in enumerate(["a1", "a2", "b1", "b2", "b3"])})
         with mock.patch.object(commands, "SCAN_LIMIT_MAX", keys_at_once):
-            value_bytes, quota_bytes = listing._measure(store, ["b", "none", "a", ""])
+            value_bytes, quota_bytes = measure(store, ["b", "none", "a", ""])
         assert value_bytes == {"b": 11_100, "none": 0, "a": 11, "": 11_111}
         assert quota_bytes["a"] + quota_bytes["b"] == quota_bytes[""] == store.quota().state_bytes
 
@@ -153,7 +155,7 @@ class TestTheListing:
         ],
     )
     def test_the_status_is_rays(self, store: kv.Client, answer: object, expected: object) -> None:
-        with mock.patch.object(PlayedHost, "cluster", "earlier"):
+        with mock.patch.object(PlayedProcess, "cluster", "earlier"):
             Shelf()
         with ray_answering(answer):
             [state] = kv.list_durable(store)
@@ -233,7 +235,7 @@ class TestNotes:
         monkeypatch.setattr(listing, "ACTORS_AT_ONCE", 2)
         advice.warn_once("%s is slow", "Shelf")
         for key in "abcde":
-            with mock.patch.object(PlayedHost, "default_key", return_value=key):
+            with mock.patch.object(PlayedProcess, "default_key", return_value=key):
                 NotesWriter(()).update(live(Shelf()))
         [sentence] = stored_findings("default", LONG_S)[1]
         assert sentence.startswith("durable actors 'a', 'b', 'c' and 2 more logged")

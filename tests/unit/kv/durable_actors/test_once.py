@@ -29,8 +29,8 @@ from raft_actors.kv import discovery
 from raft_actors.kv.durable_actors.commit import committer
 from raft_actors.kv.durable_actors.layout import REPLACED_MAX, UNNAMED
 from raft_actors.kv.durable_actors.start import starting
-from raft_actors.kv.durable_actors.state.fingerprints import differ, fingerprint
-from raft_actors.kv.durable_actors.state.pickling import StateCodec
+from raft_actors.kv.durable_actors.state.changes.fingerprints import differ, fingerprint
+from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.protocol.requests import Requests
 from tests.support import error_cases
 from tests.support.kv.durable import (
@@ -38,7 +38,7 @@ from tests.support.kv.durable import (
     DurableRig,
     Exited,
     Fault,
-    PlayedHost,
+    PlayedProcess,
     after,
     answer_lost,
     call,
@@ -407,7 +407,7 @@ def test_an_instance_replaced_by_another_actor_neither_writes_nor_answers_and_en
         with pytest.raises(kv.errors.ActorReplaced) as raised:
             each(old)
         assert raised.value.outcome == "not_done"
-    assert ([host.has_ended for host in rig.hosts], new.add(), count_in(store)) == ([True, False], 2, 2)
+    assert ([host.has_ended for host in rig.processes], new.add(), count_in(store)) == ([True, False], 2, 2)
 
 
 @pytest.mark.parametrize("use", USES)
@@ -417,7 +417,7 @@ def test_an_instance_replaced_by_its_own_restart_exits_without_an_answer(
     old, new = Counter(), Counter()
     with pytest.raises(Exited):
         use(old)
-    assert (rig.hosts[0].has_ended, new.add()) == (False, 1)
+    assert (rig.processes[0].has_ended, new.add()) == (False, 1)
 
 
 def test_resolving_an_unknown_commit_does_not_supersede_a_successor(rig: DurableRig) -> None:
@@ -448,7 +448,7 @@ def test_the_late_start_of_a_dead_actor_does_not_supersede_a_later_actor(
         Counter()
     rig.actor = 2
     rig.writes.extend([*[passes] * writes, after(late.arrive)])
-    assert (Counter().add(), rig.hosts[-1].has_ended, len(rig.writes)) == (1, False, 0)
+    assert (Counter().add(), rig.processes[-1].has_ended, len(rig.writes)) == (1, False, 0)
 
 
 @pytest.mark.parametrize("has_state", [False, True])
@@ -490,7 +490,7 @@ def test_a_restart_of_a_replaced_actor_does_not_take_the_state_back(successors: 
     rig.actor = 1
     with pytest.raises(kv.errors.ActorReplaced):
         Counter().add()
-    assert (rig.hosts[-1].has_ended, new.add()) == (True, 2)
+    assert (rig.processes[-1].has_ended, new.add()) == (True, 2)
 
 
 def test_a_new_actor_that_died_before_it_took_the_state_takes_it_at_its_restart(rig: DurableRig) -> None:
@@ -505,7 +505,7 @@ def test_a_new_actor_that_died_before_it_took_the_state_takes_it_at_its_restart(
 def test_a_living_owner_in_another_namespace_keeps_its_state(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
     tenant = Counter()
     rig.actor = 2
-    monkeypatch.setattr(PlayedHost, "is_other_tenant", lambda *_: True)
+    monkeypatch.setattr(PlayedProcess, "is_other_tenant", lambda *_: True)
     with pytest.raises(kv.errors.DurableActorError, match="key="):
         Counter().add()
     assert tenant.add() == 1
@@ -520,12 +520,12 @@ def test_only_the_states_of_unnamed_actors_that_are_dead_are_cleaned_up(
         until(lambda: all(thread.name != "kv-durable-clean-up" for thread in threading.enumerate()))
 
     start(1)
-    monkeypatch.setattr(PlayedHost, "default_key", lambda host: UNNAMED + host.actor_id)
+    monkeypatch.setattr(PlayedProcess, "default_key", lambda host: UNNAMED + host.actor_id)
     for actor in (2, 3, 5):
         start(actor)
     assert not caplog.text
-    monkeypatch.setattr(PlayedHost, "is_dead", lambda _, actor_id: int(actor_id, 16) in (1, 2, 5))
-    monkeypatch.setattr(PlayedHost, "will_restart", lambda _: False)
+    monkeypatch.setattr(PlayedProcess, "is_dead", lambda _, actor_id: int(actor_id, 16) in (1, 2, 5))
+    monkeypatch.setattr(PlayedProcess, "will_restart", lambda _: False)
     start(4)
     assert [state.key[-2:] for state in kv.list_durable(store)] == ["03", "04", "it"]
     assert "Ray will not restart the durable actor Counter" in caplog.text

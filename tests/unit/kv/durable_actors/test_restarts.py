@@ -19,12 +19,12 @@ import ray
 from raft_actors import kv
 from raft_actors.errors import HeadUnreachable, UnknownStore
 from raft_actors.kv import discovery
-from raft_actors.kv.durable_actors.calls import crashes, lifecycle
-from raft_actors.kv.durable_actors.hosts import ray_host
+from raft_actors.kv.durable_actors.calls import lifecycle
 from raft_actors.kv.durable_actors.layout import ActorKeys, ActorManifest
-from raft_actors.kv.durable_actors.start import cleanup, starting
+from raft_actors.kv.durable_actors.process import ray_process
+from raft_actors.kv.durable_actors.start import cleanup, crashes, starting
 from raft_actors.kv.testing import memory_store
-from tests.support.kv.durable import DurableRig, Exited, PlayedHost, begin, call, die, down, live, rays_subclass
+from tests.support.kv.durable import DurableRig, Exited, PlayedProcess, begin, call, die, down, live, rays_subclass
 from tests.support.kv.waiters import until
 
 
@@ -121,15 +121,15 @@ class TestCrashes:
         assert (call("innocent", worker.count), call("new", worker.add)) == (0, 1)
 
     def test_a_stream_that_is_deadly_or_has_no_state_fails_as_a_whole(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(PlayedHost, "failed_stream", ray_host.RayHost.failed_stream)
+        monkeypatch.setattr(PlayedProcess, "failed_stream", ray_process.RayProcess.failed_stream)
         for _ in range(3):
             with pytest.raises(Exited):
                 call("stream", list, Worker().list_and_die())
-        with pytest.raises(ray_host.StreamFailed, match="died 3 times"):
+        with pytest.raises(ray_process.StreamFailed, match="died 3 times"):
             call("stream", list, Worker().list_and_die())
         with (
             mock.patch.object(starting, "fit", side_effect=ImportError),
-            pytest.raises(ray_host.StreamFailed, match="cannot be loaded"),
+            pytest.raises(ray_process.StreamFailed, match="cannot be loaded"),
         ):
             call("other", list, Worker().list_and_die())
 
@@ -148,12 +148,14 @@ class TestCrashes:
                 cls.__ray_call__(actor, die)
             list(getattr(cls, way)())
 
-        monkeypatch.setattr(PlayedHost, "failed_stream", ray_host.RayHost.failed_stream)
+        monkeypatch.setattr(PlayedProcess, "failed_stream", ray_process.RayProcess.failed_stream)
         cls = rays_subclass(Deadly)
         for _ in range(3):
             with pytest.raises(Exited):
                 call("deadly", run, cls())
-        with pytest.raises(ray_host.StreamFailed if way == "stream" else kv.errors.DurableActorError, match="3 times"):
+        with pytest.raises(
+            ray_process.StreamFailed if way == "stream" else kv.errors.DurableActorError, match="3 times"
+        ):
             call("deadly", run, cls())
 
     @pytest.mark.long
@@ -174,7 +176,7 @@ class TestCrashes:
         assert asyncio.run(run("new", None)) == steps
 
     def test_an_async_actor_stops_noting_its_calls_once_it_is_stable(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        host = PlayedHost(1, is_restarted=True)
+        host = PlayedProcess(1, is_restarted=True)
         host.has_own_process = True
         history, timers = crashes.CrashHistory(host, "Async", is_async=True), mock.Mock()
         history.after_start(timers)
@@ -222,7 +224,7 @@ class TestCrashes:
             with pytest.raises(kv.NoQuorum):
                 worker.add()
         with (
-            mock.patch.object(PlayedHost, "will_restart", return_value=False),
+            mock.patch.object(PlayedProcess, "will_restart", return_value=False),
             pytest.raises(kv.errors.DurableActorError, match="max_restarts allows none"),
         ):
             worker.add()
@@ -296,10 +298,10 @@ def test_an_unnamed_state_is_deleted_only_on_evidence(
         store.commit(then={keys.manifest: manifest.encode(), keys.head: "", keys.prefix("f") + "a/x": b""})
     context = mock.Mock(get_actor_id=lambda: "f" * 32, get_session_name=lambda: "this")
     with (
-        mock.patch.multiple(ray_host, runtime_context=lambda: context, _actor_row=actor_row),
+        mock.patch.multiple(ray_process, runtime_context=lambda: context, _actor_row=actor_row),
         mock.patch.object(cleanup, "ASKED_MAX", 2),
     ):
-        cleanup.delete_abandoned(store, ray_host.RayHost())
+        cleanup.delete_abandoned(store, ray_process.RayProcess())
     assert len(list(store.scan_iter(".durable/"))) == 3 * (2 if is_deleted else 5)
 
 

@@ -17,9 +17,9 @@ import pandas as pd
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.state import frames
-from raft_actors.kv.durable_actors.state.views import ViewReducer
-from raft_actors.kv.protocol import stored_names
+from raft_actors.kv.durable_actors.state.objects import frames
+from raft_actors.kv.durable_actors.state.objects.views import ViewReducer
+from raft_actors.kv.pickling import stored_names
 from tests.support.kv.boxes import box
 from tests.support.kv.durable import DurableRig
 from tests.support.kv.shared_memory import assert_writes_reach_the_same, executed

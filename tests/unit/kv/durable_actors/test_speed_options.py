@@ -8,7 +8,7 @@ import pytest
 
 from raft_actors import ConfigError, kv
 from raft_actors.kv.durable_actors.calls import hints
-from tests.support.kv.durable import PlayedHost
+from tests.support.kv.durable import PlayedProcess
 
 pytestmark = pytest.mark.usefixtures("rig")
 
@@ -50,7 +50,7 @@ def test_only_an_actor_that_takes_one_call_at_a_time_counts_its_waits(
     monkeypatch: pytest.MonkeyPatch, is_serial: bool
 ) -> None:
     waits = []
-    monkeypatch.setattr(PlayedHost, "takes_one_call_at_a_time", lambda _: is_serial)
+    monkeypatch.setattr(PlayedProcess, "takes_one_call_at_a_time", lambda _: is_serial)
     monkeypatch.setattr(hints.ConcurrencyHint, "note_wait", lambda _, *times_s: waits.append(times_s))
     counter().add()
     assert len(waits) == is_serial

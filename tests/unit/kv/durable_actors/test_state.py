@@ -28,9 +28,9 @@ import pytest
 import ray
 
 from raft_actors import ConfigError, kv
-from raft_actors.kv.durable_actors.hosts.host import LocalHost
-from raft_actors.kv.durable_actors.state import snapshots
-from raft_actors.kv.durable_actors.state.pickling import StateCodec
+from raft_actors.kv.durable_actors.process.interface import LocalProcess
+from raft_actors.kv.durable_actors.state.changes import tracker as snapshots
+from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.testing import ManualClock
 from tests.support import error_cases
 from tests.support.kv.durable import on_a_loop
@@ -343,7 +343,7 @@ def test_large_results_expire_unless_their_method_has_once(kv_store: kv.Client, 
         def publish(self, task: str) -> bytes:
             return bytes(1000)
 
-    with mock.patch.object(LocalHost, "call_id", return_value="a"):
+    with mock.patch.object(LocalProcess, "call_id", return_value="a"):
         Answering().do(lambda self: self.finish("a") and bytes(2000))
         Answering().publish("a")
         kv_clock.advance(3700)

@@ -17,12 +17,12 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors.calls import streams
-from raft_actors.kv.durable_actors.hosts.ray_host import RayHost, StreamFailed
+from raft_actors.kv.durable_actors.process.ray_process import RayProcess, StreamFailed
 from tests.support.kv.durable import (
     DurableRig,
     Exited,
     Gate,
-    PlayedHost,
+    PlayedProcess,
     answer_lost,
     begin,
     call,
@@ -131,7 +131,10 @@ def stream(request: pytest.FixtureRequest, rig: DurableRig) -> Iterator[Opener]:
 
 def assert_retry_is_interrupted(retry: Iterator[Any]) -> None:
     """The error must fail Ray's whole task, because Ray drops the first results of a retry."""
-    with mock.patch.object(PlayedHost, "failed_stream", RayHost.failed_stream), pytest.raises(StreamFailed) as failed:
+    with (
+        mock.patch.object(PlayedProcess, "failed_stream", RayProcess.failed_stream),
+        pytest.raises(StreamFailed) as failed,
+    ):
         next(retry)
     assert isinstance(failed.value.args[0], kv.Interrupted)
 
@@ -199,7 +202,7 @@ def test_a_stream_that_has_sent_no_item_runs_again(rig: DurableRig, stream: Open
 def test_the_error_of_a_first_run_is_raised_as_in_the_plain_class(
     stream: Opener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(PlayedHost, "failed_stream", RayHost.failed_stream)
+    monkeypatch.setattr(PlayedProcess, "failed_stream", RayProcess.failed_stream)
     with pytest.raises(ZeroDivisionError):
         list(stream(Feed(), lambda _: (1 / x for x in (1, 0))))
 
@@ -222,7 +225,7 @@ def test_a_marked_stream_takes_no_commit_and_runs_again_until_it_changes_somethi
 
 
 def test_the_error_of_a_resumable_stream_fails_the_whole_task(stream: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(PlayedHost, "failed_stream", RayHost.failed_stream)
+    monkeypatch.setattr(PlayedProcess, "failed_stream", RayProcess.failed_stream)
     with pytest.raises(StreamFailed) as failed:
         list(stream(marked(kv.resumable)(), lambda _: (1 / x for x in (1, 0))))
     assert isinstance(failed.value.__cause__, ZeroDivisionError)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import sys
+import traceback
 from concurrent.futures import Future
 from types import SimpleNamespace
 from typing import Any
@@ -14,7 +14,6 @@ import pytest
 from raft_actors import kv
 from raft_actors.kv.calls import Calls
 from raft_actors.kv.durable_actors.entities import routes
-from raft_actors.kv.durable_actors.mail.dispatcher import Dispatcher
 from raft_actors.kv.testing import ManualClock
 from tests.support.repository.blocks import DOCS
 
@@ -84,7 +83,7 @@ def test_the_sum_stays_through_a_stall_at_every_step_of_a_transfer(
     stalls: list[bool] = []
 
     def stalling_wait(calls: Calls, request: Any, *timeout_s: Any) -> Any:
-        is_of_the_clock = sys._getframe(1).f_code is Dispatcher._read_versions.__code__
+        is_of_the_clock = any(each.name == "_read_versions" for each in traceback.extract_stack(limit=4))
         if is_of_the_clock or not (stalls and stalls.pop(0)):
             return wait(calls, request, *timeout_s)
         if loses == "answers":

@@ -28,7 +28,8 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors.scheduling import actor_call
-from raft_actors.kv.protocol import pickles, type_rules, values
+from raft_actors.kv.pickling import pickles, type_rules
+from raft_actors.kv.protocol import values
 from tests.support.kv.boxes import Sketch, box
 from tests.support.kv.durable import DurableRig, passes
 from tests.support.repository.blocks import DOCS, blocks

@@ -23,13 +23,13 @@ import pytest
 from ray import ObjectRef
 
 from raft_actors import IncompatibleVersion, kv
-from raft_actors.kv.durable_actors import inspection
+from raft_actors.kv.durable_actors.admin import inspection
 from raft_actors.kv.durable_actors.calls.methods import WRAPPED
 from raft_actors.kv.durable_actors.commit import staging
 from raft_actors.kv.durable_actors.errors import MigrationFailed
-from raft_actors.kv.durable_actors.hosts import ray_host, ray_objects
+from raft_actors.kv.durable_actors.process import ray_objects, ray_process
 from tests.support import error_cases
-from tests.support.kv.durable import DurableRig, Exited, PlayedHost, after, call, die, passes
+from tests.support.kv.durable import DurableRig, Exited, PlayedProcess, after, call, die, passes
 
 pytestmark = pytest.mark.usefixtures("rig")
 
@@ -211,7 +211,7 @@ def test_plain_attributes_stay_readable_when_a_class_is_gone(
 
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the stored class holds bytecode of Python 3.11")
 def test_a_state_of_release_1_0_0_loads_with_its_once_calls(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The pickles in the file use every name of kv/protocol/renamed.py. Never write the file again."""
+    """The pickles in the file use every name of kv/pickling/renamed.py. Never write the file again."""
 
     @kv.durable(across_jobs=True)
     class Released:
@@ -231,7 +231,7 @@ def test_a_state_of_release_1_0_0_loads_with_its_once_calls(store: kv.Client, mo
     stored = json.loads(Path(__file__).with_name("state_of_1.0.0.json").read_text())
     store.put_many({key: kv.types.Encoded(bytes.fromhex(value)) for key, value in stored.items()})
     monkeypatch.setattr(ray_objects, "reference_to", lambda outcome: f"reference to {outcome[1]}")
-    monkeypatch.setattr(ray_host, "find_actor", lambda name, _: f"handle of {name}")
+    monkeypatch.setattr(ray_process, "find_actor", lambda name, _: f"handle of {name}")
     assert type(kv.read_durable(kv.connect(allow_pickle=False), "it")["table"]) is dict
     assert Released().describe() == (True, True, "reference to 5", "handle of other", "Helper")
     members = vars(vars(Released())["durable_class"]).values()
@@ -251,14 +251,14 @@ def test_an_actor_whose_key_has_gained_its_namespace_does_not_start_empty_beside
     store: kv.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put_a_state_of_format_1(store)
-    monkeypatch.setattr(PlayedHost, "former_key", "it")
-    monkeypatch.setattr(PlayedHost, "default_key", lambda _: "tenant/it")
+    monkeypatch.setattr(PlayedProcess, "former_key", "it")
+    monkeypatch.setattr(PlayedProcess, "default_key", lambda _: "tenant/it")
     tenant = First()
     with pytest.raises(kv.errors.IncompatibleVersion, match="pass key='it'"):
         tenant.add("x")
     kv.delete_durable(store, "it")
     with monkeypatch.context() as neighbour:  # a state of the present format is another actor's
-        neighbour.setattr(PlayedHost, "default_key", lambda _: "it")
+        neighbour.setattr(PlayedProcess, "default_key", lambda _: "it")
         First().add("y")
     assert tenant.add("x") == 1
 
@@ -301,7 +301,7 @@ def test_an_older_class_that_meets_the_state_only_at_a_call_ends_permanently(rig
     for _ in range(2):
         with error_cases.CLASS_OUTDATED.raises():
             older.add("x")
-        assert rig.hosts[-1].has_ended
+        assert rig.processes[-1].has_ended
         kv.delete_durable(store, "it")
 
 

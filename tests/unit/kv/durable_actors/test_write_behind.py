@@ -21,11 +21,13 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.kv.calls import run
-from raft_actors.kv.durable_actors import probing
-from raft_actors.kv.durable_actors.calls import answering_early, ray_methods
-from raft_actors.kv.durable_actors.calls.wrappers import instance_of
-from raft_actors.kv.durable_actors.commit import staging, write_behind
+from raft_actors.kv.durable_actors.commit import staging
+from raft_actors.kv.durable_actors.process import probing
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Timers
+from raft_actors.kv.durable_actors.wrapping import ray_methods
+from raft_actors.kv.durable_actors.wrapping.wrappers import instance_of
+from raft_actors.kv.durable_actors.write_behind import answering_early
+from raft_actors.kv.durable_actors.write_behind import deferring as write_behind
 from tests.support.kv.durable import (
     DurableRig,
     Exited,

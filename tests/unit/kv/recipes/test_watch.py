@@ -25,7 +25,7 @@ import pytest
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv.config import Limits
-from raft_actors.kv.durable_actors import inspection
+from raft_actors.kv.durable_actors.admin import inspection
 from raft_actors.kv.protocol import watch as watch_messages
 from raft_actors.kv.protocol.commands import encode_append, encode_get, encode_put, encode_skip
 from raft_actors.kv.protocol.requests import Requests
@@ -380,18 +380,18 @@ class TestGaps:
     def test_a_paused_process_does_not_blame_the_store_for_silence(
         self, store: kv.Client, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        slept_s = 0.0
+        inactive_s = 0.0
 
         class Clock:
             @staticmethod
             def monotonic() -> float:
-                return time.monotonic() + slept_s
+                return time.monotonic() + inactive_s
 
         monkeypatch.setattr(subscription, "time", Clock)
         store.put("a", 1)
         with store.watch() as changes:
             next(changes)
-            slept_s = 1_000.0
+            inactive_s = 1_000.0
             with meanwhile(0.2, store.put, "a", 2):
                 assert next(changes).value == 2
 

@@ -1,0 +1,259 @@
+"""`kv.admin.copy_durable`: replaces one durable actor's stored state by the bytes of another.
+
+The *manifest* is the key that names a state's two key prefixes, or *generations*. The *head* is the key without which
+no process of the actor can commit (layout.py). A copy reads the source at one moment, and then takes these steps:
+
+1. Write the target's *guard* key, and remove what an earlier copy has left.
+2. Write the source's keys under two new generations, in steps. The target's actor keeps running on the old ones.
+3. Mark the head, and wait for the actor's lease (commit/outside.py). In one commit, the *switch*, write a manifest that
+   names the new generations, release the head, and replace the messages that the target has sent to itself by the
+   source's. The copy has now taken effect, and a running actor loads it, because its next comparison of the head fails.
+4. Remove the old generations, and the guard.
+
+Every commit after the first compares the guard and the manifest, and from the mark on also the head.
+A start or a deletion that removes keys of the target removes the guard too. docs/internals/design/durable-actors.md has
+the safety argument.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Final
+
+from raft_actors.errors import NotFound, OperationError
+from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.admin.inspection import checked_key, read_state
+from raft_actors.kv.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
+from raft_actors.kv.durable_actors.commit.reading import read_manifest
+from raft_actors.kv.durable_actors.commit.staging import in_steps
+from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.layout import (
+    KEYS_AT_ONCE,
+    LARGE_CALLS,
+    RELEASED,
+    RESULTS,
+    UNNAMED,
+    ActorHead,
+    ActorKeys,
+    ActorManifest,
+    Changes,
+    head_from_outside,
+    is_marked,
+    new_generation,
+)
+from raft_actors.kv.durable_actors.process import ray_process
+from raft_actors.kv.durable_actors.store import (
+    Expiring,
+    add_changes,
+    read_at_one_moment,
+    read_expiries_ms,
+    time_of_day_s,
+)
+from raft_actors.kv.errors import Conflict, HistoryGone, InvalidArgument, SizeLimitExceeded, StoreFull
+from raft_actors.kv.protocol.conditions import MISSING
+
+ATTEMPTS: Final = 5
+"""An actor that is still loading the previous copy can interrupt two attempts."""
+SWITCH_ATTEMPTS: Final = 10
+"""How often the switch is tried while the target's messages keep changing."""
+_FINAL_REJECTIONS: Final = (StoreFull, NotFound, DurableActorError, SizeLimitExceeded, InvalidArgument)
+"""The errors after which the switch has not happened, and no attempt follows. The last two mean that the messages do
+not fit into one commit."""
+
+
+def copy_durable(store: Client, source: str, target: str, *, from_store: Client | None = None) -> None:
+    """Copies a durable actor's saved state, with its remembered calls, to another key or from another store.
+
+    The source's actor may be running: the copy is its state at one commit. The copy replaces the target's state, all or
+    nothing, and an actor that is running there loads the copy at its next call. No pickle is opened, so the actor's
+    classes need not be importable. This process holds the whole state in memory, and the clients' timeouts apply to
+    each request. An interrupted copy takes up space until the target's next start, copy or deletion.
+
+    The messages that the source has sent to itself, such as its timers, replace those of the target. A running actor
+    that has never had such a message finds them at its next call. A copy undoes no message that was already delivered.
+
+    Args:
+        store: A client of the store that gets the copy.
+        source: The key of the state to copy, as `list_durable` shows it.
+        target: The key that gets the copy. It need not exist.
+        from_store: A client of the store that has the source. The default is `store`.
+
+    Raises:
+        NotFound: There is no state with the key `source`, or that state was deleted or replaced during the copy.
+        InvalidArgument: The source is the target.
+        DurableActorError: The source has a lower version than the target, and the target's actor is running. Or a
+            message of another sender waits for the source or the target.
+        StoreFull: The store has no space for the copy beside the target's present state.
+        Conflict: Starts of the target's actor, deletions or other copies have interrupted every attempt.
+    """
+    origin = store if from_store is None else from_store
+    if (origin.group, checked_key(source)) == (store.group, checked_key(target)):
+        raise InvalidArgument(f"the state {source!r:.80} cannot replace itself: give another target, or another store")
+    manifest, stored, messages = _read_source(origin, source)
+    for _ in range(ATTEMPTS):
+        with contextlib.suppress(*INTERFERENCE):
+            copy = _Copy(store, target, manifest)
+            copy.begin()  # a store's clock advances only with its writes, so this write precedes the expiries
+            try:
+                copy.complete(_with_expiries(origin, source, manifest, stored), messages)
+            except _FINAL_REJECTIONS:
+                copy.clean_up()
+                raise
+            return copy.clean_up()
+    raise Conflict(
+        f"a start, a deletion, a timer or another copy has interrupted the copy to {target!r:.80} {ATTEMPTS} times, so "
+        "nothing was replaced: ray.kill the target's actor if it keeps restarting or setting timers, and copy again",
+        outcome="not_done",
+    )
+
+
+def _read_source(store: Client, key: str) -> tuple[ActorManifest, Changes, Changes]:
+    """Returns the manifest, the keys as "generation/path", and the own messages by path, in commit order.
+
+    All are read at one write. Otherwise a timer's effect could be copied with the timer, or neither of the two."""
+    keys, attempts_left = ActorKeys(key), ATTEMPTS
+    while True:
+        try:
+            with read_at_one_moment(store, keys.messages) as messages_read:
+                manifest, stored, write_number = read_state(store, key, with_records=True)
+                messages = messages_read.encoded_after(write_number)
+        except HistoryGone:
+            if not (attempts_left := attempts_left - 1):
+                raise
+        else:
+            _require_only_own(key, messages)
+            return manifest, stored, {name.removeprefix(keys.own_messages): value for name, value in messages.items()}
+
+
+def _require_only_own(key: str, messages: Iterable[str]) -> None:
+    """Another sender's message belongs to two states. A copy would repeat it or lose it."""
+    others_messages = ActorKeys(key).others_messages
+    if any(name.startswith(others_messages) for name in messages):
+        raise DurableActorError(
+            f"a message of another sender waits for {key!r:.80}, so nothing was replaced: let the collection's hosts "
+            "deliver it, or if it has failed, repeat or remove it with `raft-kv messages`. Then copy again",
+            outcome="not_done",
+        )
+
+
+def _with_expiries(store: Client, source: str, manifest: ActorManifest, stored: Changes) -> Changes:
+    """Gives the records and results in `stored` their remaining time, and leaves out the results that the source has
+    dropped since. A record that has gone since is kept, because the copy's attributes hold the effect of its calls.
+
+    Raises `NotFound` if the whole source has gone meanwhile, because the copy would lack the removed keys."""
+    keys, records = ActorKeys(source), f"{manifest.records_generation}/"
+    left_ms = _expiries_ms(store, keys.data + records, [keys.data + x for x in stored if x.startswith(records)])
+    # The clean-up of an unnamed actor's state begins with the head, and any other deletion with the manifest.
+    is_cleaned_up = source.startswith(UNNAMED) and (
+        (head := store.get_versioned(keys.head, consistency="linearizable")) is None or is_marked(head)
+    )
+    present = None if is_cleaned_up else read_manifest(store, keys)
+    if present is None or present.records_generation != manifest.records_generation:
+        raise NotFound(
+            f"the state {source!r:.80} is being deleted or replaced, so nothing was copied: copy from a backup"
+        )
+    kept: Changes = {}
+    for path, value in stored.items():
+        is_result = path.startswith(records + RESULTS) and not path.startswith(records + LARGE_CALLS)
+        if (ttl_ms := left_ms.get(keys.data + path, None if is_result else 0)) is not None:
+            kept[path] = Expiring(value, ttl_ms / 1000) if ttl_ms else value
+    return kept
+
+
+def _expiries_ms(store: Client, prefix: str, keys: list[str]) -> dict[str, int]:
+    """Returns the milliseconds until each of the keys expires, if it exists; 0: never. Each page begins just before a
+    wanted key, so the reading does not chase the new records of a busy actor."""
+    left_ms: dict[str, int] = {}
+    last = ""
+    for key in sorted(keys):
+        while last < key:
+            if not (page := read_expiries_ms(store, prefix, max(last, key[:-1]))):
+                return left_ms
+            left_ms |= page
+            last = next(reversed(page))
+    return left_ms
+
+
+class _Copy(OutsideWriter):
+    """One attempt to write a copy."""
+
+    def __init__(self, store: Client, key: str, source: ActorManifest) -> None:
+        """Checks that the target may be replaced, and changes nothing."""
+        _require_only_own(key, store.scan(ActorKeys(key).others_messages, limit=1, consistency="linearizable"))
+        super().__init__(store, key)
+        self._key, self._source = key, source
+        self._stored = stored = None if self.manifest is None else ActorManifest.decode(self.manifest.value)
+        """The manifest that the target has now."""
+        holder = None if self.head is None else ActorHead.decode(self.head)
+        if stored and source.version < stored.version and holder and ray_process.is_running(holder.actor):
+            raise DurableActorError(
+                f"the copy has version {source.version}, and the running actor of {key!r} would migrate it to version "
+                f"{stored.version} again, so nothing was replaced: ray.kill that actor, copy again, and create "
+                "the actor from the older class",
+                outcome="not_done",
+            )
+
+    def begin(self) -> None:
+        """Step 1. A first start may be writing generations that no manifest names yet, so a write of the head stops
+        that start."""
+        written = self.commit({self.keys.guard: True} | (self._released_head() if self._stored is None else {}))
+        self.versions[self.keys.guard] = written[self.keys.guard]
+        self._remove_unused()
+
+    def complete(self, stored: Changes, messages: Changes) -> None:
+        """Steps 2 and 3, with the results of `_read_source`."""
+        source, fields, records = self._source, new_generation(), new_generation()
+        prefixes = {source.fields_generation: fields, source.records_generation: records}
+        parts = ((*name.partition("/"), value) for name, value in stored.items())
+        values = ((self.keys.prefix(prefixes[old]) + path, x) for old, _, path, x in parts if old in prefixes)
+        new = replace(source, fields_generation=fields, records_generation=records, replaced=())
+        if (old := self._stored) is not None:
+            new = replace(new, replaced=old.replaced, cluster=old.cluster, job=old.job)
+        for step in in_steps(values):
+            self.commit(step)
+        if self._timing.wait_s:
+            self.mark()
+        self._switch(new, messages)
+        self._stored = new
+
+    def clean_up(self) -> None:
+        """Step 4. After a failure of step 2 or 3, it removes the unfinished copy instead."""
+        with contextlib.suppress(OperationError):  # the target's next start, copy or deletion removes the rest
+            if self.mark_change:
+                self.commit(self._released_head())
+            self._remove_unused()
+            self.commit({self.keys.guard: MISSING})
+
+    def _switch(self, manifest: ActorManifest, messages: Changes) -> None:
+        """Step 3. Messages may arrive for the target, so the commit requires that they are unchanged."""
+        keys = self.keys
+        changes = {keys.manifest: manifest.encode(), keys.head: MISSING} | self._released_head()
+        changes |= {keys.own_messages + path: value for path, value in messages.items()}
+        for attempts_left in reversed(range(SWITCH_ATTEMPTS)):
+            try:
+                with self.transaction() as transaction:
+                    _require_only_own(self._key, present := transaction.scan(keys.messages))
+                    add_changes(transaction, changes | {name: MISSING for name in present if name not in changes})
+                break
+            except Conflict:
+                if not attempts_left:
+                    raise
+        self.mark_change = {}
+
+    def _released_head(self) -> Changes:
+        """The head still names the actor's instance, which has not lost. But the value is one that no instance writes,
+        so an instance that looks for the outcome of its own commit cannot take this write for that commit."""
+        if self.head is None:
+            return {}
+        return {self.keys.head: head_from_outside(self.head, RELEASED, time_of_day_s(self._store))}
+
+    def _remove_unused(self) -> None:
+        """Removes the generations that the manifest does not name."""
+        keys, manifest = self.keys, self._stored
+        used = () if manifest is None else (manifest.fields_generation, manifest.records_generation)
+        kept = (keys.guard, keys.notes, *map(keys.prefix, used))
+        every = self._store.scan_iter(keys.data, limit=KEYS_AT_ONCE)
+        for step in in_steps((key, MISSING) for key, _ in every if not key.startswith(kept)):
+            self.commit(step)

@@ -1,0 +1,297 @@
+"""`kv.list_durable` and `raft-kv actors`: list a store's durable actors without calling one or downloading its state.
+
+`listed_actors` scans three small keys of each actor (layout.py). The *manifest* names the state's class and key
+prefixes. The *head* names the state's Ray actor, and has the time of the last commit. The *notes* hold that actor's
+warnings. `describe_actors` then asks the store for the sizes, and Ray's head for each actor's status and restarts.
+Both work in pages of `ACTORS_AT_ONCE` actors.
+
+A collection of entities is one row, whatever its size. `listed_collections` reads its *plan*, which names its hosts,
+and the status that each host has written (collection_keys.py).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from itertools import islice
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
+
+from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
+from raft_actors.errors import HeadUnreachable, UnsupportedEnvironment
+from raft_actors.kv import stand_ins
+from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.admin.inspection import checked_key
+from raft_actors.kv.durable_actors.entities.collection_keys import (
+    PLANS,
+    CollectionPlan,
+    HostStatus,
+    state_prefix,
+    status_prefix,
+)
+from raft_actors.kv.durable_actors.layout import (
+    ENTITIES,
+    INDEX,
+    KEYS_AT_ONCE,
+    MANIFESTS,
+    ActorHead,
+    ActorKeys,
+    ActorManifest,
+    ActorNotes,
+    data_prefix,
+    messages_prefix,
+)
+from raft_actors.kv.durable_actors.messages.schedule import OVERDUE_MS
+from raft_actors.kv.durable_actors.messages.stored import StoredMessage, is_failed_message, target_of_message
+from raft_actors.kv.durable_actors.state.changes.tracker import read_index
+from raft_actors.kv.durable_actors.store import measure, time_of_day_ms
+from raft_actors.kv.protocol.encoded import Versioned
+from raft_actors.network.actors import connection, head_timeout
+from raft_actors.network.ray_internals import ActorTableRow, actor_rows
+
+ACTORS_AT_ONCE: Final = 100
+HEAD_SILENCE_S: Final = 3.0
+"""Seconds without an answer from Ray's head node, after which the listing continues without the actors' status."""
+_AFTER_ENTITIES: Final = MANIFESTS + ENTITIES + chr(0x10FFFF)
+"""A scan that starts after this key has passed the manifests of all entities."""
+
+_Status: TypeAlias = Literal["running", "restarting", "dead", "unknown"]
+
+
+@dataclass(frozen=True, slots=True)
+class DurableState:
+    """Describes one durable actor and its stored state. `read_durable` returns the values of its attributes.
+
+    A collection of entities is described as a whole. Its key is ".entities/" and its name, its `status` and `restarts`
+    are those of its hosts, its `size_bytes` includes the remembered calls, and it has no `fields` or `last_commit`.
+
+    `==` compares the first four fields. The others are measurements, which change while the actor runs.
+    """
+
+    key: str
+    """The actor's "namespace/name", its name, the `key` that was passed to `durable`, or ".unnamed/" and its id."""
+    class_name: str
+    """The name of the class that most recently started with this state."""
+    version: int
+    """The version of that class."""
+    fields: tuple[str, ...]
+    """The names of the saved attributes."""
+    status: Literal["running", "restarting", "dead", "unknown"] = field(default="unknown", compare=False)
+    """What Ray says of the actor that most recently started with this state. "unknown": Ray's head does not answer, or
+    the state may belong to an object outside Ray."""
+    restarts: int | None = field(default=None, compare=False)
+    """How often Ray has restarted that actor. None: Ray does not know the actor, as on a new cluster."""
+    size_bytes: int = field(default=0, compare=False)
+    """The stored size of the attributes."""
+    quota_bytes: int = field(default=0, compare=False)
+    """How much of the store's quota the actor uses: for its attributes, its remembered calls, its waiting messages,
+    and their keys."""
+    last_commit: datetime | None = field(default=None, compare=False)
+    """When the state was created or last changed, to the second, by the actor's clock. None: by release 1.0.0."""
+    runs_other_release: bool = field(default=False, compare=False)
+    """Whether the actor is still running with another release of raft-actors, because it has outlived an upgrade."""
+    live: int | None = field(default=None, compare=False)
+    """How many entities of a collection are in their hosts' memory. This and the next three are None for an actor, and
+    may be a few seconds old."""
+    sleeping: int | None = field(default=None, compare=False)
+    """How many entities are only in the store."""
+    overdue: int | None = field(default=None, compare=False)
+    """How many messages have been due for over a minute. For hosts that are not running, at most 2,000 are counted."""
+    failing: int | None = field(default=None, compare=False)
+    """How many messages have raised and will run again, or wait for an entity that cannot take a call."""
+
+
+class ListedActor(NamedTuple):
+    """The small keys of one actor."""
+
+    key: str
+    keys: ActorKeys
+    stored_manifest: Any
+    head: ActorHead | None
+    notes: ActorNotes
+
+
+class ListedCollection(NamedTuple):
+    """A collection of entities, as its hosts and Ray report it."""
+
+    name: str
+    plan: CollectionPlan
+    status: _Status
+    restarts: int | None
+    hosts: list[HostStatus]
+    """The statuses of the present hosts, except those that are dead."""
+    dead_count: int
+    """How many of the plan's hosts are dead."""
+    overdue: int
+
+    @property
+    def key(self) -> str:
+        return ENTITIES + self.name
+
+    @property
+    def failing(self) -> int:
+        return sum(host.failing for host in self.hosts)
+
+
+def list_durable(store: Client, prefix: str = "") -> list[DurableState]:
+    """Lists the durable actors that have a state in the store, running or not, sorted by key.
+
+    The function calls no actor and downloads no state, so a busy actor or a large attribute does not delay it.
+
+    Args:
+        store: A client of the store.
+        prefix: Lists only the actors whose key begins with this prefix. A collection of entities is one item, unless
+            the prefix asks for its entities, as ".entities/chat/" does.
+    """
+    collections = [_describe_collection(store, each) for each in listed_collections(store, prefix)]
+    actors = describe_actors(store, list(listed_actors(store, prefix)))
+    return sorted([*collections, *actors], key=lambda state: state.key)
+
+
+def listed_actors(store: Client, prefix: str = "", until_s: float | None = None) -> Iterator[ListedActor]:
+    """Yields the actors in the order of their keys, and entities only if the prefix names their collection. `until_s`:
+    a deadline by `time.monotonic`, for all pages."""
+    has_entities = checked_key(prefix).startswith(ENTITIES) and "/" in prefix.removeprefix(ENTITIES)
+    prefix, after = MANIFESTS + prefix, None
+    while manifests := store.scan(prefix, start_after=after, limit=ACTORS_AT_ONCE, timeout_s=_left_s(until_s)):
+        *_, after = manifests  # the next page begins after this page's last key
+        if not has_entities and after.startswith(MANIFESTS + ENTITIES):
+            after = max(after, _AFTER_ENTITIES)
+        every = (name.removeprefix(MANIFESTS) for name in manifests)
+        page = {key: ActorKeys(key) for key in every if has_entities or not key.startswith(ENTITIES)}
+        found = store.get_many(
+            [name for keys in page.values() for name in (keys.head, keys.notes)], timeout_s=_left_s(until_s)
+        )
+        for key, keys in page.items():
+            head = ActorHead.decode(Versioned(found[keys.head], 0)) if keys.head in found else None
+            notes = ActorNotes.of_actor(head and head.actor, found.get(keys.notes))
+            yield ListedActor(key, keys, manifests[keys.manifest], head, notes)
+
+
+def _left_s(until_s: float | None) -> float | UseDefault:
+    return USE_DEFAULT if until_s is None else max(until_s - time.monotonic(), 1e-6)
+
+
+def describe_actors(store: Client, actors: list[ListedActor]) -> list[DurableState]:
+    """Adds the sizes, and what Ray knows."""
+    rows = _ask_ray(store.group, (each.head.actor for each in actors if each.head))
+    pages = (actors[at : at + ACTORS_AT_ONCE] for at in range(0, len(actors), ACTORS_AT_ONCE))
+    return [state for page in pages for state in _describe(store, page, rows)]
+
+
+def running_other_releases(group: str, actors: list[ListedActor]) -> list[str]:
+    """Returns the keys of those actors that have outlived an upgrade. Asks Ray only about the states that another
+    release has written last."""
+    suspects = [each for each in actors if each.head is not None and not each.head.is_of_this_release]
+    rows = _ask_ray(group, (each.head.actor for each in suspects if each.head))
+    return [each.key for each in suspects if each.head and _runs_other_release(each.head, rows.get(each.head.actor))]
+
+
+def _runs_other_release(head: ActorHead, row: ActorTableRow | None) -> bool:
+    return not head.is_of_this_release and row is not None and row.state != "DEAD"
+
+
+def _ask_ray(group: str, actor_ids: Iterable[str]) -> dict[str, ActorTableRow | None]:
+    """Returns nothing if Ray's head does not answer. The store works without that head, and so must the listing."""
+    if stand_ins.find(group) is None and connection() is not None:
+        with contextlib.suppress(HeadUnreachable, UnsupportedEnvironment), head_timeout(silence_s=HEAD_SILENCE_S):
+            return actor_rows(set(actor_ids))
+    return {}
+
+
+def _status_of(actor_id: str, rows: Mapping[str, ActorTableRow | None]) -> _Status:
+    """An actor without a row was on an earlier cluster, or Ray has forgotten it."""
+    if actor_id not in rows:
+        return "unknown"
+    if (row := rows[actor_id]) is None or row.state == "DEAD":
+        return "dead"
+    return "restarting" if row.state == "RESTARTING" else "running"
+
+
+def _describe(
+    store: Client, actors: list[ListedActor], rows: Mapping[str, ActorTableRow | None]
+) -> Iterator[DurableState]:
+    """Describes one page of actors with two calls of the store, and one more for each 10,000 of their keys."""
+    manifests = [ActorManifest.decode(each.stored_manifest) for each in actors]
+    prefixes = [each.keys.prefix(manifest.fields_generation) for each, manifest in zip(actors, manifests, strict=True)]
+    indexes = store.get_many([prefix + INDEX for prefix in prefixes])
+    value_bytes, quota_bytes = measure(
+        store, [*prefixes, *(x for each in actors for x in (each.keys.data, each.keys.messages))]
+    )
+    for actor, manifest, prefix in zip(actors, manifests, prefixes, strict=True):
+        head, index = actor.head, indexes.get(prefix + INDEX)
+        row = None if head is None else rows.get(head.actor)
+        may_be_object = row is None and manifest.cluster is None  # which Ray would never know
+        yield DurableState(
+            actor.key,
+            manifest.class_name,
+            manifest.version,
+            tuple(sorted(read_index(index)[0] if isinstance(index, bytes) else manifest.initial)),
+            status="unknown" if head is None or may_be_object else _status_of(head.actor, rows),
+            restarts=None if row is None else row.restarts,
+            size_bytes=value_bytes[prefix],
+            quota_bytes=quota_bytes[actor.keys.data] + quota_bytes[actor.keys.messages],
+            last_commit=datetime.fromtimestamp(head.committed_s, UTC) if head and head.committed_s else None,
+            runs_other_release=head is not None and _runs_other_release(head, row),
+        )
+
+
+# -- collections of entities ------------------------------------------------------------------------------------------
+
+
+def listed_collections(store: Client, prefix: str = "", until_s: float | None = None) -> Iterator[ListedCollection]:
+    """Yields the collections whose keys begin with the prefix. `until_s`: as for `listed_actors`."""
+    if ENTITIES.startswith(checked_key(prefix)) or prefix.startswith(ENTITIES):
+        for key, plan in store.scan(PLANS + prefix[len(ENTITIES) :], timeout_s=_left_s(until_s)).items():
+            yield _read_collection(store, key.removeprefix(PLANS), CollectionPlan.decode(plan), until_s)
+
+
+def _read_collection(store: Client, name: str, plan: CollectionPlan, until_s: float | None) -> ListedCollection:
+    stored = store.scan(status_prefix(name), timeout_s=_left_s(until_s))
+    decoded = (HostStatus.decode(stored.get(f"{status_prefix(name)}{index}")) for index in range(plan.hosts))
+    hosts = {index: x for index, x in enumerate(decoded) if x is not None and x.generation == plan.generation}
+    rows = _ask_ray(store.group, (host.actor for host in hosts.values()))
+    statuses = {index: _status_of(host.actor, rows) for index, host in hosts.items()}
+    reporting = {index: host for index, host in hosts.items() if statuses[index] != "dead"}
+    dead_count, overdue = len(hosts) - len(reporting), sum(host.overdue for host in reporting.values())
+    if dead_count or not plan.hosts:
+        for entity_id in _overdue_targets(store, name, until_s):
+            overdue += not plan.hosts or plan.host_of(entity_id) not in reporting
+    # The collection has the status of its worst host. A host that has just started has no status yet.
+    worst_first: tuple[_Status, ...] = ("dead", "restarting", "unknown", "running")
+    status = min(statuses.values(), key=worst_first.index, default="unknown" if plan.hosts else "dead")
+    restarts = [row.restarts for row in rows.values() if row is not None]
+    return ListedCollection(
+        name, plan, status, sum(restarts) if restarts else None, list(reporting.values()), dead_count, overdue
+    )
+
+
+def _overdue_targets(store: Client, name: str, until_s: float | None) -> Iterator[str]:
+    """Yields an entity's id for each overdue message among the collection's first ones."""
+    prefix, overdue_ms = state_prefix(name), time_of_day_ms(store) - OVERDUE_MS
+    messages = store.scan_iter(messages_prefix(prefix), limit=KEYS_AT_ONCE, timeout_s=_left_s(until_s))
+    for key, value in islice(messages, KEYS_AT_ONCE):
+        message = StoredMessage.summary_of(value)
+        if (message.due_ms or message.sent_ms) < overdue_ms and not is_failed_message(key):
+            yield target_of_message(key).removeprefix(prefix)
+
+
+def _describe_collection(store: Client, collection: ListedCollection) -> DurableState:
+    prefix, live = state_prefix(collection.name), sum(host.live for host in collection.hosts)
+    value_bytes, quota_bytes = measure(store, [data_prefix(prefix), messages_prefix(prefix)])
+    return DurableState(
+        collection.key,
+        collection.plan.class_name,
+        collection.plan.version,
+        (),
+        status=collection.status,
+        restarts=collection.restarts,
+        size_bytes=value_bytes[data_prefix(prefix)],
+        quota_bytes=sum(quota_bytes.values()),
+        live=live,
+        sleeping=max(store.count(MANIFESTS + prefix) - live, 0),
+        overdue=collection.overdue,
+        failing=collection.failing,
+    )

@@ -1,0 +1,220 @@
+"""`kv.admin.list_messages`, `repeat_message` and `remove_message`: what an operator does with stored messages.
+
+All three work on the store's keys (layout.py), and need neither the target nor its class. Each change is one commit, on
+the condition that the message's key is unchanged. A delivery's commit has the same condition (messages/delivery.py), so
+a message either takes effect or is returned by a removal, and never both.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
+from raft_actors.errors import NotFound, OperationError
+from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.admin.inspection import checked_key
+from raft_actors.kv.durable_actors.layout import ENTITIES, KEYS_AT_ONCE, MESSAGES, ActorKeys, Changes, messages_prefix
+from raft_actors.kv.durable_actors.messages.stored import (
+    StoredMessage,
+    id_of_message,
+    is_failed_message,
+    new_message_key,
+    target_of_message,
+    timer_of_message,
+)
+from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.kv.durable_actors.store import EncodedCommit, allows_pickle, time_of_day_ms
+from raft_actors.kv.errors import Conflict, InvalidArgument
+from raft_actors.kv.protocol.conditions import MISSING
+from raft_actors.kv.protocol.encoded import Encoded
+
+ATTEMPTS: Final = 10
+
+
+@dataclass(frozen=True, slots=True)
+class DurableMessage:
+    """A message of `kv.send` that is waiting or has failed, as `list_messages` returns it."""
+
+    target: str
+    """The key of the durable actor or entity whose method the message calls, such as ".entities/wallets/bob"."""
+    id: str
+    """Tells the message from the others of its target."""
+    method: str
+    """The name of the method."""
+    timer: str | None
+    """The name that was passed as `timer=`."""
+    sender: str | None
+    """The sender's key; None: the target has sent the message to itself."""
+    due: datetime | None
+    """When the message is or was due, in UTC. None: release 2.0.0 has sent it without a delay."""
+    is_failed: bool
+    """Whether the method has raised after a change. Such a message runs again only after `repeat_message`."""
+    count: int
+    """For how many equal failed messages this one stands; 1 for a waiting message."""
+    attempts: int
+    """How often the method has raised, or had changes that could not be saved."""
+    last_error: str | None
+    """The class of the last exception, with its file and line. The target's log has the exception's text."""
+    arguments: tuple[tuple[Any, ...], dict[str, Any]] | Encoded | None = field(default=None, repr=False)
+    """The pair of the positional and the keyword arguments, or a `kv.types.Encoded` if this process cannot unpickle
+    them, or may not. None: they were not requested, or are damaged."""
+
+
+def list_messages(store: Client, key: str | None = None, *, with_arguments: bool = False) -> list[DurableMessage]:
+    """Lists the waiting and the failed messages of `kv.send`: first the failed ones, and then by their due times.
+
+    The messages are read in pages, so one that comes or goes meanwhile may be missing.
+
+    Args:
+        store: A client of the store.
+        key: The key of a durable actor, of an entity, or of a collection, such as ".entities/wallets". By default, the
+            messages of the whole store are listed.
+        with_arguments: Whether to decode the arguments, which may be secret or large.
+
+    Example:
+        for message in kv.admin.list_messages(store, ".entities/wallets"):
+            print(message.target, message.method, message.last_error)
+    """
+    messages = scan_messages(store, key, with_arguments=with_arguments)
+    return sorted(messages, key=lambda each: (not each.is_failed, each.due.timestamp() if each.due else 0))
+
+
+def scan_messages(
+    store: Client, key: str | None, *, with_arguments: bool = False, timeout_s: float | UseDefault = USE_DEFAULT
+) -> Iterator[DurableMessage]:
+    """Yields what `list_messages` returns, by target. `timeout_s`: for each page."""
+    if key is None:
+        prefix = MESSAGES
+    elif _is_collection(key):
+        prefix = messages_prefix(key.removesuffix("/") + "/")
+    else:
+        prefix = ActorKeys(key).messages
+    for name, value in store.scan_iter(prefix, limit=KEYS_AT_ONCE, consistency="linearizable", timeout_s=timeout_s):
+        yield _described(store, name, StoredMessage.decode_leniently(value), with_arguments=with_arguments)
+
+
+def repeat_message(store: Client, target: str, message_id: str) -> None:
+    """Lets a failed message run once more, or ends the pause of a waiting message whose method has raised.
+
+    The changes of the failed run have stayed, so the method makes them a second time. The `count` of equal failed
+    messages drops by one. The message runs as soon as its target does, and replaces no timer.
+
+    Args:
+        store: A client of the store.
+        target: The message's `target`.
+        message_id: The message's `id`.
+
+    Raises:
+        NotFound: The target has no such message.
+        InvalidArgument: The message has not run yet, or `target` is a collection.
+        Conflict: The message has kept changing, and was not repeated.
+    """
+
+    def changes(key: str, stored: StoredMessage) -> Changes:
+        if not stored.attempts:
+            raise InvalidArgument(f"the message {message_id!r:.80} has not run yet, so it cannot be repeated: wait")
+        fresh = StoredMessage(0, stored.method, stored.data, stored.sender, time_of_day_ms(store), stored.timer)
+        new_key = new_message_key(target, is_own=stored.sender is None) if is_failed_message(key) else key
+        return _without_one(key, stored) | {new_key: fresh.encode()}
+
+    _change(store, target, message_id, changes)
+
+
+def remove_message(store: Client, target: str, message_id: str) -> DurableMessage:
+    """Removes a waiting message, or one of the equal failed messages, and returns it with its arguments.
+
+    A waiting message that this function returns has had no effect, and will have none. The changes of a failed message
+    have stayed. If the target is running the message's method at this moment, that run is undone, as after a crash.
+
+    Args:
+        store: A client of the store.
+        target: The message's `target`.
+        message_id: The message's `id`.
+
+    Raises:
+        NotFound: The target has no such message, for example because the message has just taken effect.
+        InvalidArgument: `target` is a collection.
+        Conflict: The message has kept changing, and was not removed.
+        Timeout: The store has not answered. If the error's `outcome` is "unknown", list the messages to see whether
+            this one is gone. The error's attribute `removed` then has the message with its arguments.
+
+    Example:
+        removed = kv.admin.remove_message(store, message.target, message.id)
+        (amount,), _ = removed.arguments
+    """
+    described: list[DurableMessage] = []
+
+    def changes(key: str, stored: StoredMessage) -> Changes:
+        described[:] = [_described(store, key, stored._replace(equal_count=1), with_arguments=True)]
+        return _without_one(key, stored)
+
+    try:
+        _change(store, target, message_id, changes)
+    except OperationError as failure:
+        if described and failure.outcome == "unknown":
+            failure.details["removed"] = described[0]
+        raise
+    return described[0]
+
+
+def _change(store: Client, target: str, message_id: str, changes: Callable[[str, StoredMessage], Changes]) -> None:
+    if not isinstance(message_id, str):
+        raise InvalidArgument(f"the id of a message is a str, not {type(message_id).__name__}: pass message.id")
+    if _is_collection(target):
+        raise InvalidArgument(
+            f"{target!r:.80} is a collection, so nothing was done: pass the message's target, which is one entity"
+        )
+    key = ActorKeys(target).messages + message_id
+    for _ in range(ATTEMPTS):
+        if (found := store.get_versioned(key, consistency="linearizable")) is None:
+            raise NotFound(
+                f"{target!r:.80} has no message {message_id!r:.80}, which may have just taken effect: "
+                "`raft-kv messages` and kv.admin.list_messages show each message's target and id"
+            )
+        commit = EncodedCommit.of(
+            store, {key: found.version}, changes(key, StoredMessage.decode_leniently(found.value))
+        )
+        if commit.send(store, may_overdraw=True).held:  # a full store may need just this repair
+            return
+    raise Conflict(
+        f"the message {message_id!r:.80} has changed {ATTEMPTS} times during this call, so nothing was done: try again",
+        outcome="not_done",
+    )
+
+
+def _is_collection(key: str) -> bool:
+    return checked_key(key).startswith(ENTITIES) and not key.removeprefix(ENTITIES).partition("/")[2]
+
+
+def _without_one(key: str, stored: StoredMessage) -> Changes:
+    return {key: stored._replace(equal_count=stored.equal_count - 1).encode() if stored.equal_count > 1 else MISSING}
+
+
+def _described(store: Client, key: str, stored: StoredMessage, *, with_arguments: bool) -> DurableMessage:
+    due_ms = stored.due_ms or stored.sent_ms
+    return DurableMessage(
+        target=target_of_message(key),
+        id=id_of_message(key),
+        method=stored.method,
+        timer=stored.timer or timer_of_message(key),
+        sender=stored.sender,
+        due=datetime.fromtimestamp(due_ms / 1000, UTC) if due_ms else None,
+        is_failed=is_failed_message(key),
+        count=stored.equal_count,
+        attempts=stored.attempts,
+        last_error=stored.error,
+        arguments=_arguments(stored.data, allow_pickle=allows_pickle(store)) if with_arguments else None,
+    )
+
+
+def _arguments(data: bytes, *, allow_pickle: bool) -> Any:
+    try:
+        return StateCodec(None, allow_pickle=allow_pickle, timeout_s=0).decode(data)
+    except Exception:  # a pickle runs its writer's code, which may raise anything
+        with contextlib.suppress(ValueError):
+            return Encoded(data)
+    return None

@@ -1,0 +1,88 @@
+"""Decides what becomes of a call, from the call and the record of an earlier run. Reads no clock, and changes nothing.
+
+Ray repeats a call after a crash, so a call that arrives may have run before:
+
+    the call's record                           decision
+    none                                        `Run`
+    none, but one may have expired              `Reject`, with `Interrupted`
+    partial, and the method is resumable        `Run`, on the part that is saved
+    an exception that this process has raised   `Run`, because the repeat is Ray's `retry_exceptions`
+    any other                                   `Replay`
+
+A call that was undone in this process, and cannot run again, is rejected too. instance.py carries the decision out.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from raft_actors.kv.durable_actors.errors import Interrupted
+from raft_actors.kv.durable_actors.layout import RecordedEnding
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    """Run the user's method."""
+
+    resumes: bool
+    """Whether the state holds a part of this call."""
+
+
+@dataclass(frozen=True, slots=True)
+class Replay:
+    """Answer from the record."""
+
+    record: RecordedEnding
+
+
+@dataclass(frozen=True, slots=True)
+class Reject:
+    """Raise the error, without running the method."""
+
+    error: Exception
+    checks_owner: bool
+    """Whether the error depends on the stored state, and so may leave only if this process still owns the state."""
+
+
+_RUN: Final = Run(resumes=False)
+
+
+def decide(
+    call: ActorCall, record: RecordedEnding | None, *, has_arguments: bool, is_older_than_records: bool
+) -> Run | Replay | Reject:
+    """`has_arguments`: False if an undone run may have changed the arguments, and there is no copy of them.
+    `is_older_than_records`: whether the call was sent so long ago that its record may have expired."""
+    has_task_id = call.id is not None and call.arguments is None
+    if record is None and has_task_id and is_older_than_records:
+        return Reject(_too_late(call.name), checks_owner=True)
+    resumes = record is not None and record.kind == "partial" and call.is_resumable
+    # Only the process that has raised an exception knows that a repeat is a retry, and does not follow a lost answer.
+    if record is not None and not (resumes or (record.was_raised and has_task_id and not call.is_duplicate)):
+        return Replay(record)
+    # Without an id, no record could tell whether an undone run has left a part in the store.
+    if not has_arguments or (call.id is None and call.earlier_runs.may_have_part):
+        return Reject(call.error(), checks_owner=False)
+    return Run(resumes=True) if resumes else _RUN
+
+
+def needs_record(call: ActorCall, earlier: RecordedEnding | None, ending: BodyEnding) -> bool:
+    """Whether a call that has run gets a record even if it has changed nothing: it has to replace an earlier record, or
+    is a `kv.once` call that has returned."""
+    has_partial_record = call.items is not None and call.items.is_recorded
+    return earlier is not None or has_partial_record or (call.arguments is not None and ending.failure is None)
+
+
+def may_skip_owner_check(call: ActorCall) -> bool:
+    """Whether a call without changes may answer without asking if this process owns the state. A stream that has sent
+    an item has asked for that item."""
+    return call.has_sent_items or (call.method is not None and call.method.is_stale and not call.needs_commit)
+
+
+def _too_late(name: str) -> Interrupted:
+    return Interrupted(
+        f"this call of {name} was sent so long ago that the record of an earlier attempt may have expired, so it was "
+        "not run: read the entity's state before you call again. If the call is new, check that the clocks of the "
+        "cluster's nodes agree"
+    )

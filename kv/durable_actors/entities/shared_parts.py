@@ -1,0 +1,86 @@
+"""What the entities of one host share, and how that makes an entity differ from a durable actor.
+
+an entity                                  because
+takes no lease                             each activation would have to wait for the last (commit/lease.py)
+commits together with its neighbours       50 calls of 50 entities should not cost 50 commits (group_commit.py)
+has records that expire                    an inactive entity cannot remove them (expiring_calls.py)
+belongs to no Ray actor                    any host may take it over, and a deletion or a move is routine
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raft_actors.kv.durable_actors.commit.connection import StoreConnection
+from raft_actors.kv.durable_actors.entities.context import EntityContext
+from raft_actors.kv.durable_actors.entities.expiring_calls import ExpiringCalls
+from raft_actors.kv.durable_actors.entities.group_commit import GroupCommitter
+from raft_actors.kv.durable_actors.messages.init_messages import prepare_messages
+from raft_actors.kv.durable_actors.monitoring.measuring import RUN, ActorMeter, ActorObserver, CallMeasurement
+from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording
+from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
+from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.kv.durable_actors.start.crashes import CrashHistory
+from raft_actors.kv.durable_actors.start.dependencies import Dependencies
+from raft_actors.kv.durable_actors.start.succession import Succession
+from raft_actors.kv.durable_actors.store import EncodedCommit
+from raft_actors.kv.protocol.results import Committed
+from raft_actors.recording.schema import ACTIVATION
+
+
+class SharedConnection(StoreConnection):
+    """The connection of all entities of one host."""
+
+    def __init__(self, settings: DurableSettings) -> None:
+        super().__init__(settings)
+        self.group_committer: Final = GroupCommitter(self.store)
+
+    def commit(self, commit: EncodedCommit) -> Committed:
+        return self.group_committer.commit(commit)
+
+
+class EntityRecording(ActorRecording):
+    """Records an entity. A waking is routine, so it is a row of `calls` instead of two events, and never waits."""
+
+    def _record_start(self) -> None:
+        self._waits_left = 0
+
+    def call_began(self, call: CallMeasurement) -> None:
+        """An entity has no heartbeats, and so no rows of unfinished calls."""
+
+    def loaded(self, took_s: float, is_first: bool) -> None:
+        activation = CallMeasurement(ACTIVATION, ActorMeter())
+        activation.outcome, activation.seconds[RUN] = "returned", took_s
+        self.call_ended(activation)
+
+
+class SharedParts:
+    """The parts of one host. Thread-safe."""
+
+    def __init__(self, settings: DurableSettings) -> None:
+        self.pool: Final = WorkerPool()
+        """The threads for loads and commits. No method runs there, so a commit never queues behind methods."""
+        self.observers: Final[list[ActorObserver]] = []
+        self._settings = settings
+        self._connections: list[SharedConnection] = []
+
+    def connection(self) -> SharedConnection:
+        """Connects at the first use, because a host may start while its store is down. Raises like `kv.connect`."""
+        # Several threads may connect at once, or in an outage their timeouts would add up. All use the first result.
+        if not self._connections:
+            self._connections.append(SharedConnection(self._settings))
+        return self._connections[0]
+
+    def dependencies(self, context: EntityContext, class_name: str, *, is_async: bool) -> Dependencies:
+        """Returns what the runtime is handed for one entity."""
+        return Dependencies(
+            process=context,
+            history=CrashHistory(context, class_name, is_async=is_async),
+            succession=Succession(context),
+            connect=lambda _: self.connection(),
+            records=ExpiringCalls,
+            pool=self.pool,
+            observers=self.observers,
+            recording=EntityRecording,
+            before_start_commit=prepare_messages,
+        )

@@ -1,0 +1,365 @@
+"""Applies a message of `kv.send` to its target, as one call that runs alone: a *delivery*.
+
+A delivery has no call id. The message's key takes that role, in these steps under the target's mutex:
+
+1. If an uncommitted checkpoint changes the key, do nothing, and begin once more after that checkpoint's commit. The
+   checkpoint may be the one that has created the message. Any later one has applied, replaced or cancelled it.
+2. Read the key. If it is missing or has another version, do nothing.
+3. Run the method, and delete the key in the same checkpoint as the method's changes. Their commit requires that the key
+   still has that version, because an operator may remove the message meanwhile.
+
+Step 1 has to precede step 2. Otherwise a commit could leave the queue between the two, and both would miss it.
+
+No caller gets the method's exception, so the store keeps it:
+
+    the method                                   its changes    the message
+    returns, or ends its Ray actor               stay           is deleted
+    raises after a change                        stay           is kept as *failed*, in the same commit
+    raises without a change                      -              gets one more attempt, and runs again after a pause
+    has changes that cannot be committed         are undone     the same
+    is cancelled at a lock, without a change     -              keeps its place (lock_waits.py)
+
+docs/internals/design/entities.md has the safety argument.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import os
+import traceback
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from raft_actors.errors import RaftActorsError
+from raft_actors.kv.calls import discard_coroutine, run
+from raft_actors.kv.durable_actors.calls import nested, watchdog
+from raft_actors.kv.durable_actors.calls.instance import DurableInstance
+from raft_actors.kv.durable_actors.calls.lifecycle import NO_STORE
+from raft_actors.kv.durable_actors.commit.live import LiveObject, live_object_of
+from raft_actors.kv.durable_actors.commit.owner import KeyChange
+from raft_actors.kv.durable_actors.errors import KeyChanged
+from raft_actors.kv.durable_actors.messages.lock_waits import LockWaits
+from raft_actors.kv.durable_actors.messages.schedule import OVERDUE_MS, DueMessage
+from raft_actors.kv.durable_actors.messages.stored import StoredMessage, failed_message_key, timer_of_message
+from raft_actors.kv.durable_actors.process.advice import log_error, renew_event, warn_of_event, warn_once
+from raft_actors.kv.durable_actors.process.ray_objects import ACTOR_EXITS
+from raft_actors.kv.durable_actors.scheduling.actor_call import BodyEnding, is_a_crash
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Latch, Suspending, submit_once
+from raft_actors.kv.durable_actors.settings import Method
+from raft_actors.kv.durable_actors.store import EncodedCommit, time_of_day_ms
+from raft_actors.kv.errors import InvalidArgument, StoreFull
+from raft_actors.kv.protocol.conditions import MISSING
+
+T = TypeVar("T")
+
+ERROR_BYTES_MAX: Final = 250
+"""The most bytes of the error in a stored message."""
+
+
+async def deliver(
+    instance: DurableInstance, waiter: CallWaiter, message: DueMessage, has_queue: Callable[[], bool] = bool
+) -> bool:
+    """Applies a message, unless it is no longer waiting. Returns False if the message has met a lock, and has to keep
+    its place. Raises what any call can raise, unless the message itself is at fault.
+
+    `has_queue`: returns whether calls wait for this instance outside of it, as in an entity's host."""
+    if instance.process.takes_one_call_at_a_time():  # Ray keeps the waiting calls, and does not show them
+        has_queue = lambda: True  # noqa: E731
+    delivery = _Delivery(
+        message, has_queue, is_async=instance.is_async, has_own_process=instance.process.has_own_process
+    )
+    return await delivery.run(waiter, lambda: instance.call(waiter, delivery.method, (), {}))
+
+
+class _BlockedCalls:
+    """Warns of a message that has kept calls waiting for `watchdog.LONG_S`. The watchdog's thread uses it."""
+
+    def __init__(self, live: LiveObject, has_queue: Callable[[], bool]) -> None:
+        self._mutex, self._has_queue = live.scheduler.mutex, has_queue
+        self._names = live.scheduler.call.name, live.current.key
+        self._since_s: float | None = None
+        self._warn: Callable[..., None] = warn_of_event
+
+    def check(self, now_s: float) -> None:
+        self._since_s = (self._since_s or now_s) if self._mutex.has_waiters or self._has_queue() else None
+        if self._since_s is not None and now_s - self._since_s >= watchdog.LONG_S:
+            self._warn(
+                "%s of %r has run for over %g s, and a message runs alone, so any call waits for it. If the method "
+                "waits for another entity, ask that entity by kv.send, and let it answer by kv.send. If the method "
+                "waits for a call or task of its own object, let that code continue the work by kv.send",
+                *self._names,
+                watchdog.LONG_S,
+            )
+            self._since_s, self._warn = now_s, renew_event
+
+
+class _Delivery:
+    """One delivery. Its `method` may run several times, if other calls' commits are rejected."""
+
+    def __init__(
+        self, due: DueMessage, has_queue: Callable[[], bool], *, is_async: bool, has_own_process: bool
+    ) -> None:
+        """`has_queue`: see `deliver`. `is_async`: whether the target's class is. `has_own_process`:
+        whether the target is a Ray actor."""
+        self._due, self._has_queue, self._has_own_process = due, has_queue, has_own_process
+        self._latest: _Run | None = None
+        # A delivery that does nothing must not check the head: after a deletion, that would create the state again.
+        self.method: Final = Method(
+            name=f"{due.method} (message)",
+            function=self._run_async if is_async else self._run_sync,
+            is_async=is_async,
+            may_suspend=is_async,
+            is_stale=True,
+            is_exclusive=True,
+            is_internal=True,
+        )
+
+    async def run(self, waiter: CallWaiter, call: Callable[[], Awaitable[BodyEnding]]) -> bool:
+        """Serves `deliver`. `call`: makes a call of `method`."""
+        try:
+            ending = await call()
+            # The watch can report a new message before its sender has the commit's answer. The first call has waited
+            # for that answer. Without a second call, the next message would overtake this one.
+            if self._latest is not None and self._latest.has_met_uncommitted_change:
+                ending = await call()
+            ending.unwrap()
+        except KeyChanged:
+            return True
+        except BaseException as failure:
+            if self._latest is None or (cause := self._latest.own_fault(failure)) is None:
+                raise
+            if not (self._has_own_process and isinstance(failure, SystemExit)):
+                await self._latest.store_attempt(waiter, cause)
+                return True
+            with contextlib.suppress(RaftActorsError):  # the process has to exit in any case
+                await self._latest.store_attempt(waiter, cause)
+            raise
+        finally:
+            latest, self._latest = (
+                self._latest,
+                None,
+            )  # `method` refers to this delivery, which must not keep the object
+        if latest is not None and latest.failure is not None:
+            await latest.report(waiter, latest.failure)
+        return latest is None or not latest.keeps_place
+
+    def _run_sync(self, actor: object) -> None:
+        run(self._run_async(actor))
+
+    async def _run_async(self, actor: object) -> None:
+        live = live_object_of(actor)
+        assert live is not None
+        live.scheduler.call.on_check = _BlockedCalls(live, self._has_queue).check
+        self._latest = _Run(live, self._due, has_own_process=self._has_own_process)
+        await self._latest.apply()
+
+
+class _Run:
+    """The steps of a delivery on one object, and what has become of the message."""
+
+    _message: StoredMessage
+    """Set in step 2."""
+
+    def __init__(self, live: LiveObject, due: DueMessage, *, has_own_process: bool) -> None:
+        self._live, self._due, self._has_own_process = live, due, has_own_process
+        self._call, self._store = live.scheduler.call, live.current.store
+        self.has_met_uncommitted_change = False
+        """Whether the run has ended at step 1."""
+        self._has_begun = self._has_met_lock = False
+        self.failure: BaseException | None = None
+        """What the method has raised, if that is the message's own fault."""
+        self._is_kept_as_failed = False
+        self.keeps_place = False
+
+    # -- under the mutex ----------------------------------------------------------------------------------------------
+
+    async def apply(self) -> None:
+        self.has_met_uncommitted_change = self._live.is_changing_key(self._due.key)
+        if self.has_met_uncommitted_change:
+            return
+        if (found := await self._read(self._due.key)) is None or found.version != self._due.version:
+            return
+        self._message, self._has_begun = StoredMessage.decode_leniently(found.value), True
+        # Even a method that raises checks the head. It may have raised only because the object is out of date.
+        self._live.require_commit()
+        if (failure := await self._invoke(found.value)) is None:
+            self._delete_key()
+        else:
+            await self._handle(failure)
+
+    async def _read(self, key: str) -> Any:
+        if self._live.is_async:
+            return await self._store.aio.get_versioned(key, consistency="linearizable")
+        return self._store.get_versioned(key, consistency="linearizable")
+
+    async def _invoke(self, stored: Any) -> BaseException | None:
+        """Returns what the method has raised. A new version of the class may also lack the method."""
+        try:
+            message = StoredMessage.decode(stored)
+            method = getattr(self._live.actor, message.method)
+            args, kwargs = self._live.codec.decode(message.data)
+            if not (inspect.iscoroutine(result := method(*args, **kwargs)) and self._live.is_async):
+                if discard_coroutine(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
+                    raise InvalidArgument(
+                        f"{message.method} has returned a coroutine or a generator, which has not run: let it do the "
+                        "work"
+                    )
+                return None
+        except BaseException as failure:
+            return failure
+        # The method gets a task of its own, so that only a cancellation from outside reaches the present task.
+        lock_waits = LockWaits(self._live)
+        try:
+            return await lock_waits.watch(asyncio.create_task(_failure_of(result)))
+        except asyncio.CancelledError as cancelled:  # that task was cancelled before its first step or in its last
+            result.close()
+            return cancelled
+        finally:
+            self._has_met_lock = lock_waits.has_cancelled
+
+    async def _handle(self, failure: BaseException) -> None:
+        """Follows the table at the head of this file. What this method raises is treated as in any call."""
+        live = self._live
+        if is_a_crash(failure) or live.is_outgoing_error(failure):  # both undo the call's changes
+            self.failure = failure
+            raise failure
+        if self._has_own_process and isinstance(failure, ACTOR_EXITS):
+            self._delete_key()  # or the message would end the next actor too
+            raise failure
+        has_changed = nested.has_changed(live) or self._call.has_changed
+        if isinstance(failure, asyncio.CancelledError) and _is_cancelled_from_outside(live):
+            if has_changed:  # the event loop ends: as in a crash, half of the method must not take effect
+                live.committer.close()
+            raise failure
+        if has_changed:
+            await self._keep_as_failed(failure)
+        elif self._has_met_lock:
+            self.keeps_place = True
+            self._warn_if_starved()
+            return
+        self.failure = failure
+
+    def _delete_key(self) -> None:
+        size_bytes = len(self._store.encode(self._message.encode()).data)
+        self._live.enqueue(removal := KeyChange(self._due.key, MISSING, -size_bytes, self._due.version))
+        items = self._live.unsent.items
+        if len(items) > 1:  # a timer's method may have set that timer again, and the last change of a key counts
+            items[:] = [removal, *items[:-1]]
+
+    async def _keep_as_failed(self, failure: BaseException) -> None:
+        """Adds the message to the equal failed ones. An operator may lower their count before the commit."""
+        live, message = self._live, self._with_attempt(failure)
+        message = message._replace(timer=message.timer or timer_of_message(self._due.key))
+        key = failed_message_key(live.current.key, message)
+        try:
+            await live.committer.drain(Suspending() if live.is_async else Blocking())  # it may change the count too
+            found = await self._read(key)
+            count = 1 if found is None else StoredMessage.summary_of(found.value).equal_count + 1
+            value = self._store.encode(message._replace(equal_count=count).encode())
+        except BaseException as cause:  # the changes must not be committed while the message still waits
+            self._call.failure = cause if isinstance(cause, Exception) else None
+            live.committer.close(self._call.failure)
+            raise
+        self._delete_key()
+        # The error's bytes do not count, so that a full store takes the failed message in place of the waiting one.
+        size_bytes = len(self._store.encode(self._message.encode()).data)
+        live.enqueue(KeyChange(key, value, size_bytes, 0 if found is None else found.version))
+        self._is_kept_as_failed = True
+
+    def _warn_if_starved(self) -> None:
+        due_ms = self._message.due_ms or self._message.sent_ms
+        if due_ms and time_of_day_ms(self._store) > due_ms + OVERDUE_MS:
+            warn_once(
+                "%s of %r is over a minute late, and still meets an asyncio.Lock that other calls or tasks hold. The "
+                "later messages wait too: hold the lock for shorter times, or let the method do without it",
+                self._call.name,
+                self._live.current.key,
+            )
+
+    # -- after the call -----------------------------------------------------------------------------------------------
+
+    def own_fault(self, raised: BaseException) -> BaseException | None:
+        """The call has raised. Returns the cause if that is the message's own fault, and not its target's."""
+        if (rejection := self._call.failure) is None:
+            is_outgoing_error = isinstance(raised, Exception) and self._live.is_outgoing_error(
+                self.failure
+            )  # raised as a copy
+            return self.failure if raised is self.failure or is_outgoing_error else None
+        is_of_the_store = isinstance(rejection, (*NO_STORE, StoreFull))
+        return rejection if self._has_begun and not is_of_the_store else None
+
+    async def report(self, waiter: CallWaiter, failure: BaseException) -> None:
+        """The call is committed, and the method has raised."""
+        if not self._is_kept_as_failed:
+            await self.store_attempt(waiter, failure)
+            return
+        self._log(
+            "the message to %s of %r has raised after a change. The change stays, and the message is kept as failed: "
+            "repeat or remove it with `raft-kv messages`. So that a periodic timer outlasts an error, let its method "
+            "take its lock, if any, and then call kv.send before its other work. The error: %s",
+            failure,
+        )
+
+    async def store_attempt(self, waiter: CallWaiter, failure: BaseException) -> None:
+        """Counts the attempt in the message's key, unless the key has changed. The dispatcher sees that write, and
+        lets the message pause. The write is no part of the state, so a discarded object can make it too."""
+        self._log("the message to %s of %r has failed without an effect, and will run again: %s", failure)
+        key, value = self._due.key, self._with_attempt(failure).encode()
+        commit = EncodedCommit.of(self._store, {key: self._due.version}, {key: value})
+        await _blocking(waiter, partial(commit.send, self._store, may_overdraw=True))
+
+    def _with_attempt(self, failure: BaseException) -> StoredMessage:
+        message, now_ms = self._message, time_of_day_ms(self._store)
+        return message._replace(
+            sent_ms=message.sent_ms or now_ms,
+            attempts=message.attempts + 1,
+            attempt_ms=now_ms,
+            error=self._error(failure),
+        )
+
+    def _error(self, failure: BaseException) -> str:
+        text = _error_text(failure) + ": at an asyncio.Lock that another call or task holds" * self._has_met_lock
+        return text.encode(errors="replace")[:ERROR_BYTES_MAX].decode(errors="ignore")
+
+    def _log(self, text: str, failure: BaseException) -> None:
+        """No caller gets the exception, so the log needs its traceback."""
+        log_error(text, self._due.method, self._live.current.key, self._error(failure), exc_info=failure)
+
+
+async def _failure_of(method: Awaitable[object]) -> BaseException | None:
+    """A task would let `SystemExit` and `KeyboardInterrupt` end the event loop."""
+    try:
+        await method
+    except BaseException as failure:
+        return failure
+    return None
+
+
+def _is_cancelled_from_outside(live: LiveObject) -> bool:
+    return live.is_async and (task := asyncio.current_task()) is not None and task.cancelling() > 0
+
+
+def _error_text(failure: BaseException) -> str:
+    """Returns, for example, "KeyError (wallet.py:31)". The text of another library's exception may hold a password,
+    which must not reach the store and its backups."""
+    text = type(failure).__name__
+    frames = [(x.f_globals.get("__name__", ""), x.f_code, line) for x, line in traceback.walk_tb(failure.__traceback__)]
+    if users := [(code, line) for module, code, line in frames if not module.startswith(("raft_actors.", "asyncio."))]:
+        text += f" ({os.path.basename(users[-1][0].co_filename)}:{users[-1][1]})"
+    if isinstance(failure, RaftActorsError) or (isinstance(failure, AttributeError) and not users):
+        text += f": {failure}"
+    return text
+
+
+async def _blocking(waiter: CallWaiter, job: Callable[[], T]) -> T:
+    """Runs a job that blocks: in this thread, or beside its event loop."""
+    if waiter.may_call_store:
+        return job()
+    future, ended = submit_once(job), Latch()
+    future.add_done_callback(lambda _: ended.open())
+    await waiter.wait(ended)
+    result: T = future.result()
+    return result

@@ -1,0 +1,274 @@
+"""Watches the stored messages under a prefix, and asks their targets to apply them when they are due.
+
+One thread reads a watch into a `Schedule`, and another starts the deliveries. So a start with 100,000 timers does not
+stall an event loop.
+
+The dispatcher decides only when a message runs. It may ask too often, because the target reads the message's key under
+its own mutex, and deletes the key with the effect (messages/delivery.py). It never asks too rarely, because it forgets
+a message only when the watch reports the key's removal.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import CancelledError, Future
+from functools import partial
+from typing import Final
+
+from raft_actors.client.shared_client import before_exit
+from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys
+from raft_actors.kv.durable_actors.messages.schedule import DueMessage, Schedule
+from raft_actors.kv.durable_actors.messages.stored import StoredMessage, is_failed_message, target_of_message
+from raft_actors.kv.durable_actors.process.advice import log_error, warn_of_event
+from raft_actors.kv.durable_actors.scheduling.waiting import submit_once
+from raft_actors.kv.durable_actors.store import changes_at_hand, read_page, scope_of, stand_in_of, time_of_day_ms
+from raft_actors.kv.protocol.conditions import MISSING, version_of
+from raft_actors.kv.recipes.watch import Change, Watch
+from raft_actors.network.actors import connection
+from raft_actors.network.disconnecting import IN_USE, before_disconnect
+
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+WATCH_AGAIN_S: Final = 1.0
+"""Seconds between a failed watch and the next."""
+SLEEP_S_MAX: Final = 1.0
+"""The longest sleep before a due time, since the time of day can jump."""
+SETTLE_POLL_S: Final = 0.01
+
+_RUNNING: Final[set[Dispatcher]] = set()
+
+
+def is_waiting(store: Client, message: DueMessage) -> bool:
+    """Whether a message is still stored, and so is worth waking its target for. Blocks.
+
+    An interrupted deletion may have left a timer without a state. This function removes such a timer, whose delivery
+    would create the state again."""
+    keys = ActorKeys(target_of_message(message.key))
+    is_stored = version_of(message.key) == message.version
+    if not message.key.startswith(keys.own_messages) or store.contains(keys.manifest, consistency="linearizable"):
+        return store.commit(compare=[is_stored]).held
+    # A new state gets its timers in the commit of its manifest, so these conditions never hold for one of them.
+    store.commit(compare=[is_stored, version_of(keys.manifest) == 0], then={message.key: MISSING})
+    return False
+
+
+class Dispatcher:
+    """Runs until `close`, the program's exit, or the end of a test's store or of the connection to Ray. Thread-safe."""
+
+    def __init__(
+        self,
+        store: Client,
+        prefix: str,
+        cls: type,
+        deliver: Callable[[DueMessage], Future[bool]],
+        is_mine: Callable[[str], bool] = bool,
+        *,
+        is_blocked: Callable[[], bool] = bool,
+    ) -> None:
+        """Does not block.
+
+        `cls`: the targets' class.
+        `deliver`: starts a delivery without blocking. Its future gives False if the message has to keep its place.
+        `is_mine`: whether this dispatcher serves the target with that key.
+        `is_blocked`: whether deliveries stand still while the asking thread waits. Only a test's clock asks."""
+        self._store, self._prefix, self._cls = store, prefix, cls
+        self._seen_methods: set[str] = set()
+        self._deliver, self._is_mine, self._is_blocked = deliver, is_mine, is_blocked
+        self._changed = threading.Condition()
+        self._schedule = Schedule()
+        self._watch: Watch | None = None
+        self.is_synced = False
+        """Whether the schedule has every message that was stored when the present watch began. No delivery begins
+        before, because an earlier message of its target could still be missing."""
+        self._is_closed = False
+        self._ended_count = 0
+        """How many deliveries have ended."""
+        self._needs_ray = (stand_in := stand_in_of(store)) is None
+        self._ended_connection: str | None = None
+        """The connection to Ray whose end has closed this dispatcher."""
+        self._alarms = set() if stand_in is None else stand_in.alarms
+        """The alarms of a test's clock, among which this dispatcher is."""
+        if (scope := scope_of(store)) is not None:
+            scope.at_end(self, Dispatcher.close)
+        self._alarms.add(self)
+        _RUNNING.add(self)
+        threading.Thread(target=self._keep_watching, name="kv-durable-messages-watch", daemon=True).start()
+        threading.Thread(target=self._keep_delivering, name="kv-durable-messages", daemon=True).start()
+
+    def close(self) -> None:
+        """Starts no further delivery. Does not wait for the open ones."""
+        self._alarms.discard(self)
+        _RUNNING.discard(self)
+        with self._changed:
+            self._is_closed = True
+            self._changed.notify_all()
+        if self._watch is not None:
+            self._watch.close()
+
+    def close_with_connection(self) -> None:
+        if self._needs_ray:
+            self._ended_connection = connection()
+            self.close()
+
+    def needs_successor(self) -> bool:
+        """Whether `ray.shutdown()` has closed this dispatcher, and the process has connected to Ray again."""
+        return self._ended_connection is not None and connection() not in (None, self._ended_connection)
+
+    def counts(self) -> tuple[int, int]:
+        """Returns the numbers of overdue and of failing messages."""
+        with self._changed:
+            return self._schedule.counts(time_of_day_ms(self._store))
+
+    # -- the thread that watches --------------------------------------------------------------------------------------
+
+    def _keep_watching(self) -> None:
+        while not self._is_closed:
+            try:
+                with self._store.watch(self._prefix) as self._watch:
+                    self._follow(self._watch)
+            except Exception as failure:  # whatever it is, the messages must not wait for ever
+                with self._changed:
+                    if self.is_synced and not self._is_closed:
+                        LOG.warning("the messages of kv.send wait until the store can be watched again: %s", failure)
+                    self.is_synced = False
+                    self._changed.wait_for(lambda: self._is_closed, WATCH_AGAIN_S)
+
+    def _follow(self, watch: Watch) -> None:
+        """Returns when the dispatcher is closed."""
+        with self._changed:
+            vanished = set(self._schedule.versions())  # what an earlier watch has reported, and this one has not
+        while not watch.synced:
+            vanished.discard((change := next(watch)).key)
+            self._note([change])
+        with self._changed:
+            for key in vanished:
+                self._schedule.remove(key)
+            self.is_synced = True
+            self._changed.notify_all()
+        while not self._is_closed and (later := next(watch, None)) is not None:
+            # Changes that arrive together are noted together, because the last of them may be due first.
+            self._note([later, *changes_at_hand(watch)])
+
+    def _note(self, changes: list[Change]) -> None:
+        with self._changed:
+            for change in (each for each in changes if self._has_to_deliver(each.key)):
+                if change.kind != "put":
+                    self._schedule.remove(change.key)
+                    continue
+                stored = StoredMessage.summary_of(change.value)
+                self._check_method(change.key, stored.method)
+                # A new dispatcher follows a restart or a deployment, which may have cured a method that raises.
+                now_ms, skips_pause = time_of_day_ms(self._store), not self.is_synced
+                self._schedule.put(change.key, change.version, stored, now_ms, skips_pause=skips_pause)
+            if self.is_synced:
+                self._changed.notify_all()
+
+    def _has_to_deliver(self, key: str) -> bool:
+        return self._is_mine(target_of_message(key)) and not is_failed_message(key)
+
+    def _check_method(self, key: str, method: str) -> None:
+        """Reports a method that a deployment has removed now, and not only when its first message is due."""
+        if method not in self._seen_methods and not hasattr(self._cls, method):
+            warn_of_event(
+                "a message to %s waits for %r, but the class %s has no such method: deploy a class that has the "
+                "method, or remove the message with `raft-kv messages`",
+                method,
+                target_of_message(key),
+                self._cls.__name__,
+            )
+        self._seen_methods.add(method)
+
+    # -- the thread that delivers -------------------------------------------------------------------------------------
+
+    def _keep_delivering(self) -> None:
+        while (message := self._wait_for_message()) is not None:
+            try:  # no variable keeps the future, whose exception would keep the target alive
+                with IN_USE:  # a delivery may call Ray, whose shutdown first closes this dispatcher
+                    if not self._is_closed:
+                        self._deliver(message).add_done_callback(partial(self._note_ending, message))
+            except Exception as failure:  # such as a process that can start no thread
+                self._note_outcome(message, failure)
+
+    def _wait_for_message(self) -> DueMessage | None:
+        """Returns None when the dispatcher is closed."""
+        with self._changed:
+            while self._changed.wait_for(lambda: self.is_synced or self._is_closed) and not self._is_closed:
+                now_ms = time_of_day_ms(self._store)
+                if (message := self._schedule.begin_next(now_ms)) is not None:
+                    return message
+                self._changed.notify_all()  # for `settle`
+                next_ms = self._schedule.next_event_ms()
+                self._changed.wait(None if next_ms is None else min((next_ms - now_ms) / 1000, SLEEP_S_MAX))
+            return None
+
+    def _note_ending(self, message: DueMessage, delivery: Future[bool]) -> None:
+        failure = CancelledError() if delivery.cancelled() else delivery.exception()
+        self._note_outcome(message, delivery.result() if failure is None else failure)
+
+    def _note_outcome(self, message: DueMessage, outcome: bool | BaseException) -> None:
+        target = target_of_message(message.key)
+        if isinstance(outcome, BaseException) and not self._is_closed:
+            log_error("the messages for %r wait, because it cannot take a call: %s", target, outcome)
+        with self._changed:
+            now_ms = time_of_day_ms(self._store)
+            if isinstance(outcome, BaseException):
+                self._schedule.note_target_failed(target, now_ms)
+            elif outcome:
+                self._schedule.note_delivered(target, now_ms)
+            else:
+                self._schedule.note_target_busy(target, now_ms)
+            self._ended_count += 1
+            self._changed.notify_all()
+
+    # -- for a test's clock (`stand_ins.Alarm`) -----------------------------------------------------------------------
+
+    def next_event_ms(self) -> int | None:
+        with self._changed:
+            # A time that has passed must not hold the clock back, or it would advance by milliseconds.
+            next_ms = self._schedule.next_event_ms()
+            return next_ms if next_ms is not None and next_ms > time_of_day_ms(self._store) else None
+
+    def settle(self, until_s: float) -> int:
+        while not self._is_closed and time.monotonic() < until_s:
+            ended_count = self._ended_count
+            stored = submit_once(self._read_versions).result()  # this thread may be that of an event loop
+            with self._changed:
+                self._changed.notify_all()  # the time may have changed
+                is_quiet = self._changed.wait_for(partial(self._is_quiet, stored), SETTLE_POLL_S)
+                if is_quiet and ended_count == self._ended_count:  # or else the scan may have missed a new message
+                    break
+        return self._ended_count
+
+    def _read_versions(self) -> dict[str, int]:
+        versions: dict[str, int] = {}
+        while True:
+            page, has_more = read_page(self._store, self._prefix, next(reversed(versions), None), KEYS_AT_ONCE)
+            versions |= {key: found.version for key, found in page.items()}
+            if not has_more:
+                return {key: version for key, version in versions.items() if self._has_to_deliver(key)}
+
+    def _is_quiet(self, stored: dict[str, int]) -> bool:
+        """Whether the schedule has exactly these messages, and no delivery is left to wait for."""
+        is_idle = self._schedule.is_idle(time_of_day_ms(self._store)) or self._is_blocked()
+        return self.is_synced and is_idle and self._schedule.versions() == stored
+
+
+def _close_all() -> None:
+    """Otherwise a dispatcher would take the end of its client for an outage, and call Ray during Ray's shutdown."""
+    for dispatcher in _RUNNING.copy():
+        dispatcher.close()
+
+
+def _close_those_on_ray() -> None:
+    for dispatcher in _RUNNING.copy():
+        dispatcher.close_with_connection()
+
+
+before_exit(_close_all)
+before_disconnect(_close_those_on_ray)
+os.register_at_fork(after_in_child=_RUNNING.clear)

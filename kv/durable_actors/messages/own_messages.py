@@ -1,0 +1,140 @@
+"""Delivers the messages that a durable actor or object sends to itself. An entity's host does that for the entity.
+
+The `Dispatcher` starts at the first such message, or at a load that finds one, so an actor without timers has no thread
+for them. A Ray actor's dispatcher calls the actor through Ray, so that the method runs in the usual thread. Outside Ray
+a delivery runs in a thread of its own, or on the event loop of an async object. `ray.shutdown()` ends the
+dispatcher. The messages stay stored, and the object's first call after the next `ray.init()` starts a new dispatcher.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+import weakref
+from collections.abc import Callable, Coroutine, Sequence
+from concurrent.futures import Future, wait
+from functools import partial
+from typing import Any, Final
+
+from raft_actors.kv import cpython
+from raft_actors.kv.calls import run
+from raft_actors.kv.durable_actors.calls.instance import DurableInstance
+from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, KeyChange, Outgoing
+from raft_actors.kv.durable_actors.errors import ActorReplaced
+from raft_actors.kv.durable_actors.layout import ActorManifest
+from raft_actors.kv.durable_actors.messages.delivery import deliver
+from raft_actors.kv.durable_actors.messages.dispatcher import Dispatcher
+from raft_actors.kv.durable_actors.messages.init_messages import prepare_messages
+from raft_actors.kv.durable_actors.messages.schedule import DueMessage
+from raft_actors.kv.durable_actors.process import ray_process
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Suspending, submit_once
+from raft_actors.kv.durable_actors.start.loading import StoredState
+from raft_actors.kv.protocol.conditions import MISSING
+
+DELIVER: Final = "__kv_deliver__"
+"""The name of the method through which a Ray actor gets its own messages."""
+LOOP_POLL_S: Final = 0.05
+"""Seconds between checks whether the event loop of a delivery has been closed, which nothing announces."""
+
+
+class OwnMessages:
+    """The dispatcher of one instance. It does not keep the instance alive, and ends with it. Thread-safe."""
+
+    _instance: weakref.ref[DurableInstance]
+    """`serve` sets it."""
+    _live: weakref.ref[LiveObject]
+    """The instance's latest object. `follow` sets it."""
+
+    def __init__(self, *, is_on_ray: bool) -> None:
+        self._is_on_ray = is_on_ray
+        self._lock = threading.Lock()
+        self._dispatcher: Dispatcher | None = None
+        self._has_messages = False
+        """Whether a start has found or sent a message of the object to itself."""
+
+    def serve(self, instance: DurableInstance) -> None:
+        self._instance = weakref.ref(instance, lambda _: self._close())
+
+    # -- the instance's `Dependencies` --------------------------------------------------------------------------------
+
+    def before_start_commit(
+        self, live: LiveObject, stored: StoredState, sent: Sequence[Outgoing], manifest: ActorManifest
+    ) -> ActorManifest:
+        manifest, prefix = prepare_messages(live, stored, sent, manifest), live.current.keys.own_messages
+        self._has_messages |= any(_is_sent_to(prefix, item) for item in live.unsent.items)
+        if stored.exists:
+            self._has_messages |= bool(live.current.store.count(prefix, consistency="linearizable"))
+        return manifest
+
+    def follow(self, live: LiveObject) -> None:
+        self._live = weakref.ref(live)
+        current, cls = live.current, type(live.actor)
+        live.on_outgoing = lambda item: (
+            self._start(current, cls) if _is_sent_to(current.keys.own_messages, item) else None
+        )
+        if self._has_messages:
+            self._start(current, cls)
+
+    def resume(self) -> None:
+        if self._dispatcher is not None and self._dispatcher.needs_successor() and (live := self._live()) is not None:
+            self._start(live.current, type(live.actor))
+
+    # -- delivering ---------------------------------------------------------------------------------------------------
+
+    def _start(self, current: CurrentInstance, cls: type) -> None:
+        with self._lock:
+            if self._dispatcher is None or self._dispatcher.needs_successor():
+                self._dispatcher = Dispatcher(
+                    current.store,
+                    current.keys.own_messages,
+                    cls,
+                    self._begin_delivery,
+                    is_blocked=self._is_loop_blocked,
+                )
+
+    def _close(self) -> None:
+        if self._dispatcher is not None:
+            self._dispatcher.close()
+
+    def _begin_delivery(self, message: DueMessage) -> Future[bool]:
+        if self._is_on_ray:
+            return ray_process.call_own_actor(DELIVER, message)
+        return submit_once(partial(self._deliver_here, message))
+
+    # -- outside Ray --------------------------------------------------------------------------------------------------
+
+    def _deliver_here(self, message: DueMessage) -> bool:
+        """Blocks until the delivery has ended, and returns its result."""
+        if (instance := self._instance()) is None or (live := self._live()) is None:
+            return True
+        try:
+            if live.is_async:
+                return _run_on(live.scheduler.loop, partial(deliver, instance, Suspending(), message))
+            return run(deliver(instance, Blocking(), message))
+        except ActorReplaced:  # the later object has a dispatcher of its own
+            self._close()
+            return True
+
+    def _is_loop_blocked(self) -> bool:
+        """Whether the object's event loop is open, and cannot run while the asking thread waits."""
+        loop = None if (live := self._live()) is None else live.scheduler.loop
+        return loop is not None and not loop.is_closed() and (loop is cpython.running_loop() or not loop.is_running())
+
+
+def _is_sent_to(prefix: str, item: Outgoing) -> bool:
+    return isinstance(item, KeyChange) and item.value is not MISSING and item.key.startswith(prefix)
+
+
+def _run_on(loop: asyncio.AbstractEventLoop | None, delivery: Callable[[], Coroutine[Any, Any, bool]]) -> bool:
+    """Runs a delivery on the loop. If that loop ends first, as after each `asyncio.run`, uses a new one instead."""
+    if loop is not None:
+        ended: Future[asyncio.Task[bool]] = Future()
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            loop.call_soon_threadsafe(lambda: loop.create_task(delivery()).add_done_callback(ended.set_result))
+        while not (ended.done() or loop.is_closed()):
+            wait([ended], LOOP_POLL_S)
+        if ended.done() and not ended.result().cancelled():
+            return ended.result().result()
+    return asyncio.run(delivery())

@@ -1,0 +1,220 @@
+"""Decides which message is delivered next. A message's *target* is the state whose method it calls.
+
+A target's due messages run one at a time, by their due times and then by their commits. A message without a delay is
+due when it was sent. Senders' clocks differ, so such messages never wait for a time, and keep the order of their
+commits among themselves. Each target therefore has two queues, and the earlier of their first messages is next.
+
+Suppose that message 1 for Bob is being delivered, and message 2 is due too. The ending decides what follows:
+
+    the delivery of 1          message 1                                   message 2
+    succeeds                   waits for the report of its removal         is next
+    fails by its own fault     is stored again with one more attempt,      is next, and so overtakes
+                               and is due after 1 s, 2 s, ... an hour
+    meets a lock               is next, after 1 s                          keeps its place
+    fails for another reason   is next, after 1 s, 2 s, ... 30 s           keeps its place
+
+Each known message is in one place: the timeline, its target's queue, or an open delivery. A removed message stays in
+the heaps, and is skipped when its turn comes. All times are milliseconds since 1970.
+"""
+
+from __future__ import annotations
+
+import heapq
+import sys
+from collections import OrderedDict, deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from raft_actors.kv.durable_actors.messages.stored import StoredMessage, target_of_message
+
+OPEN_MAX: Final = 256
+"""The most deliveries at a time."""
+STUCK_MS: Final = 10_000
+"""After this time a delivery no longer counts towards `OPEN_MAX`, so that stuck targets stop no others."""
+RECHECK_MS: Final = 5_000
+"""A message that is still stored this long after its delivery is delivered again. Its target may have skipped the
+message because of a change that was then not committed."""
+FIRST_PAUSE_MS: Final = 1_000
+MESSAGE_PAUSE_MS_MAX: Final = 3_600_000
+TARGET_PAUSE_MS_MAX: Final = 30_000
+OVERDUE_MS: Final = 60_000
+"""A message is *overdue* if it has been due for longer than this."""
+
+
+class DueMessage(NamedTuple):
+    """What a target is told of a message. The target reads the arguments itself."""
+
+    key: str
+    version: int
+    method: str
+
+
+@dataclass(slots=True, eq=False)
+class _Entry:
+    message: DueMessage
+    due_ms: int
+    order_ms: int
+    """The time that orders the message among its target's: the due time, or the end of the pause after an attempt."""
+    is_delayed: bool
+    has_attempts: bool
+
+    def __lt__(self, other: _Entry) -> bool:
+        """A lower version means an earlier commit."""
+        return self.message.version < other.message.version
+
+
+@dataclass(slots=True)
+class _Target:
+    """A target with due messages. It is ready, or paused, or has an open delivery."""
+
+    delayed: list[tuple[int, _Entry]] = field(default_factory=list)
+    """A heap of the due messages that have waited for a time, by that time and then by version."""
+    undelayed: list[tuple[int, _Entry]] = field(default_factory=list)
+    """A heap of the others, by version alone."""
+    pause_ms: int = 0
+    """The pause after the last delivery; 0: that delivery has reached the target."""
+
+    def add(self, entry: _Entry) -> None:
+        if entry.is_delayed:
+            heapq.heappush(self.delayed, (entry.order_ms, entry))
+        else:
+            heapq.heappush(self.undelayed, (0, entry))
+
+    def take(self, is_stored: Callable[[_Entry], bool]) -> _Entry | None:
+        """Removes and returns the next message, if there is one."""
+        for heap in (self.delayed, self.undelayed):
+            while heap and not is_stored(heap[0][1]):
+                heapq.heappop(heap)
+        if not (heaps := [heap for heap in (self.delayed, self.undelayed) if heap]):
+            return None
+        return heapq.heappop(min(heaps, key=lambda heap: (heap[0][1].order_ms, heap[0][1])))[1]
+
+
+class Schedule:
+    """The waiting messages of some targets, without their arguments. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._entries: dict[str, _Entry] = {}
+        """The stored messages, by key."""
+        self._due: set[_Entry] = set()
+        """Those whose due time has passed."""
+        self._timeline: list[tuple[int, _Entry]] = []
+        """A heap of the messages that wait for a time, by that time."""
+        self._targets: dict[str, _Target] = {}
+        self._ready: deque[str] = deque()
+        self._paused: list[tuple[int, str]] = []
+        """A heap of the paused targets, by the end of the pause."""
+        self._open: dict[str, _Entry] = {}
+        """The message that is being delivered, by target."""
+        self._stuck_at_ms: OrderedDict[str, int] = OrderedDict()
+        """The targets whose deliveries count towards `OPEN_MAX`, and until when."""
+
+    # -- what the store holds -----------------------------------------------------------------------------------------
+
+    def put(self, key: str, version: int, stored: StoredMessage, now_ms: int, *, skips_pause: bool = False) -> None:
+        """Adds a message, in place of any earlier one with this key. `skips_pause`: whether a message with attempts is
+        due again now."""
+        if key in self._entries and self._entries[key].message.version == version:
+            return
+        self.remove(key)
+        order_ms = due_ms = stored.due_ms or stored.sent_ms or now_ms
+        if stored.attempts:
+            pause_ms = min(FIRST_PAUSE_MS << min(stored.attempts - 1, 32), MESSAGE_PAUSE_MS_MAX)
+            order_ms = min(stored.attempt_ms + pause_ms, now_ms if skips_pause else now_ms + pause_ms)
+        message, is_delayed = (
+            DueMessage(key, version, sys.intern(stored.method)),
+            bool(stored.due_ms or stored.attempts),
+        )
+        self._entries[key] = entry = _Entry(message, due_ms, order_ms, is_delayed, bool(stored.attempts))
+        self._wait_until(order_ms if is_delayed else 0, entry)
+        if stored.attempts:
+            self._due.add(entry)
+
+    def remove(self, key: str) -> None:
+        if (entry := self._entries.pop(key, None)) is not None:
+            self._due.discard(entry)
+        if len(self._timeline) > 2 * len(self._entries):  # a timer may be replaced at every call
+            self._timeline = [each for each in self._timeline if self._is_stored(each[1])]
+            heapq.heapify(self._timeline)
+
+    def versions(self) -> dict[str, int]:
+        return {key: entry.message.version for key, entry in self._entries.items()}
+
+    def _is_stored(self, entry: _Entry) -> bool:
+        return self._entries.get(entry.message.key) is entry
+
+    def _wait_until(self, time_ms: int, entry: _Entry) -> None:
+        if self._is_stored(entry):
+            heapq.heappush(self._timeline, (time_ms, entry))
+
+    # -- deliveries ---------------------------------------------------------------------------------------------------
+
+    def begin_next(self, now_ms: int) -> DueMessage | None:
+        """Returns a message to deliver now, if there is one. The caller must report how that delivery ends."""
+        self._advance(now_ms)
+        while self._ready and len(self._stuck_at_ms) < OPEN_MAX:
+            target = self._ready.popleft()
+            if (entry := self._targets[target].take(self._is_stored)) is not None:
+                self._open[target], self._stuck_at_ms[target] = entry, now_ms + STUCK_MS
+                return entry.message
+            del self._targets[target]
+        return None
+
+    def _advance(self, now_ms: int) -> None:
+        while self._timeline and self._timeline[0][0] <= now_ms:
+            if self._is_stored(entry := heapq.heappop(self._timeline)[1]):
+                self._due.add(entry)
+                if (target := target_of_message(entry.message.key)) not in self._targets:
+                    self._targets[target] = _Target()
+                    self._ready.append(target)
+                self._targets[target].add(entry)
+        while self._paused and self._paused[0][0] <= now_ms:
+            self._ready.append(heapq.heappop(self._paused)[1])
+        while self._stuck_at_ms and next(iter(self._stuck_at_ms.values())) <= now_ms:
+            self._stuck_at_ms.popitem(last=False)
+
+    def note_delivered(self, target: str, now_ms: int) -> None:
+        self._wait_until(now_ms + RECHECK_MS, self._end_delivery(target))
+        self._targets[target].pause_ms = 0
+        self._ready.append(target)
+
+    def note_target_busy(self, target: str, now_ms: int) -> None:
+        self._targets[target].pause_ms = 0
+        self._keep_place(target, now_ms + FIRST_PAUSE_MS)
+
+    def note_target_failed(self, target: str, now_ms: int) -> None:
+        failed = self._targets[target]
+        failed.pause_ms = min(2 * failed.pause_ms or FIRST_PAUSE_MS, TARGET_PAUSE_MS_MAX)
+        self._keep_place(target, now_ms + failed.pause_ms)
+
+    def _keep_place(self, target: str, until_ms: int) -> None:
+        self._targets[target].add(self._end_delivery(target))
+        heapq.heappush(self._paused, (until_ms, target))
+
+    def _end_delivery(self, target: str) -> _Entry:
+        self._stuck_at_ms.pop(target, None)
+        return self._open.pop(target)
+
+    # -- questions ----------------------------------------------------------------------------------------------------
+
+    def next_event_ms(self) -> int | None:
+        """Returns when time alone may give `begin_next` a further message; None: never."""
+        times_ms = [heap[0][0] for heap in (self._timeline, self._paused) if heap]
+        if self._ready and self._stuck_at_ms:
+            times_ms.append(next(iter(self._stuck_at_ms.values())))
+        return min(times_ms, default=None)
+
+    def is_idle(self, now_ms: int) -> bool:
+        """Whether no delivery is open, and none can begin now."""
+        next_ms = self.next_event_ms()
+        return not (self._open or self._ready) and (next_ms is None or next_ms > now_ms)
+
+    def counts(self, now_ms: int) -> tuple[int, int]:
+        """Returns how many messages are overdue, and how many will run again or wait for a target that has failed."""
+        failing = {entry for entry in self._due if entry.has_attempts}
+        for key, target in self._targets.items():
+            if target.pause_ms:
+                queued = (entry for _, entry in (*target.delayed, *target.undelayed))
+                failing |= self._due.intersection([self._open.get(key), *queued])
+        return sum(now_ms - entry.due_ms > OVERDUE_MS for entry in self._due), len(failing)

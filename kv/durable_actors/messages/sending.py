@@ -1,0 +1,104 @@
+"""Checks the arguments of `kv.send` and `kv.cancel_timer`, and builds the change of a key that each one stands for.
+
+The change then travels in the sender's checkpoint like a queue item, so a message exists only together with the
+sender's other changes.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+from typing import Any, Final
+
+from raft_actors.kv import stand_ins
+from raft_actors.kv.durable_actors.calls.methods import WRAPPED
+from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.commit.owner import KeyChange
+from raft_actors.kv.durable_actors.messages.addresses import Addressed
+from raft_actors.kv.durable_actors.messages.delivery import ERROR_BYTES_MAX
+from raft_actors.kv.durable_actors.messages.stored import StoredMessage, new_message_key, timer_key
+from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
+from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
+from raft_actors.kv.durable_actors.store import checked_store_key, time_of_day_ms, value_bytes_max
+from raft_actors.kv.errors import InvalidArgument, SizeLimitExceeded, TypeMismatch
+from raft_actors.kv.protocol.conditions import MISSING
+from raft_actors.kv.protocol.values import plain
+
+TIMER_BYTES_MAX: Final = 200
+DELAY_S_MAX: Final = 100 * 366 * 86_400
+FAILURE_BYTES_MAX: Final = ERROR_BYTES_MAX + TIMER_BYTES_MAX + 50
+"""The most bytes by which a stored message grows if its method raises (delivery.py)."""
+
+
+def new_message(live: LiveObject, method: object, arguments: Arguments, delay_s: float, timer: str | None) -> KeyChange:
+    """Raises `InvalidArgument`, `TypeMismatch` and `SizeLimitExceeded`."""
+    current, store = live.current, live.current.store
+    target, name = (
+        _entity_method(live, method) if isinstance(method, Addressed) else _own_method(live, method, arguments)
+    )
+    is_own = target == current.key
+    if timer is not None and not is_own:
+        raise InvalidArgument(
+            "timer= names only a message to `self`: leave it out, or send to a method of the entity that sets the timer"
+        )
+    if type(delay_s := plain(delay_s)) not in (int, float) or not delay_s <= DELAY_S_MAX:
+        raise InvalidArgument(f"delay_s={delay_s!r:.80} must be seconds, at most a hundred years")
+    try:
+        data = live.codec.encode(arguments, is_state=False)
+    except Unsaveable as failure:
+        raise TypeMismatch(
+            f"the arguments of the message to {name} cannot be saved ({failure.reason}): pass plain data"
+        ) from failure.__cause__
+    sent_ms = time_of_day_ms(store)
+    due_ms = sent_ms + math.ceil(delay_s * 1000) if delay_s > 0 else 0
+    value = store.encode(StoredMessage(due_ms, name, data, None if is_own else current.key, sent_ms).encode())
+    if len(value.data) > (bytes_max := value_bytes_max(store) - FAILURE_BYTES_MAX):
+        raise SizeLimitExceeded(
+            f"the message to {name} has {len(value.data)} bytes, and may have {bytes_max}: store the large argument "
+            "under a key of its own, and send that key"
+        )
+    key = new_message_key(target, is_own=is_own) if timer is None else _timer_key(live, timer)
+    return KeyChange(checked_store_key(store, key), value, len(value.data))
+
+
+def cancellation(live: LiveObject, timer: str) -> KeyChange:
+    """Raises `InvalidArgument`."""
+    return KeyChange(_timer_key(live, timer), MISSING, 0)
+
+
+def _timer_key(live: LiveObject, name: object) -> str:
+    if not isinstance(name, str) or not 0 < len(name.encode(errors="replace")) <= TIMER_BYTES_MAX:
+        raise InvalidArgument(f"the name of a timer must be a str of 1 to {TIMER_BYTES_MAX} bytes, not {name!r:.80}")
+    return checked_store_key(live.current.store, timer_key(live.current.key, plain(name)))
+
+
+def _entity_method(live: LiveObject, method: Addressed) -> tuple[str, str]:
+    """Returns the target's key and the method's name."""
+    store, key, name = method._address()
+    if not stand_ins.is_same_store(store, live.current.store.group):
+        raise InvalidArgument(
+            f"a message is committed with its sender's changes, and so cannot go to the other store {store!r}: give "
+            "both classes the same store"
+        )
+    return key, name
+
+
+def _own_method(live: LiveObject, method: Any, arguments: Arguments) -> tuple[str, str]:
+    """Returns the sender's key and the method's name. A mistake in the arguments is reported now, to its author."""
+    is_own = inspect.ismethod(method) and method.__self__ is live.actor
+    described = getattr(method, WRAPPED, None) if is_own else None
+    if described is None or getattr(live.actor, described.name) != method:
+        raise InvalidArgument(
+            f"kv.send cannot reach {method!r:.80}: pass a method of `self` or of an entity, as in kv.send(self.remind) "
+            'or kv.send(accounts["bob"].credit, 10). To send to another Ray actor, make it an entity with kv.entities'
+        )
+    if described.may_commit_midway:
+        raise InvalidArgument(
+            f"a message is applied in one commit, and {described.name} is a generator or resumable: send to an "
+            "ordinary method, which can do one step and then send the next message"
+        )
+    try:
+        inspect.signature(described.function, follow_wrapped=False).bind(live.actor, *arguments[0], **arguments[1])
+    except TypeError as mismatch:
+        raise InvalidArgument(f"correct the arguments of the message to {described.name}: {mismatch}") from None
+    return live.current.key, described.name

@@ -1,0 +1,110 @@
+"""The keys and the values of the stored messages (docs/internals/formats.md#durable-actors).
+
+For example, the messages of `kv.send` for the actor "jobs/counter" are these keys:
+
+    .durable/mail/jobs%2Fcounter/
+      s/t/idle                    the timer "idle", which the actor has sent to itself
+      s/m/17f3...                 a message without a name, which the actor has sent to itself
+      o/17f3...                   a message from another sender
+      s/f/9c2e..., o/f/9c2e...    a failed message, whose method has raised after a change
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import time
+from typing import Any, NamedTuple
+from urllib.parse import unquote
+
+from raft_actors.kv.durable_actors.layout import MESSAGES, ActorKeys, damaged
+from raft_actors.kv.errors import ValueUnreadable
+
+
+class StoredMessage(NamedTuple):
+    """The value of a key under `MESSAGES`: a request for one call of the actor that the key names."""
+
+    due_ms: int
+    """Milliseconds since 1970; 0: at once, whatever the clocks say."""
+    method: str
+    data: bytes
+    """The encoded pair of the positional and the keyword arguments."""
+    sender: str | None
+    """The sender's key; None: the actor has sent the message to itself."""
+
+    sent_ms: int = 0
+    """When the message was sent, by its sender's clock; 0: by release 2.0.0."""
+    timer: str | None = None
+    """The timer's name, if the message has failed and so has left the key with that name."""
+    attempts: int = 0
+    """How often the method has raised, or could not be committed."""
+    attempt_ms: int = 0
+    """When the last of these attempts has ended."""
+    error: str | None = None
+    """What the last attempt has raised."""
+    equal_count: int = 1
+    """For how many equal messages a failed message stands."""
+
+    def encode(self) -> list[Any]:
+        return list(self if self.attempts or self.timer else self[:5])
+
+    @staticmethod
+    def decode(value: Any) -> StoredMessage:
+        """Raises `ValueUnreadable`."""
+        match value:
+            case [int(), str(), bytes(), str() | None, int(), str() | None, int(), int(), str() | None, int(), *_]:
+                return StoredMessage(*value[:10])
+            case [int(due_ms), str(method), bytes(data), str() | None as sender, *rest]:
+                return StoredMessage(due_ms, method, data, sender, rest[0] if rest and type(rest[0]) is int else 0)
+            case _:
+                raise damaged("messages")
+
+    @staticmethod
+    def decode_leniently(value: Any) -> StoredMessage:
+        """A damaged message is due at once, has no arguments, and has the method "?"."""
+        try:
+            return StoredMessage.decode(value)
+        except ValueUnreadable:
+            return StoredMessage(0, "?", b"", None)
+
+    @staticmethod
+    def summary_of(value: Any) -> StoredMessage:
+        """Returns the message without its arguments, which may be large."""
+        return StoredMessage.decode_leniently(value)._replace(data=b"")
+
+
+def timer_key(target: str, name: str) -> str:
+    return f"{ActorKeys(target).own_messages}t/{name}"
+
+
+def new_message_key(target: str, *, is_own: bool) -> str:
+    """Returns a key that no other message has. Its time only sorts a listing."""
+    keys = ActorKeys(target)
+    return f"{keys.own_messages + 'm/' if is_own else keys.others_messages}{time.time_ns():016x}{os.urandom(8).hex()}"
+
+
+def failed_message_key(target: str, message: StoredMessage) -> str:
+    """Returns the key under which this message is kept as failed. Equal messages have the same key."""
+    keys, identity = ActorKeys(target), repr((message.method, message.sender, message.timer)).encode() + message.data
+    prefix = keys.own_messages if message.sender is None else keys.others_messages
+    return f"{prefix}f/{hashlib.sha256(identity).hexdigest()[:32]}"
+
+
+def target_of_message(message_key: str) -> str:
+    """Returns the key of the actor for which a message waits."""
+    return unquote(message_key.removeprefix(MESSAGES).partition("/")[0], errors="surrogatepass")
+
+
+def id_of_message(message_key: str) -> str:
+    """Returns what tells the message from the others of its target, such as "s/t/idle"."""
+    return message_key.removeprefix(MESSAGES).partition("/")[2]
+
+
+def timer_of_message(message_key: str) -> str | None:
+    """Returns None if the key is not that of a named timer."""
+    path = id_of_message(message_key)
+    return path.removeprefix("s/t/") if path.startswith("s/t/") else None
+
+
+def is_failed_message(message_key: str) -> bool:
+    return id_of_message(message_key).startswith(("s/f/", "o/f/"))

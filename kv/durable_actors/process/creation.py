@@ -1,0 +1,71 @@
+"""What `Actor.remote(...)` does for a durable class, so that Ray can restart the actor.
+
+This runs in the creator's process. It supplies Ray's options for restarts and retries, keeps the constructor's
+arguments alive (kept_arguments.py), and sends raft-actors along with the class (package_files.py).
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors.process import kept_arguments, package_files, ray_process
+from raft_actors.network import ray_internals
+
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+DEFAULT_RETRIES: Final = 2_000_000_057
+"""Shows every holder of the handle that the user has not chosen the retries. A call replaces this number by -1 or 0."""
+DEFAULT_OPTIONS: Final = {"max_restarts": -1, "max_task_retries": DEFAULT_RETRIES}
+
+
+def adapt_factory(factory_class: Any) -> None:
+    """`factory_class`: the class of what `ray.remote` returns for a durable class.
+
+    That class inherits the user's methods, although its object has none of the user's attributes. A task that refers
+    to the class pickles this object, which must not run the user's `__getstate__` or `__setstate__`."""
+    ray_internals.wrap_creation(factory_class, _create)
+    factory_class.__reduce_ex__ = lambda self, _: (object.__new__, (type(self),), dict(vars(self)))
+    factory_class.__setstate__ = lambda self, state: object.__setattr__(self, "__dict__", state)
+    factory_class.__bool__, factory_class.__repr__ = lambda _: True, object.__repr__
+
+
+def hook_default_retries(cls: type) -> None:
+    """Gives a call unlimited retries by default, but none if it has `retry_exceptions`: a method that always raises
+    would run for ever. A static generator gets none either: it has no record, so a retry would continue the items of
+    one run with those of another."""
+    for name in dir(cls):
+        member = inspect.getattr_static(cls, name, None)
+        function = member.__func__ if isinstance(member, staticmethod | classmethod) else member
+        if inspect.isfunction(function):
+            is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+            is_static_generator = is_generator and function is not member
+            ray_internals.resolve_default_retries(function, DEFAULT_RETRIES, may_retry=not is_static_generator)
+
+
+def _create(
+    factory: Any, create: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]
+) -> Any:
+    """Returns the handle of the new actor. `create` is Ray's own function."""
+    options |= {name: value for name, value in DEFAULT_OPTIONS.items() if options.get(name) is None}
+    if options.get("name"):
+        ray_process.free_name(options["name"], options.get("namespace"))
+    if options.get("get_if_exists") or ray_internals.is_ray_client():  # Ray comes here again to create the actor
+        return create(args, kwargs, **options)
+    ray_internals.export_class(factory, package_files.with_installer)
+    if options["max_restarts"] == 0:
+        return create(args, kwargs, **options)
+    values, references = kept_arguments.put_large([*args, *kwargs.values()])
+    handle = create(values[: len(args)], dict(zip(kwargs, values[len(args) :], strict=True)), **options)
+    if references:
+        kept_arguments.keep(handle, references)
+    if options.get("lifetime") == "detached" and kept_arguments.has_reference(values):
+        LOG.warning(
+            "the detached durable %r has a constructor argument that is large or an ObjectRef. Ray loses that argument "
+            "when this process ends, and can then no longer restart the actor: pass a path or a key instead, and load "
+            "the data in __init__",
+            handle,
+        )
+    return handle

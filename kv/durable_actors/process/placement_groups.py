@@ -1,0 +1,61 @@
+"""The placement groups that a durable actor's `__init__` makes, which each run of `__init__` makes again.
+
+After `self.group = placement_group([{"GPU": 1}])`, Ray keeps the group through the actor's crash. The next `__init__`
+would reserve a second GPU, or wait for one for ever. So a start first removes the groups of the previous `__init__`.
+Such a group is saved as its position among those that `__init__` has made, and so loads as the new group.
+
+The crash history (start/crashes.py) notes each group as soon as `__init__` has made it, and no other group is ever
+removed. So a group that a method has made stays, and so does a detached one. If the history is lost, or the process
+dies between Ray's answer and the note, a group is left over until the actor ends.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+import ray
+
+from raft_actors.kv.durable_actors.process.interface import Process
+from raft_actors.network import ray_internals
+from raft_actors.network.actors import head_timeout
+from raft_actors.network.head import ask_head
+
+MADE: Final[list[str]] = []
+"""The ids of the groups that the latest `__init__` of this process's actor has made, oldest first."""
+
+
+@head_timeout()
+def is_alive(group: Any) -> bool:
+    """Raises `HeadUnreachable`."""
+    return bool(ask_head(lambda: ray.util.placement_group_table(group)).get("state", "REMOVED") != "REMOVED")
+
+
+@head_timeout()
+def _remove(group_id: str) -> None:
+    ask_head(lambda: ray.util.remove_placement_group(ray_internals.placement_group_with(group_id)))
+
+
+class InitGroups:
+    """Follows the groups through the runs of `__init__`."""
+
+    def __init__(self, process: Process, earlier: list[str], save: Callable[[list[str]], None]) -> None:
+        """`earlier`: the ids that the previous process has passed to `save`."""
+        self._save = save
+        self._is_actor = process.has_own_process
+        if self._is_actor:
+            MADE[:] = earlier
+
+    @contextlib.contextmanager
+    def replacing(self) -> Iterator[None]:
+        """Removes the groups of the previous `__init__`, and notes those of the block. Raises `HeadUnreachable`."""
+        while self._is_actor and MADE:
+            _remove(MADE[-1])
+            MADE.pop()
+        with ray_internals.watching_placement_groups(self._note) if self._is_actor else contextlib.nullcontext():
+            yield
+
+    def _note(self, group_id: str) -> None:
+        MADE.append(group_id)
+        self._save(MADE)

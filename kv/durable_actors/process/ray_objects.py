@@ -1,0 +1,197 @@
+"""The Ray calls with which a durable actor saves and loads the `ObjectRef`s and actor handles in its attributes.
+
+For example, after `self.total = add.remote(1, 2)`, the reference would die with the actor's process. So `outcome_of`
+fetches the task's value or error for the saved state, and after a restart `reference_to` puts that outcome into a new
+`ObjectRef`. For a handle, `identify` asks Ray's head for the actor's name and whether this actor owns it, and
+`decode_handle` rebuilds the handle. If Ray cannot, a `DeadHandle` takes its place. state/objects/references.py and
+state/objects/resources.py decide what is saved.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Collection
+from functools import lru_cache
+from types import SimpleNamespace
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
+
+import ray
+from ray.actor import ActorHandle
+from ray.exceptions import ActorDiedError, AsyncioActorExit, GetTimeoutError, RayError, RayTaskError
+
+from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.process import ray_process
+from raft_actors.network import ray_internals
+from raft_actors.network.actors import connection, head_timeout, runtime_context
+from raft_actors.network.disconnecting import IN_USE
+
+REGISTRATION_S: Final = 10.0
+"""Seconds within which Ray's head must learn of an actor that this process has created."""
+
+ReferenceOutcome: TypeAlias = tuple[Literal["value", "raised", "lost"], Any]
+"""What `ray.get` gives: a value; a task's exception and Ray's text for it; or the reason why nothing was saved. Ray's
+own errors, such as `ActorDiedError`, count as values, because `ray.get` raises any value of those classes."""
+ACTOR_EXITS: Final = (SystemExit, AsyncioActorExit)
+"""What `ray.actor.exit_actor` raises in a sync and in an async actor."""
+
+
+def cluster_name() -> str | None:
+    """Returns a name that no other Ray cluster has, or None if this process is not connected."""
+    return runtime_context().get_session_name() if ray.is_initialized() else None
+
+
+# -- references -------------------------------------------------------------------------------------------------------
+
+
+@IN_USE
+def ready_among(references: list[Any]) -> Collection[Any]:
+    """Does not wait. A value counts as ready on whichever node it is."""
+    if connection() is None:  # a timer still polls, and `ray.wait` would start a new cluster
+        return ()
+    return set(ray.wait(references, num_returns=len(references), timeout=0, fetch_local=False)[0])
+
+
+def outcome_of(reference: Any, timeout_s: float) -> ReferenceOutcome | None:
+    """Fetches a reference that is ready. Returns None if the value does not arrive in time."""
+    try:
+        with ray_internals.no_blocking_get_warning():
+            return "value", ray.get(reference, timeout=timeout_s)
+    except RayTaskError as failure:  # first, because the task itself may have raised a `GetTimeoutError`
+        return "raised", (failure.cause, str(failure))
+    except GetTimeoutError:
+        return None
+    except RayError as failure:
+        return "value", failure.with_traceback(None)
+
+
+def reference_to(outcome: ReferenceOutcome) -> Any:
+    """Returns a new `ObjectRef` with this outcome."""
+    kind, content = outcome
+    if kind == "value":
+        return ray.put(content)
+    if kind == "raised":
+        return ray.put(RayTaskError("", content[1], content[0]))
+    text = f"this ObjectRef was lost when its durable actor restarted, because {content}: submit the task again"
+    return ray.put(RayTaskError("", text, DurableActorError(text, outcome="unknown")))
+
+
+# -- handles ----------------------------------------------------------------------------------------------------------
+
+
+class KnownActor(NamedTuple):
+    """The facts about an actor that never change."""
+
+    name: tuple[str, str | None] | None
+    """The name, and the namespace unless that is the job's anonymous one, which no later job has. None: the actor has
+    no name."""
+    is_owned: bool
+    """Whether a process of the present actor has created it, and it ends with that process."""
+
+
+def identify(handle: Any) -> KnownActor:
+    """Raises `HeadUnreachable`."""
+    if type(handle) is DeadHandle:
+        return KnownActor(handle._name, is_owned=False)
+    return _identify(ray_internals.actor_id_of(handle), is_new=ray_internals.is_creators_handle(handle))
+
+
+@lru_cache(100_000)
+def _identify(actor_id: str, *, is_new: bool) -> KnownActor:
+    context, deadline_s = runtime_context(), time.monotonic() + REGISTRATION_S
+    with head_timeout():
+        # `Actor.remote()` may return before the head knows of an actor without a name.
+        while (row := ray_internals.actor_row(actor_id)) is None and is_new and time.monotonic() < deadline_s:
+            time.sleep(0.005)
+        if row is None:
+            return KnownActor(None, is_owned=is_new)
+        is_omitted = row.namespace == context.namespace and ray_process.ANONYMOUS_NAMESPACE.fullmatch(row.namespace)
+        name = row.name, None if is_omitted else row.namespace
+        return KnownActor(name if row.name else None, row.owner_worker_id in _own_processes(context.get_worker_id()))
+
+
+@lru_cache(1)
+def _own_processes(worker_id: str) -> Collection[bytes]:
+    """Includes the earlier processes, because a caller may give a child back that it has borrowed before a crash."""
+    actor_id = runtime_context().get_actor_id() if ray_internals.is_worker_process() else None
+    row = None if actor_id is None else ray_internals.actor_row(actor_id)
+    return {bytes.fromhex(worker_id), *(row.ended_worker_ids if row else ())}
+
+
+@head_timeout()
+def is_alive(handle: Any) -> bool:
+    """An actor that the head does not know yet has just been created. Raises `HeadUnreachable`."""
+    if type(handle) is DeadHandle:
+        return False
+    return (row := ray_internals.actor_row(ray_internals.actor_id_of(handle))) is None or row.state != "DEAD"
+
+
+def encode_handle(handle: Any) -> tuple[str | None, str, bytes]:
+    """Returns the cluster's name, the actor's id, and the argument for `decode_handle`."""
+    return cluster_name(), ray_internals.actor_id_of(handle), ray_internals.handle_to_bytes(handle)
+
+
+def decode_handle(actor_id: str, data: bytes) -> object | None:
+    """Returns the handle of an actor of this cluster. None: the actor is dead, and Ray can no longer build a handle.
+    Raises `HeadUnreachable`."""
+    with head_timeout():
+        row = ray_internals.actor_row(actor_id)
+    if row is not None and row.state != "DEAD":
+        return ray_internals.handle_from_bytes(data)
+    with contextlib.suppress(Exception):  # Ray fails an assertion if it has dropped the class with the actor's job
+        return None if row is None else ray_internals.handle_from_bytes(data)
+    return None
+
+
+class DeadHandle(ray_internals.HandleStandIn):
+    """Stands for the saved handle of an actor that has ended, or belongs to another Ray cluster.
+
+    As with Ray's handle of a dead actor, calls fail, `ray.kill` does nothing, and all handles of that actor are equal.
+    But a new job may create a named actor only after the load. So each call looks the name up again, and `ray.kill`
+    applies to the actor that the last call has reached."""
+
+    def __init__(self, actor_id: str | None, name: tuple[str, str | None] | None, reduction: tuple[Any, ...]) -> None:
+        """`actor_id`: None if a release up to 2.0.0 has saved only the name. `reduction`: how the handle was saved."""
+        super().__init__(actor_id, lambda: self._reached or _killed_actor(connection()))
+        self._id, self._name, self._reduction = actor_id, name, reduction
+        self._reached: Any = None
+
+    def __getattr__(self, method: str) -> Any:
+        if method.startswith("__") and method != "__call__" and not ray_internals.is_rays_name(method):
+            raise AttributeError(method)  # pickle probes for such names
+        if self._name is not None:
+            with contextlib.suppress(ValueError):
+                found = getattr(handle := ray_process.find_actor(*self._name), method)
+                self._reached = handle
+                return found
+        dead = SimpleNamespace(remote=lambda *_, **__: ray.put(ActorDiedError()))
+        dead.options = lambda **_: dead
+        return dead
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, ActorHandle):
+            return NotImplemented
+        other_id = other._id if type(other) is DeadHandle else ray_internals.actor_id_of(other)
+        return self._name == identify(other).name if None in (self._id, other_id) else self._id == other_id
+
+    def __hash__(self) -> int:
+        return hash(self._name if self._id is None else ray.ActorID.from_hex(self._id))  # as Ray hashes a handle
+
+    def __dir__(self) -> list[str]:
+        return []
+
+    def __repr__(self) -> str:
+        return f"DeadHandle({self._id if self._name is None else self._name[0]!r})"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._reduction
+
+
+@lru_cache(1)
+def _killed_actor(_connection: str | None) -> Any:
+    """Returns the handle of an actor that was killed before it got a process. `ray.kill` raises for any actor of which
+    this process has never had a real handle, so it gets this one instead."""
+    options = {"resources": {"raft_actors_never_scheduled": 1}, "scheduling_strategy": "DEFAULT"}
+    handle = ray.remote(**options)(type("StandInForDeadActors", (), {})).remote()
+    ray.kill(handle)
+    return handle

@@ -1,0 +1,226 @@
+"""The *crash history*: what an actor's process tells its successor, so that crashes do not repeat without end.
+
+Suppose that `parse(bad_file)` runs out of memory. Ray restarts the actor and retries the call, which kills the next
+process too. So a retried call is noted as a *suspect* before its method begins, and the next process counts a death
+against each suspect. A first attempt is not noted, so its death has to be assumed:
+
+    process 1    first attempt                           runs, and dies
+    process 2    finds no suspect: assumes 1 death       notes the suspect, runs, and dies
+    process 3    finds the suspect: 2 deaths             notes the suspect, runs, and dies
+    process 4    finds the suspect: 3 deaths             the call raises instead of running
+
+An async actor differs in two ways. Ray does not say which of its calls are retries, so a restarted process notes the
+calls of its first minute, among which the retries are. And its calls overlap, so a death counts against every open
+call, and the limit is ten instead of three. Running each suspect alone would deadlock calls that wait for each other.
+
+Any other crash loop is only slowed down, because no call can be blamed for it. A *series* is a run of restarts in which
+no process has lived for a minute. From the fifth restart of a series on, each start pauses, for up to 30 s.
+
+With write-behind, the history also says why answered calls were lost, until a caller has been told. And it says
+whether the actor has ever loaded a state, because only its first load asks about another job (start/succession.py).
+It also names the placement groups that the next process has to remove (process/placement_groups.py).
+
+The host keeps the history outside the store, and may lose it. No state depends on it.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import threading
+import time
+from typing import Final
+
+from raft_actors.cluster.start_reports import TIMES_MAX
+from raft_actors.kv.durable_actors.errors import DurableActorError, Interrupted
+from raft_actors.kv.durable_actors.process.advice import log_error
+from raft_actors.kv.durable_actors.process.interface import Process
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, Timers
+
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+DEATHS_MAX: Final = 3
+ASYNC_DEATHS_MAX: Final = 10
+COUNTED_CALLS_MAX: Final = 1000
+"""The most calls whose deaths the history keeps, and that an async actor notes. Ray runs that many at once."""
+CAUSE_LENGTH_MAX: Final = 2000
+QUICK_RESTARTS: Final = 4
+"""So many restarts in a row have no pause."""
+PAUSE_S_MIN: Final = 1.0
+PAUSE_S_MAX: Final = 30.0
+STABLE_AFTER_S: Final = 60.0
+"""A process that runs for this many seconds after its start ends the series of restarts."""
+
+
+class CrashHistory:
+    """The history as one process knows it. Thread-safe."""
+
+    def __init__(self, process: Process, class_name: str, *, is_async: bool) -> None:
+        self._process = process
+        self._class_name = class_name
+        self._is_async = is_async
+        self._calls_to_note = COUNTED_CALLS_MAX
+        """How many more bodies of an async actor may be retries. Each note is a write to Ray's head."""
+        self._lock = threading.Lock()
+        self.is_restarted: Final = process.has_own_process and process.is_restarted()
+        found = json.loads((self.is_restarted and process.read_history()) or "{}")
+        self.was_planned: bool = found.get("is_planned", False)
+        """Whether the previous process has exited on purpose."""
+        self._is_planned = False
+        """Whether this process is about to exit on purpose."""
+        self.has_loaded: bool = found.get("has_loaded", False)
+        """Whether `note_load` was called in any process of the actor."""
+        self.loss: str | None = found.get("loss")
+        """Why answered calls could not be committed. None: there were none, or a caller has been told."""
+        self.groups: list[str] = found.get("groups", [])
+        """The ids of the placement groups that the latest `__init__` has made."""
+        self._restarts_in_series: int = found.get("restarts", 0) + self.is_restarted
+        """The number of restarts in the present series, this one included."""
+        self.restarts_s: Final = (
+            [*found.get("restarts_s", ()), int(time.time())][-TIMES_MAX:] if self.is_restarted else []
+        )
+        """When the actor has restarted, in any series, for `raft-kv doctor`."""
+        suspects = {} if self.was_planned else found.get("suspects", {})
+        deaths = found.get("deaths", {}) | {task_id: count + 1 for task_id, count in suspects.items()}
+        self._deaths: dict[str, int] = dict(list(deaths.items())[-COUNTED_CALLS_MAX:])
+        """The deaths counted against each call, by Ray's task id. A call stays here after it has raised its error,
+        because that answer may be lost."""
+        self._unexplained_deaths = 0 if suspects or self.was_planned else 1
+        """The deaths to assume for a retried call that is not in `_deaths`. A call's first attempt is never noted as a
+        suspect. So if the previous process has died without a suspect, that death counts against each retried call."""
+        self._suspects: dict[ActorCall, tuple[str, int]] = {}
+        """The task id and the deaths so far of each call that a death now would count against. A call stays here until
+        the next one begins, because the process may still die of its commit or its result."""
+
+    # -- the process --------------------------------------------------------------------------------------------------
+
+    @property
+    def pause_s(self) -> float:
+        doublings = min(self._restarts_in_series - QUICK_RESTARTS - 1, 32)
+        return 0.0 if doublings < 0 else min(PAUSE_S_MIN * 2.0**doublings, PAUSE_S_MAX)
+
+    async def before_start(self, waiter: CallWaiter) -> None:
+        """Counts this restart, and pauses if the series is long."""
+        if self.is_restarted:
+            self._save()
+        if self.pause_s:
+            LOG.warning(
+                "the durable actor %s is in a crash loop, so this restart waits %g s: see the log of its earlier "
+                "processes for the cause, and ray.kill the actor to end the loop",
+                self._class_name,
+                self.pause_s,
+            )
+            await waiter.wait(Latch(), self.pause_s)
+
+    def after_start(self, timers: Timers) -> None:
+        async def end_series(_: CallWaiter) -> None:
+            self._end_series()
+
+        if self.is_restarted:
+            timers.run_later(None, STABLE_AFTER_S, end_series)
+
+    def note_load(self) -> None:
+        with self._lock:
+            self.has_loaded = True
+            self._save()
+
+    def _end_series(self) -> None:
+        with self._lock:
+            self._restarts_in_series, self._unexplained_deaths, self._calls_to_note = 0, 0, 0
+            self._clear_ended_suspects()
+            self._save()
+
+    def note_groups(self, ids: list[str]) -> None:
+        with self._lock:
+            self.groups = ids.copy()
+            self._save()
+
+    def exit_as_planned(self) -> None:
+        """Restarts the process, without counting a death against any call."""
+        with self._lock:
+            self._is_planned = True
+            self._save()
+        self._process.restart()
+
+    # -- calls --------------------------------------------------------------------------------------------------------
+
+    def before_body(self, call: ActorCall, method: str, *, has_progress: bool) -> DurableActorError | None:
+        """Notes that a body begins in a restarted process, or returns the error of a call that must not run again.
+        `has_progress`: whether a part of the call is committed."""
+        self._calls_to_note -= 1
+        may_be_retry = self._calls_to_note >= 0 if self._is_async else self._process.is_retry()
+        task_id = self._process.call_id(method) if may_be_retry else None  # None: the call is no suspect
+        if task_id is None and not self._suspects:
+            return None
+        with self._lock:
+            must_save = self._clear_ended_suspects()
+            deaths = 0 if task_id is None else self._deaths.get(task_id, self._unexplained_deaths)
+            may_run = deaths < (ASYNC_DEATHS_MAX if self._is_async else DEATHS_MAX)
+            if task_id is not None and may_run:
+                call.on_progress = self._note_progress
+                self._suspects[call], must_save = (task_id, deaths), True
+            if must_save:
+                self._save()
+        return None if may_run else _poison_call_error(call.name, deaths, has_progress=has_progress)
+
+    def _note_progress(self, call: ActorCall) -> None:
+        """A change of this open call was committed. A long loop may be preempted many times, so its count restarts."""
+        with self._lock:
+            task_id, deaths = self._suspects.get(call, ("", 0))
+            if deaths:
+                self._suspects[call] = task_id, 0
+                self._deaths.pop(task_id, None)
+                self._save()
+        self.note_answer(call)
+
+    def note_answer(self, call: ActorCall) -> None:
+        """Shortens the next restart's pause to the minimum, because the actor does useful work between its crashes.
+
+        If the previous process has exited on purpose, as after a failed commit, only a call that has committed
+        something counts: a full store still answers reads."""
+        if self._restarts_in_series > QUICK_RESTARTS and (call.commit.has_part or not self.was_planned):
+            with self._lock:
+                self._restarts_in_series = min(self._restarts_in_series, QUICK_RESTARTS)
+                self._save()
+
+    def note_loss(self, cause: str) -> None:
+        with self._lock:
+            self.loss = cause[:CAUSE_LENGTH_MAX]
+            self._save()
+
+    def take_loss(self) -> str | None:
+        """Returns the cause of a loss to one caller only."""
+        with self._lock:
+            cause, self.loss = self.loss, None
+            if cause is not None:
+                self._save()
+        return cause
+
+    def _clear_ended_suspects(self) -> bool:
+        """Returns whether there were any."""
+        earlier, self._suspects = self._suspects, {call: x for call, x in self._suspects.items() if call.is_open}
+        return len(self._suspects) < len(earlier)
+
+    def _save(self) -> None:
+        history = {
+            "restarts": self._restarts_in_series,
+            "restarts_s": self.restarts_s,
+            "is_planned": self._is_planned,
+            "suspects": dict(self._suspects.values()),
+            "deaths": self._deaths,
+            "loss": self.loss,
+            "has_loaded": self.has_loaded,
+            "groups": self.groups,
+        }
+        self._process.write_history(json.dumps(history))
+
+
+def _poison_call_error(name: str, deaths: int, *, has_progress: bool) -> DurableActorError:
+    message = (
+        f"the actor's process has died {deaths} times during this call of {name}, so the call was not run again, "
+        f"and {'only its earlier progress is' if has_progress else 'none of its changes are'} saved: remove the cause, "
+        "such as a lack of memory, and make a new call"
+    )
+    log_error("%s", message)
+    return Interrupted(message) if has_progress else DurableActorError(message, outcome="not_done")

@@ -1,0 +1,56 @@
+"""What the runtime is handed when a durable object is created, so that it need not know which kind of object it runs.
+
+The defaults are those of a durable actor. wrapping/wrappers.py adds messages and write-behind, and
+entities/shared_parts.py gives an entity what it shares with its neighbours.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TypeAlias
+
+from raft_actors.kv.durable_actors.commit.connection import StoreConnection
+from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.commit.owner import Outgoing
+from raft_actors.kv.durable_actors.commit.remembered_calls import RememberedCalls
+from raft_actors.kv.durable_actors.layout import ActorManifest
+from raft_actors.kv.durable_actors.monitoring.measuring import ActorObserver
+from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording
+from raft_actors.kv.durable_actors.process.interface import Process
+from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
+from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.kv.durable_actors.start.crashes import CrashHistory
+from raft_actors.kv.durable_actors.start.loading import StoredState
+from raft_actors.kv.durable_actors.start.succession import Succession
+
+StartHook: TypeAlias = Callable[[LiveObject, StoredState, Sequence[Outgoing], ActorManifest], ActorManifest]
+"""Runs before the commit that ends a start, and may block. Gets the new object, the stored state, what `__init__` has
+passed to `LiveObject.enqueue`, and the manifest to commit. Returns that manifest, and may add to `LiveObject.unsent`.
+After an outage it runs again."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Dependencies:
+    """The parts of one instance that differ between the kinds of durable object."""
+
+    process: Process
+    """What the object may ask about its process and its present call."""
+    history: CrashHistory
+    succession: Succession
+    """Who may take the state over."""
+    connect: Callable[[DurableSettings], StoreConnection] = StoreConnection
+    """Returns the clients and the way to commit. Blocks."""
+    records: type[RememberedCalls] = RememberedCalls
+    """For how long calls are remembered."""
+    object_class: type[LiveObject] = LiveObject
+    """When a call's changes are found and queued."""
+    pool: WorkerPool | None = None
+    """The threads for loads and commits; None: the instance has its own."""
+    observers: Sequence[ActorObserver] = ()
+    recording: type[ActorRecording] = ActorRecording
+    """The observer that is added in a recorded run."""
+    before_start_commit: StartHook
+    on_built: Callable[[LiveObject], None] = lambda _: None
+    """Called with each new object, once it has its state."""
+    before_call: Callable[[], None] = lambda: None

@@ -1,0 +1,231 @@
+"""Decides who may take a state over from whom.
+
+In `Succession` itself, any instance may take the state, as an entity's does when it moves to another host. A state that
+belongs to a Ray actor needs the further rules of `ActorSuccession`:
+
+- Ray restarts an idle actor that was replaced long ago, and that actor must not take the state back. So the manifest
+  lists the replaced actors.
+- Two jobs each create an actor named "progress". The second job may be a retry of the first, and need its state. Or it
+  may be unrelated, and would skip all its work with that state. Only the user knows, and says so with `across_jobs=`.
+  Without that argument, the second actor ends with an error that asks for the argument. For that, the manifest names
+  the job of the actor that has last started with the state.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+from raft_actors.errors import ConfigError, IncompatibleVersion
+from raft_actors.kv import stand_ins
+from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
+from raft_actors.kv.durable_actors.errors import ActorReplaced, DurableActorError, StateRejected
+from raft_actors.kv.durable_actors.layout import (
+    DELETE_IF_UNUSED,
+    ENTITIES,
+    NO_RAY_ACTOR,
+    REPLACED_MAX,
+    UNNAMED,
+    ActorHead,
+    ActorKeys,
+    ActorManifest,
+)
+from raft_actors.kv.durable_actors.process.advice import warn_of_event, warn_once
+from raft_actors.kv.durable_actors.process.interface import Process
+from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.kv.durable_actors.start import cleanup
+from raft_actors.kv.durable_actors.start.crashes import CrashHistory
+
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+CHOICES: Final = (
+    "pass across_jobs=True to @kv.durable to continue from the state of an earlier job, or across_jobs=False to give "
+    "each new actor a state of its own"
+)
+
+
+def chosen_key(
+    settings: DurableSettings, process: Process, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> str | None:
+    """Returns the key that the class's arguments give this actor; None: the host's default. Raises `ConfigError`."""
+    if settings.across_jobs and settings.key is None and not process.is_named:
+        raise ConfigError(
+            "this actor has across_jobs=True, but no name by which the next job could find its state: create the actor "
+            "with .options(name=...), or pass key= to @kv.durable"
+        )
+    if settings.across_jobs is False:
+        return process.private_key
+    return settings.key(*args, **kwargs) if callable(settings.key) else settings.key
+
+
+class Succession:
+    """The rules for a state that belongs to no Ray actor. One instance uses them."""
+
+    actor_id: str = NO_RAY_ACTOR
+    """The Ray actor that the head names."""
+    cluster: str | None = None
+    """The Ray cluster that a new manifest names."""
+    belongs_to_an_actor = False
+    """If so, a start checks its admission before `__init__` too, and takes the head even from a busy predecessor."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+
+    def choose_key(self, chosen: str | None) -> str:
+        """Returns the state's key. `chosen`: the key in the `Construction`. Blocks."""
+        assert chosen is not None
+        return chosen
+
+    def admit(self, current: CurrentInstance, head: ActorHead | None, manifest: ActorManifest | None) -> str | None:
+        """Raises unless this instance may take the state. Returns the other Ray actor that has the state, if any."""
+        return None
+
+    def is_running(self, actor_id: str | None) -> bool:
+        return actor_id is not None and self._process.is_running(actor_id)
+
+    def taken_over(self, manifest: ActorManifest, predecessor: str | None) -> ActorManifest:
+        """Returns the manifest to write together with the head."""
+        return manifest
+
+    def note_start(self, current: CurrentInstance, *, has_state: bool) -> None:
+        """Called once, after the instance's first start. Blocks."""
+
+    def note_state_replaced(self, key: str) -> None:
+        """Called when the instance has loaded a state that was restored, deleted or replaced under it."""
+
+    def step_down(self, key: str, successor: ActorHead) -> ActorReplaced:
+        """Ends this instance, and returns the error for its calls."""
+        self._process.end()
+        return ActorReplaced(
+            f"a later actor has taken over the durable state {key!r}, so this one has ended: call the later one, or "
+            "give each actor a name or key of its own"
+        )
+
+
+class ActorSuccession(Succession):
+    """The rules for a Ray actor. A durable object outside Ray counts as an actor of its own."""
+
+    belongs_to_an_actor = True
+
+    def __init__(self, process: Process, settings: DurableSettings, class_name: str, history: CrashHistory) -> None:
+        super().__init__(process)
+        self.actor_id, self.cluster = process.actor_id, process.cluster
+        self._settings, self._class_name, self._history = settings, class_name, history
+        self._asks = False
+        """Whether the actor is new, and must not continue from another job's state. `choose_key` finds out."""
+
+    def choose_key(self, chosen: str | None) -> str:
+        """Raises `DurableActorError` and `HeadUnreachable`."""
+        if self._settings.key is not None:
+            if not isinstance(chosen, str) or not chosen or chosen.startswith((UNNAMED, ENTITIES)):
+                raise DurableActorError(
+                    f"key= has returned {chosen!r:.80} in kv.durable of {self._class_name}: let it return a str that "
+                    f"is not empty, and does not begin with {UNNAMED!r} or {ENTITIES!r}"
+                )
+            return chosen
+        key, is_undecided = chosen or self._process.default_key(), self._settings.across_jobs is None
+        if is_undecided and not self._history.has_loaded and not key.startswith(UNNAMED):
+            self._asks = not self._process.is_detached_in_namespace()
+        return key
+
+    def admit(self, current: CurrentInstance, head: ActorHead | None, manifest: ActorManifest | None) -> str | None:
+        """Raises `ActorReplaced`, `DurableActorError`, and the store's errors."""
+        owner = head if head is not None and head.actor != self.actor_id else None
+        is_own = current.has_begun or (head is not None and owner is None)
+        if self._asks and not is_own and manifest is not None and manifest.job != self._process.job():
+            raise _question(self._class_name, current.key, is_in_use=self.is_running(owner and owner.actor))
+        if owner is not None and not current.has_begun:
+            self._require_successor(current, owner, manifest)
+        if manifest is None and self._process.former_key is not None:
+            self._require_no_former_state(current, self._process.former_key)
+        return owner and owner.actor
+
+    def _require_no_former_state(self, current: CurrentInstance, key: str) -> None:
+        """In format 1, the actors of one name in all UUID namespaces shared a key. Only the user knows whose state that
+        is, and starting empty beside it would look like a loss."""
+        found = current.store.get(ActorKeys(key).manifest)
+        if isinstance(found, dict) and found.get("format") == 1:
+            raise IncompatibleVersion(
+                f"a version from before raft-actors 1.0.0 has saved a durable state as {key!r}, and this actor's key "
+                f"is {current.key!r}: pass key={key!r} to kv.durable and start the actor once with 1.0.0, or "
+                + DELETE_IF_UNUSED
+            )
+
+    def _require_successor(self, current: CurrentInstance, owner: ActorHead, manifest: ActorManifest | None) -> None:
+        """Checks that this actor may take the state from `owner`, which is another Ray actor. The manifest
+        lists the last `REPLACED_MAX` replaced actors, and an actor that finds itself there ends."""
+        if manifest is not None:
+            # Once the list is full, this actor may have been pushed out of it. A restarted actor then ends too, unless
+            # the owner is dead.
+            may_be_unlisted = len(manifest.replaced) >= REPLACED_MAX and self._process.is_restarted()
+            if self._process.actor_id in manifest.replaced or (
+                may_be_unlisted and not self._process.is_dead(owner.actor)
+            ):
+                current.yield_to(owner)
+        if self._process.is_other_tenant(owner.actor):
+            raise DurableActorError(
+                f"an actor in another namespace is using the durable state {current.key!r}, because a namespace "
+                "that looks like an anonymous one is not part of the key: give each of them its own key= in kv.durable"
+            )
+
+    def taken_over(self, manifest: ActorManifest, predecessor: str | None) -> ActorManifest:
+        """Puts the predecessor at the front of the replaced actors, and takes this actor out."""
+        replaced = [each for each in (predecessor, *manifest.replaced) if each and each != self.actor_id]
+        return replace(manifest, replaced=tuple(replaced[:REPLACED_MAX]), job=self._process.job())
+
+    def note_start(self, current: CurrentInstance, *, has_state: bool) -> None:
+        """Logs what may surprise the user of a new actor, and lets an unnamed one clean up after dead ones."""
+        if self._asks:
+            self._history.note_load()
+        if self._asks and not stand_ins.is_replaced(self._settings.store):  # a test's store has no next job
+            warn_once(  # now, because the next job may be an unattended retry
+                "%s keeps its state under the name %r, so in a later job it will not start unless you choose: "
+                + CHOICES,
+                self._class_name,
+                current.key,
+            )
+        if not self._process.will_restart():
+            warn_once(
+                "Ray will not restart the durable actor %s after a crash: remove max_restarts from its options",
+                self._class_name,
+            )
+        if current.key == UNNAMED + self.actor_id and not has_state:
+            cleanup.in_background(partial(cleanup.delete_abandoned, current.store, self._process))
+
+    def note_state_replaced(self, key: str) -> None:
+        warn_of_event(
+            "the state %r was restored or deleted, or replaced by a copy, under the running %s, which has run __init__ "
+            "again and continues from what the store holds now",
+            key,
+            self._class_name,
+        )
+
+    def step_down(self, key: str, successor: ActorHead) -> ActorReplaced:
+        """If the successor is another process of the same Ray actor, this process exits at once. Otherwise the whole
+        Ray actor ends."""
+        if successor.actor == self.actor_id:
+            LOG.warning(
+                "another process of the durable actor %r has taken over its state, so this process exits and Ray "
+                "retries its calls",
+                key,
+            )
+            self._process.restart()
+        LOG.error("%s", error := super().step_down(key, successor))
+        return error
+
+
+def _question(class_name: str, key: str, *, is_in_use: bool) -> StateRejected:
+    """`is_in_use`: whether the state's actor is alive. That actor would suffer from a deletion or a take-over."""
+    if is_in_use:
+        return StateRejected(
+            f"a running actor of another job is using the durable state {key!r}, so this {class_name} has not started: "
+            "give this actor a state of its own, by another name, or by across_jobs=False or key= in @kv.durable",
+            outcome="not_done",
+        )
+    return StateRejected(
+        f"another job has left a durable state under the name {key!r}, so this {class_name} has not started, and the "
+        f"state is untouched: {CHOICES}, or {DELETE_IF_UNUSED}(store, {key!r})",
+        outcome="not_done",
+    )

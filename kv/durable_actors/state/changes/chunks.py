@@ -1,0 +1,233 @@
+"""Stores a durable actor's pickles of any size in keys of a limited size, and rewrites only the parts that changed.
+
+Each pickle has a *path*: its key below the actor's prefix. A small pickle is stored there as bytes. A large one is cut
+into *chunks* that are named by their hash, and its path holds the list of these names. So if one cell of a 100 MB array
+changes, the commit writes one chunk and the list, and removes the old chunk.
+
+The input is a pickle as a list of byte strings, its *pieces* (pieces.py). A piece holds either a *frame* of pickle
+opcodes, or the raw bytes of a large buffer. A large pickle with many small buffers is first *divided* into three parts
+(packing.py): the buffers, the *outline* around them, and the lengths that join both again. So a path has one of three
+values (docs/internals/formats.md#durable-actors):
+
+    b"..."                                                    a small pickle
+    ["9f2c...", "07ab..."]                                    the names of a large pickle's chunks
+    {"outline": [...], "lengths": [...], "buffers": [...]}    a divided pickle
+
+`ChunkedValues` handles the small pickles itself, and has a `_LargeValue` for each other path.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import zlib
+from collections.abc import Mapping
+from itertools import chain, pairwise
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from xxhash import xxh3_64_intdigest
+
+from raft_actors.kv.durable_actors.layout import CHUNKS, Changes, damaged
+from raft_actors.kv.durable_actors.state.changes.pieces import CHUNK_BYTES, Pieces, frame_start
+from raft_actors.kv.protocol.conditions import MISSING
+
+if TYPE_CHECKING:
+    from raft_actors.kv.durable_actors.state.changes.packing import DividedPickle
+
+COMPRESSED: Final = "z"
+"""Begins the name of a chunk that is stored compressed."""
+PARTS: Final = ("outline", "lengths", "buffers")
+DIVIDED_BYTES_MIN: Final = 1024
+"""A pickle stays divided down to this size. Uncompressed, a shorter pickle might not fit into a full store."""
+DIVIDED_MARGIN: Final = 1.25
+"""A divided pickle may miss the limits of packing.py by this factor, because a change of form writes all chunks."""
+WRITES_BETWEEN_SEARCHES: Final = 32
+"""Whether to divide a pickle is decided again after so many writes, or when its frames have doubled."""
+
+
+def split(data: bytes) -> list[bytes]:
+    return [data[start : start + CHUNK_BYTES] for start in range(0, len(data), CHUNK_BYTES)]
+
+
+def chunk_names(value: Any) -> list[str]:
+    """Returns the chunks that the value of a path lists."""
+    if type(value) is dict:
+        return [name for part in PARTS for name in value[part]]
+    return value if type(value) is list else []
+
+
+def sizes_by_path(stored: Mapping[str, Any]) -> dict[str, int]:
+    """Returns the bytes of each path with its chunks. `stored`: the stored keys by path, or a snapshot's changes."""
+    sizes = {}
+    for path, value in stored.items():
+        if value is not MISSING and not path.startswith(CHUNKS):
+            names = chunk_names(value)
+            chunk_bytes = sum(len(stored.get(CHUNKS + name, b"")) for name in set(names))
+            sizes[path] = sum(map(len, names or [value])) + chunk_bytes
+    return sizes
+
+
+class ChunkedValues:
+    """Knows which chunks each path has. Two paths never share a chunk, because the path is part of the hash."""
+
+    def __init__(self) -> None:
+        self._large: dict[str, _LargeValue] = {}
+
+    def read(self, stored: Mapping[str, Any]) -> dict[str, Pieces]:
+        """Returns the pickle of each path. `stored`: the stored keys by path. Raises `ValueUnreadable`."""
+        values = {path: [value] for path, value in stored.items() if not path.startswith(CHUNKS)}
+        self._large = {path: _LargeValue(path) for path in values if type(stored[path]) is not bytes}
+        try:
+            return values | {path: large.read(stored) for path, large in self._large.items()}
+        except (AttributeError, KeyError, TypeError, ValueError, zlib.error):
+            raise damaged("chunks") from None
+
+    def put(self, path: str, pieces: Pieces, changes: Changes) -> None:
+        """Adds the changes that store the pieces: the new chunks, the path, and the removal of the old chunks."""
+        large = self._large.get(path)
+        if sum(map(len, pieces)) > (DIVIDED_BYTES_MIN if large and large.is_divided else CHUNK_BYTES):
+            self._large.setdefault(path, _LargeValue(path)).put(pieces, changes)
+            return
+        if large is not None:
+            self.remove(path, changes)
+        changes[path] = b"".join(pieces)
+
+    def remove(self, path: str, changes: Changes) -> None:
+        changes[path] = MISSING
+        if (large := self._large.pop(path, None)) is not None:
+            changes.update({CHUNKS + name: MISSING for name in large.sizes})
+
+
+class _StoredChunk(NamedTuple):
+    name: str
+    data: memoryview
+    """Uncompressed. The view keeps its piece alive, so no other piece gets that piece's id."""
+    fast_hash: int
+    """Finds the chunk that new bytes may equal. SHA-256 takes many times as long as this hash and a comparison."""
+
+
+class _LargeValue:
+    """The chunks of one path."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self.sizes: dict[str, int] = {}
+        """The stored bytes of each chunk, by name."""
+        self._by_piece: dict[int, list[_StoredChunk]] = {}
+        """All chunks, by the id of the piece that they make up."""
+        self._packs: list[_StoredChunk] = []
+        """The chunks that hold the buffers of a divided pickle."""
+        self.is_divided = False
+        """Whether the stored pickle is divided."""
+        self._divided: DividedPickle | None = None
+        """The division of the last write, which speeds up the next division. None after a read."""
+        self._size_bytes = 0
+        """The size of the stored pickle when it is joined."""
+        self._frame_bytes_at_decision = self._writes_since_decision = 0
+        """The size of the frames when `_divide` last decided on the form, and the writes since then."""
+
+    def read(self, stored: Mapping[str, Any]) -> Pieces:
+        """Returns the stored pickle, and notes its chunks so that the next `put` can keep them."""
+        value = stored[self._path]
+        self.sizes = {name: len(stored[CHUNKS + name]) for name in chunk_names(value)}
+        data = {name: _decompressed(name, stored[CHUNKS + name]) for name in self.sizes}
+        self._by_piece = {id(x): [_StoredChunk(name, memoryview(x), xxh3_64_intdigest(x))] for name, x in data.items()}
+        if value and type(value) is list:
+            self._size_bytes = sum(len(data[name]) for name in value)
+            return [data[name] for name in value]
+        from raft_actors.kv.durable_actors.state.changes.packing import join_parts  # noqa: PLC0415 - few actors need it
+
+        self._packs = [self._by_piece[id(data[name])][0] for name in value["buffers"]]
+        joined = join_parts(*(b"".join([data[name] for name in value[part]]) for part in PARTS))
+        self._size_bytes = len(joined)
+        self.is_divided = True
+        return [joined]
+
+    def put(self, pieces: Pieces, changes: Changes) -> None:
+        """Adds the changes that replace the stored pickle: the new chunks, the path, the removal of unused chunks."""
+        writer = _ChunkWriter(self._path, self._by_piece, changes)
+        old_bytes, self._size_bytes = self._size_bytes, sum(map(len, pieces))
+        self._divided = divided = self._divide(pieces, self._size_bytes - old_bytes)
+        self.is_divided = divided is not None
+        value: Any
+        if divided is None:
+            value, self._packs = [chunk.name for piece in pieces for chunk in writer.add(piece)], []
+        else:
+            outline = [x for piece, is_opcodes in divided.outline() for x in writer.add(piece, compress=is_opcodes)]
+            lengths = writer.add(divided.lengths(), compress=True)
+            self._packs = writer.add(divided.buffers, divided.pack_starts([pack.data for pack in self._packs]))
+            parts = zip(PARTS, (outline, lengths, self._packs), strict=True)
+            value = {part: [chunk.name for chunk in chunks] for part, chunks in parts}
+        old = self.sizes
+        self.sizes = {name: old.get(name) or len(changes[CHUNKS + name]) for name in chunk_names(value)}
+        changes[self._path], self._by_piece = value, writer.by_piece
+        changes.update({CHUNKS + name: MISSING for name in old if name not in self.sizes})
+
+    def _divide(self, pieces: Pieces, growth_bytes: int) -> DividedPickle | None:
+        """Returns the divided pickle, or None if the value is better stored as it is.
+
+        A write keeps the present *form*, divided or not, unless a new decision is due. That needs both of these:
+
+        - The frames have doubled since the last decision, or `WRITES_BETWEEN_SEARCHES` writes have passed.
+        - This write may change the form. A divided value must have grown. An undivided value must not have shrunk,
+          and must have more than a chunk of frames. After a write that shrinks the value, the other form might not
+          fit into a full store."""
+        frame_bytes = sum(len(x) for x in pieces if len(x) != CHUNK_BYTES and frame_start(x) is not None)
+        self._writes_since_decision += 1
+        is_due = (
+            frame_bytes > 2 * self._frame_bytes_at_decision or self._writes_since_decision >= WRITES_BETWEEN_SEARCHES
+        )
+        may_change_form = growth_bytes > 0 if self.is_divided else (growth_bytes >= 0 and frame_bytes > CHUNK_BYTES)
+        is_due &= may_change_form
+        if not (is_due or self.is_divided):
+            return None
+        from raft_actors.kv.durable_actors.state.changes.packing import DividedPickle  # noqa: PLC0415 - few actors need it
+
+        divided = DividedPickle(pieces, self._divided)
+        if not is_due:
+            return divided
+        self._frame_bytes_at_decision, self._writes_since_decision = frame_bytes, 0
+        return divided if divided.is_worthwhile(DIVIDED_MARGIN if self.is_divided else 1) else None
+
+
+def _decompressed(name: str, data: bytes) -> bytes:
+    if not name.startswith(COMPRESSED):
+        return data
+    data = (decompressor := zlib.decompressobj()).decompress(data, CHUNK_BYTES + 1)
+    if not decompressor.eof:
+        raise ValueError("the chunk is cut short, or too large")
+    return data
+
+
+class _ChunkWriter:
+    """Names the chunks of one write of a path, and adds those that are not stored yet to the changes."""
+
+    def __init__(self, path: str, earlier: dict[int, list[_StoredChunk]], changes: Changes) -> None:
+        """`earlier`: the chunks of the path's last write, by the id of their piece."""
+        self._salt = path.encode(errors="surrogatepass") + b"\0"
+        self._earlier_by_piece = earlier
+        self._by_fast_hash = {chunk.fast_hash: chunk for chunk in chain.from_iterable(earlier.values())}
+        self._changes = changes
+        self.by_piece: Final[dict[int, list[_StoredChunk]]] = {}
+        """The chunks of this write, by the id of their piece."""
+
+    def add(self, piece: bytes, starts: list[int] | None = None, *, compress: bool = False) -> list[_StoredChunk]:
+        """Returns the chunks of the piece. `starts`: where a chunk has to begin."""
+        if not (chunks := self._earlier_by_piece.get(id(piece))):
+            chunks = [
+                self._chunk(piece, at, min(at + CHUNK_BYTES, end), compress=compress)
+                for start, end in pairwise([*(starts or [0]), len(piece)])
+                for at in range(start, end, CHUNK_BYTES)
+            ]
+        self.by_piece[id(piece)] = chunks
+        return chunks
+
+    def _chunk(self, piece: bytes, start: int, end: int, *, compress: bool) -> _StoredChunk:
+        """Returns the chunk for `piece[start:end]`, and adds it to the changes unless the path has an equal chunk."""
+        view = memoryview(piece)[start:end]
+        known = self._by_fast_hash.get(fast_hash := xxh3_64_intdigest(view))
+        if known is not None and len(known.data) == len(view) and piece.startswith(known.data, start):
+            return _StoredChunk(known.name, view, fast_hash)
+        name = (COMPRESSED if compress else "") + hashlib.sha256(self._salt + view).hexdigest()[:32]
+        self._changes[CHUNKS + name] = zlib.compress(view, 1) if compress else piece[start:end]
+        self._by_fast_hash[fast_hash] = chunk = _StoredChunk(name, view, fast_hash)
+        return chunk

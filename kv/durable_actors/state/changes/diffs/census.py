@@ -1,0 +1,151 @@
+"""Decides whether a large container can be saved as diffs: its items must be immutable (*constant*) at every depth.
+
+A diff compares items by identity, so it would miss a change inside an item. For example, `[(1, "a"), (2, "b")]`
+qualifies, whereas `[(1, [])]` raises `NotDiffable`. `take_census` walks the items level by level, and also counts their
+scalars, objects and classes, in a `Census`.
+
+Unlike `kinds.is_constant`, this handles all items of one class at once, which is much faster. It also rejects
+functions, classes, `ObjectRef`s and actor handles: their pickle can change while they stay the same object.
+"""
+
+from __future__ import annotations
+
+import pickle
+import sys
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field
+from datetime import datetime, time
+from enum import Enum
+from itertools import chain, repeat
+from types import FunctionType, MemberDescriptorType
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors.state.changes.diffs.edits import are_identical
+from raft_actors.kv.durable_actors.state.objects.finalizers import has_finalizer
+from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
+from raft_actors.kv.pickling.type_rules import reducers_of
+
+DEPTH_MAX: Final = 16
+PARTS_PER_ITEM_MAX: Final = 100
+"""A part is visited once for each item that holds it. These limits end the visit of a cycle or a huge shared tuple."""
+OBJECT_BYTES: Final = 16
+"""An estimate of the pickle of an object that is no scalar, without its parts."""
+_PICKLE_METHODS: Final = ("__getstate__", "__setstate__", "__reduce__", "__reduce_ex__", "__getnewargs__", "__new__")
+
+
+class NotDiffable(Exception):
+    """The container has to be pickled with its attribute."""
+
+
+@dataclass(slots=True)
+class Census:
+    """What some items consist of, at all depths."""
+
+    scalars: list[Any] = field(default_factory=list)
+    object_count: int = 0
+    """The number of objects that are not scalars."""
+    identities: Counter[int] = field(default_factory=Counter)
+    """Counts the tuples, frozensets and records (frozen dataclasses and named tuples) by id. A program may compare
+    those with `is`, so a load must not make two objects of one."""
+    names: Counter[str] = field(default_factory=Counter)
+    """The classes, with their fields, and the enum members that a load would have to find."""
+    dataclasses: list[list[Any]] = field(default_factory=list)
+    """The frozen dataclasses, for `FrozenFields`. Each list has objects of one class."""
+
+    def size_bytes(self) -> int:
+        """Estimates the size of the items' pickle."""
+        return len(pickle.dumps(self.scalars)) + OBJECT_BYTES * self.object_count
+
+
+def take_census(columns: list[list[Any]]) -> Census:
+    """Counts the items in these lists, and all their parts. Raises `NotDiffable` if an item is not constant."""
+    census, parts_max = Census(), PARTS_PER_ITEM_MAX * (sum(map(len, columns)) + 1000)
+    for _ in range(DEPTH_MAX):  # each round counts one level, and replaces `columns` by the parts on the next level
+        groups = [group for column in columns if column for group in _by_class(column)]
+        columns = [column for group in groups for column in _count(group, census, parts_max)]
+        if not columns:
+            return census
+        if (parts_max := parts_max - sum(map(len, columns))) < 0:
+            break
+    raise NotDiffable
+
+
+def _by_class(items: list[Any]) -> list[list[Any]]:
+    """Splits the items into one list for each class. If all items are scalars, they stay in one list."""
+    if len(classes := set(map(type, items))) == 1 or classes <= SCALARS:
+        return [items]
+    groups = defaultdict[type, list[Any]](list)
+    for each in items:
+        groups[type(each)].append(each)
+    return list(groups.values())
+
+
+def _count(items: list[Any], census: Census, parts_max: int) -> list[list[Any]]:
+    """Adds items of one class to the census, and returns their parts."""
+    cls, kind = type(items[0]), kind_of(items[0])
+    if kind is TypeKind.SCALAR:
+        census.scalars += items
+        return []
+    if kind not in (TypeKind.CONSTANT, TypeKind.TUPLE, TypeKind.RECORD) or _runs_user_code(cls, kind):
+        raise NotDiffable
+    census.object_count += len(items)
+    name = f"{cls.__module__}.{cls.__qualname__}"
+    if issubclass(cls, Enum):
+        census.names.update({f"{name}.{member}": n for member, n in Counter(x._name_ for x in items).items()})
+    elif kind is TypeKind.RECORD:
+        fields = items[0]._fields if issubclass(cls, tuple) else items[0].__dataclass_fields__
+        census.names[f"{name}({','.join(fields)})"] += len(items)
+    elif name.partition(".")[0] not in sys.stdlib_module_names:
+        census.names[name] += len(items)
+    if kind is TypeKind.CONSTANT:  # a time zone may be of the user's class
+        return [[each.tzinfo for each in items]] if issubclass(cls, datetime | time) else []
+    census.identities.update(map(id, items))
+    del census.identities[id(())]  # Python has only one empty tuple, also after a load
+    if not issubclass(cls, tuple | frozenset):
+        census.dataclasses.append(items)
+        return _fields_of(items)
+    base: Any = frozenset if cls is frozenset else tuple  # a named tuple may have an `__iter__` of its own
+    if sum(map(base.__len__, items)) > parts_max:
+        raise NotDiffable
+    return [list(chain.from_iterable(map(base.__iter__, items)))]
+
+
+def _runs_user_code(cls: type, kind: TypeKind) -> bool:
+    """Whether the class has a finalizer, a `kv.TypeRule` or pickle methods that the user has written.
+
+    A pickle method may make a loaded item differ from the stored one, which no comparison would see. A finalizer would
+    run late, because a removed item stays alive until the container is next written whole."""
+    if has_finalizer(cls) or ((reducers := reducers_of(cls)) is not None and reducers.is_users):
+        return True
+    methods = [getattr(cls, name, None) for name in _PICKLE_METHODS] if kind is TypeKind.RECORD else []
+    modules = {str(each.__module__) for each in methods if type(each) is FunctionType} - {"dataclasses", "collections"}
+    return not all(name.startswith("namedtuple_") for name in modules)  # the module of a generated `__new__`
+
+
+def _fields_of(records: list[Any]) -> list[list[Any]]:
+    """Returns one list for each slot of these objects of one class, and one for the values of all their `__dict__`s."""
+    cls = type(records[0])
+    slots = [name for base in cls.__mro__ for name, x in vars(base).items() if type(x) is MemberDescriptorType]
+    columns = [list(map(getattr, records, repeat(name), repeat(None))) for name in slots]
+    if cls.__dictoffset__:
+        columns.append([value for each in records for value in each.__dict__.values()])
+    return columns
+
+
+class FrozenFields:
+    """Notices when `object.__setattr__` changes a frozen dataclass."""
+
+    def __init__(self) -> None:
+        self._by_class: dict[type, list[list[Any]]] = {}
+        """For each class: the list of its watched objects, followed by the lists that `_fields_of` gave for them."""
+
+    def watch(self, census: Census) -> None:
+        for records in census.dataclasses:
+            columns = [records, *_fields_of(records)]
+            known = self._by_class.setdefault(type(records[0]), [[] for _ in columns])
+            for column, added in zip(known, columns, strict=True):
+                column.extend(added)
+
+    def have_changed(self) -> bool:
+        """Whether any field of a watched object now holds another object than it did in `watch`."""
+        return not all(all(map(are_identical, old, _fields_of(records))) for records, *old in self._by_class.values())

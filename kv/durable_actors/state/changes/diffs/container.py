@@ -1,0 +1,338 @@
+"""Saves one large dict, list, set or deque of immutable items by its changes, and loads it again.
+
+For example, a call adds one entry to a dict of 100,000. `TrackedContainer.compare` compares the dict, item by item and
+by identity, with the shallow copy from the last save. The copy is called the *columns*: the list of the items, or for a
+dict the lists of the keys and of the values. `save` then appends a small *diff* to the journal (journal.py). If the
+journal is full, or much has changed, the columns are written whole as a new *base*: a *compaction*. `load` applies the
+diffs to the base.
+
+One pickler writes the base and the following diffs. So a diff refers to the classes and the items that are stored
+already, and an item that the container holds twice is one object after a load. After a restart or a failed snapshot
+that pickler is gone, and the next diff begins with a new pickler. The pickles are:
+
+    base: (digest, shape, columns)
+    diff: (digest, edits of the first column[, edits of the second column])
+
+The *digest* is a hash of the names of the items' classes, fields and enum members. The *shape* is the name of the
+container's class, and a deque's `maxlen`. A `Census` says what some items consist of (census.py).
+"""
+
+from __future__ import annotations
+
+import hashlib
+import pickle
+from collections import Counter, deque
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors.layout import Changes, damaged
+from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues
+from raft_actors.kv.durable_actors.state.changes.diffs.census import Census, FrozenFields, NotDiffable, take_census
+from raft_actors.kv.durable_actors.state.changes.diffs.edits import (
+    Edit,
+    apply_edits,
+    are_identical,
+    count_shifts,
+    find_edits,
+)
+from raft_actors.kv.durable_actors.state.changes.diffs.journal import DiffJournal, page_path, spare_bytes
+from raft_actors.kv.durable_actors.state.changes.diffs.numbers import NUMBERS, pickle_built_in
+from raft_actors.kv.durable_actors.state.changes.pieces import size_of
+from raft_actors.kv.durable_actors.state.objects.pickling import Pickled, StateCodec
+from raft_actors.kv.durable_actors.table import Table
+from raft_actors.kv.pickling.pickles import Finder
+
+SHIFTS_MAX: Final = 8192
+"""The most *shifts* in one journal: edits that change a column's length. This bounds the time of a load."""
+CHANGED_SHARE: Final = 16
+"""If more than one of this many items has changed, a compaction is cheaper than a diff."""
+COMPACTION_DEBT: Final = 8
+DEBT_MAX: Final = 2 * COMPACTION_DEBT
+"""Each compaction adds 8 to a container's *debt*, each diff pays off 1, and the debt may reach 16. So after two
+compactions in a row, a third needs 8 diffs before it. If it comes sooner, diffs are not worth their cost, and the
+container is pickled with its attribute again."""
+QUIET_DIRTY_CHECKS: Final = 16
+"""After so many snapshots without a change, a list or dict of numbers is compared by its pickle."""
+
+
+@dataclass(slots=True)
+class ContainerUpdate:
+    """What a snapshot has found in one container. With neither a base nor a diff, nothing has to be written."""
+
+    container: TrackedContainer
+    columns: list[list[Any]]
+    """The container's present items. If no item was replaced, this is the very list of the last snapshot."""
+    added: Census = field(default_factory=Census)
+    """The census of the items that the diff inserts. With a base, the census of all items."""
+    removed: Census = field(default_factory=Census)
+    pickled: Pickled | None = None
+    """The pickler that has written the base or the diff."""
+    base: list[bytes] | None = None
+    diff: bytes | None = None
+    has_new_pickler: bool = False
+    """Whether the diff is the first pickle of its pickler."""
+    growth_bytes: int = 0
+    """An estimate of how much the container's pickle has grown; negative if it has shrunk."""
+    shifts: int = 0
+
+    @property
+    def has_identities(self) -> bool:
+        """Whether the container has, or had at the last snapshot, a tuple or a record."""
+        return bool(self.added.identities or self.container.identities)
+
+    def holds_any(self, ids: Collection[int]) -> bool:
+        """Whether the container now has a tuple or a record with one of these ids."""
+        earlier = {} if self.base else self.container.identities  # with a base, `added` has all items
+        # An earlier object is still there if the container held it more often than the diff removes it.
+        keeps_one = any(earlier[key] > self.removed.identities[key] for key in filter(earlier.__contains__, ids))
+        return keeps_one or (bool(self.added.identities) and not self.added.identities.keys().isdisjoint(ids))
+
+
+class TrackedContainer:
+    """The last snapshot of one container."""
+
+    def __init__(self, path: str, codec: StateCodec, chunks: ChunkedValues, live: Any = None) -> None:
+        self.live = live
+        """The actor's own container. For a stored container, None until `load`."""
+        self.path: Final = path
+        self._codec, self._chunks = codec, chunks
+        self.journal = DiffJournal(path)
+        self._stored_base = b""
+        """The pickle of the base, from `read` until the first snapshot."""
+        self._shape = _shape_of(live)
+        self._columns: list[list[Any]] = []
+        self.identities = Counter[int]()
+        self._names = Counter[str]()
+        """This and `identities` are the fields of the `Census` of all items."""
+        self._frozen = FrozenFields()
+        self._open_dump: Pickled | None = None
+        """The pickler that the next diff continues. None: that diff begins with a new pickler."""
+        self._has_base_pickler = False
+        """Whether the pickler of `_open_dump` has also written the base, and so can refer to every stored item."""
+        self._is_base_due = True
+        """Whether the next snapshot has to write a base: none is stored yet, or the stored items are outdated."""
+        self._has_stored_order = True
+        """Whether the columns have the order of the stored items. If not, as after the load of a set, the positions in
+        a diff would mean other items, so the next change writes a base."""
+        self._unchanged_count = 1
+        """The snapshots since the last change. A load counts as one."""
+        self._numbers_pickle: list[bytes] | None = None
+        """The pickle of a container of numbers that has not changed for `QUIET_DIRTY_CHECKS`; else None."""
+        self._shifts = self._compaction_debt = self.dirty_check_count = 0
+        """The shifts in the journal, the debt (see `DEBT_MAX`), and the number of calls of `save`."""
+
+    # -- loading ------------------------------------------------------------------------------------------------------
+
+    def read(self, values: Mapping[str, list[bytes]]) -> None:
+        """`values`: the pieces of the stored values, by path. Raises `ValueUnreadable`."""
+        page_count = sum(path.startswith(self.path + "/") for path in values)
+        pages = [page_path(self.path, page) for page in range(max(page_count, 1))]
+        if not all(path in values for path in (self.path, *pages)):
+            raise damaged("diffs")
+        self._stored_base = b"".join(values[self.path])
+        self.journal = DiffJournal(self.path, len(self._stored_base), [b"".join(values[page]) for page in pages])
+
+    def load(self, find: Finder | None) -> bool:
+        """Builds `live`. Returns whether an item has got the default of a new field. Raises whatever the items' own
+        methods raise."""
+        by_pickler = [[self._stored_base]]  # the pickles of one pickler refer to each other, and are loaded together
+        for diff, has_new_pickler in self.journal.diffs():
+            if has_new_pickler:
+                by_pickler.append([])
+            by_pickler[-1].append(diff)
+        loaded: list[list[Any]] = [[] for _ in by_pickler]
+        outdated = [
+            self._codec.load(b"".join(pickles), len(pickles), values, lambda _: Table(), find=find)
+            for pickles, values in zip(by_pickler, loaded, strict=True)
+        ]
+        (_, self._shape, columns), *diffs = chain.from_iterable(loaded)
+        self._shifts = 0
+        for number, column in enumerate(columns, start=1):  # element 0 of a diff is its digest
+            apply_edits(column, edits := [edit for diff in diffs for edit in diff[number]])
+            self._shifts += count_shifts(edits)
+        self.live = _build(self._shape, columns)
+        # A set has another order in each process, and keys that were distinct may be equal in a later release.
+        self._has_stored_order = type(self.live) is not set and len(self.live) == len(columns[0])
+        self._columns = columns if self._has_stored_order else _columns_of(self.live)
+        try:
+            self._reset_census(take_census(self._columns))
+            newest_digest = loaded[-1][-1][0]  # of the last diff, or else of the base
+            self._is_base_due = any(map(any, outdated)) or newest_digest != _digest(self._names)
+        except NotDiffable:  # a class is missing, or no longer frozen
+            self._is_base_due = True
+        return any(each.lacks_fields for each in outdated)
+
+    # -- comparing ----------------------------------------------------------------------------------------------------
+
+    def compare(self) -> ContainerUpdate:
+        """Returns what has to be written for the live container. The last snapshot stays the basis of comparisons until
+        `save`, because this snapshot may still fail. Raises `NotDiffable`, `Unsaveable` and `RuntimeError`."""
+        if self._is_base_due or self._shape != _shape_of(self.live) or self._frozen.have_changed():
+            return self._compaction(_columns_of(self.live))
+        if self._unchanged_count and self._is_unchanged():  # tried only if the last snapshot found no change either
+            return ContainerUpdate(self, self._columns)
+        columns = _columns_of(self.live)
+        cost_max = len(columns[0]) // CHANGED_SHARE + 100
+        edits, removed = [], []
+        for old, new in zip(self._columns, columns, strict=True):
+            if (found := find_edits(old, new, cost_max)) is None:
+                return self._compaction(columns)
+            column_edits, removed_items = found
+            edits.append(column_edits)
+            removed.append(removed_items)
+        return self._diff(columns, edits, removed) if any(edits) else ContainerUpdate(self, self._columns)
+
+    def _is_unchanged(self) -> bool:
+        """Compares the container without copying it, which is faster in a series of calls that only read."""
+        if self._numbers_pickle is not None:
+            return pickle_built_in(self.live) == self._numbers_pickle
+        return all(map(are_identical, self._columns, _views_of(self.live)))
+
+    def _diff(self, columns: list[list[Any]], edits: list[list[Edit]], old: list[list[Any]]) -> ContainerUpdate:
+        """Returns an update with a diff, or a compaction if no diff will do. `edits` and `old` have a list for each
+        column: the column's edits, and the items that those remove."""
+        new = [[item for _, _, inserted in each for item in inserted] for each in edits]
+        added, removed, shifts = take_census(new), take_census(old), sum(map(count_shifts, edits))
+        if not (shifts or added.object_count or removed.object_count) and pickle.dumps(new) == pickle.dumps(old):
+            return ContainerUpdate(self, columns)  # assigning the same value again is no change
+        names = self._names + added.names - removed.names
+        growth_bytes = added.size_bytes() - removed.size_bytes()
+        # If this snapshot fails, the pickler must not be used again: it would refer to items that were never stored.
+        earlier, self._open_dump = self._open_dump, None
+        self._has_base_pickler &= earlier is not None
+        if (
+            not self._has_stored_order
+            or self._shifts + shifts > SHIFTS_MAX
+            # The last item of some class has gone. The base must not keep naming a class that the user may now delete.
+            or self._names.keys() - names.keys()
+            # The diff inserts a tuple or record that is stored already. Only the base's pickler is sure to refer to
+            # the stored one. Another pickler may write a copy, and a load would then make two objects.
+            or not (self._has_base_pickler or self.identities.keys().isdisjoint(added.identities))
+        ):
+            return self._compaction(columns, growth_bytes)
+        if added.object_count:
+            self._codec.encode(new)  # checks that the items can be loaded; a diff cannot be loaded on its own
+        pickled = self._codec.dump([(_digest(names), *edits)], after=earlier)
+        diff = b"".join(pickled.values.pop())
+        if not self.journal.has_space(diff, growth_bytes := min(growth_bytes, len(diff))):
+            return self._compaction(columns, growth_bytes)
+        return ContainerUpdate(
+            self,
+            columns,
+            added,
+            removed,
+            pickled,
+            diff=diff,
+            has_new_pickler=earlier is None,
+            growth_bytes=growth_bytes,
+            shifts=shifts,
+        )
+
+    def _compaction(self, columns: list[list[Any]], growth_bytes: int | None = None) -> ContainerUpdate:
+        """Returns an update with a new base. `growth_bytes`: None if the changed items are not known. Raises
+        `NotDiffable` if the container is compacted too often."""
+        if self._compaction_debt + COMPACTION_DEBT > DEBT_MAX:
+            raise NotDiffable
+        census = take_census(columns)
+        base = _digest(census.names), _shape_of(self.live), columns
+        pickled = self._codec.dump([base])
+        self._codec.require_loadable(pickled, [base], is_whole=True)
+        pieces = pickled.values.pop()
+        if growth_bytes is None:  # a first base gets a margin, for the reason that `remove` gives
+            growth_bytes = size_of(pieces) - (self.journal.stored_bytes or spare_bytes(size_of(pieces)))
+        return ContainerUpdate(self, columns, census, pickled=pickled, base=pieces, growth_bytes=growth_bytes)
+
+    # -- saving -------------------------------------------------------------------------------------------------------
+
+    def save(self, update: ContainerUpdate, changes: Changes) -> None:
+        """Makes the update the last snapshot, and adds what has to be written."""
+        self.dirty_check_count += 1
+        self._count_unchanged(has_changed=update.columns is not self._columns)
+        self._columns, self._stored_base, self._open_dump = update.columns, b"", update.pickled or self._open_dump
+        if update.base is not None:
+            self._chunks.put(self.path, update.base, changes)
+            self.journal.reset(size_of(update.base), changes)
+            self._reset_census(update.added)
+            self._shape, self._shifts = _shape_of(self.live), 0
+            self._is_base_due, self._has_base_pickler, self._has_stored_order = False, True, True
+            self._compaction_debt += COMPACTION_DEBT
+        elif update.diff is not None:
+            self.journal.append(update.diff, update.growth_bytes, changes, has_new_pickler=update.has_new_pickler)
+            _recount(self.identities, update.added.identities, update.removed.identities)
+            _recount(self._names, update.added.names, update.removed.names)
+            self._frozen.watch(update.added)
+            self._shifts += update.shifts
+            self._compaction_debt = max(self._compaction_debt - 1, 0)
+
+    def remove(self, changes: Changes) -> int:
+        """Returns the growth, which is negative. It has a margin: the container may move into its attribute's pickle,
+        where the same items can take a few more bytes, and a full store must not take that for growth."""
+        self._chunks.remove(self.path, changes)
+        self.journal.remove(changes)
+        return -self.journal.stored_bytes - spare_bytes(self.journal.base_bytes)
+
+    def _count_unchanged(self, *, has_changed: bool) -> None:
+        self._unchanged_count += 1
+        if has_changed:
+            self._unchanged_count, self._numbers_pickle = 0, None
+        elif (
+            self._unchanged_count == QUIET_DIRTY_CHECKS
+            and type(self.live) in (list, dict)
+            and NUMBERS.issuperset(map(type, chain(*self._columns)))
+        ):
+            self._numbers_pickle = pickle_built_in(_build(self._shape, self._columns))
+
+    def _reset_census(self, census: Census) -> None:
+        """`census`: of all items."""
+        self.identities, self._names, self._frozen = census.identities, census.names, FrozenFields()
+        self._frozen.watch(census)
+
+
+def _shape_of(container: Any) -> tuple[str, int | None]:
+    return type(container).__name__, getattr(container, "maxlen", None)
+
+
+def _views_of(container: Any) -> tuple[Collection[Any], ...]:
+    return (container, container.values()) if type(container) is dict else (container,)
+
+
+def _columns_of(container: Any) -> list[list[Any]]:
+    """Returns a shallow copy of the container, as columns. Raises `RuntimeError` if a thread resizes a dict now."""
+    if type(container) is not dict:
+        return [list(container)]
+    columns: list[list[Any]] = [[], []]
+    # Extends one column with the keys and the other with the values; `any` only drives the `map`. That way no bytecode
+    # and no garbage collection runs between the two copies, so no thread changes the dict there.
+    any(map(list.extend, columns, [*map(iter, _views_of(container))]))
+    return columns
+
+
+def _build(shape: tuple[str, int | None], columns: list[list[Any]]) -> Any:
+    match shape, columns:
+        case ("dict", _), [keys, values]:
+            return dict(zip(keys, values, strict=True))
+        case ("list", _), [items]:
+            return list(items)
+        case ("set", _), [items]:
+            return set(items)
+        case ("deque", maxlen), [items]:
+            return deque(items, maxlen)
+        case _:
+            raise damaged("diffs")
+
+
+def _digest(names: Iterable[str]) -> bytes | None:
+    """Hashes the names of a census. A load compares the hash, to notice a renamed class, field or enum member."""
+    text = " ".join(sorted(names))
+    return hashlib.sha256(text.encode(errors="surrogatepass")).digest()[:8] if text else None
+
+
+def _recount(counts: Counter[Any], added: Counter[Any], removed: Counter[Any]) -> None:
+    """Does `counts += added` and `counts -= removed`, but without visiting all counts."""
+    counts.update(added)
+    counts.subtract(removed)
+    for key in removed:
+        if counts[key] <= 0:
+            del counts[key]

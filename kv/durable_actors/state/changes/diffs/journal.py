@@ -1,0 +1,101 @@
+"""The append-only journal in which a durable actor stores the changes (*diffs*) of one large container.
+
+For example, a dict of 100,000 items is stored once, as its *base*. Each call that changes the dict appends a small diff
+here. When the journal is full, container.py writes a new base and empties the journal: a *compaction*.
+
+The journal is a sequence of headers and diffs, split into pages that are one key each. Releases 1.x stored zeros after
+the last diff, and a reader stops at those.
+
+The journal is full when the diffs exceed its *capacity*. With each diff, the capacity changes by as much as the
+container's pickle would have. So a container that only grows is seldom compacted, and one that shrinks soon gives its
+space back.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from raft_actors.kv.durable_actors.layout import Changes, damaged
+from raft_actors.kv.durable_actors.state.changes.pieces import CHUNK_BYTES
+from raft_actors.kv.protocol.conditions import MISSING
+
+PAGE_BYTES_MIN: Final = 1024
+SPARE_BYTES_MIN: Final = 2048
+SPARE_SHARE: Final = 16
+"""The base is this many times as large as a new journal's capacity. So compactions write this many bytes for each byte
+of diff."""
+_HEADER: Final = struct.Struct("<I?")
+"""The length of a diff's pickle, and whether a new pickler has written the diff."""
+
+
+class DiffJournal:
+    """The journal as of the last snapshot."""
+
+    def __init__(self, path: str, base_bytes: int = 0, pages: Sequence[bytes] = ()) -> None:
+        """`path` and `base_bytes`: of the container's base. Raises `ValueUnreadable`."""
+        self._path = path
+        self.base_bytes = base_bytes
+        self._data = bytearray().join(pages)
+        self._page_count = len(pages)
+        del self._data[sum(_HEADER.size + len(diff) for diff, _ in self.diffs()) :]
+        self._capacity_bytes = len(self._data) + spare_bytes(base_bytes)
+
+    @property
+    def stored_bytes(self) -> int:
+        """The size of the base and the diffs."""
+        return self.base_bytes + len(self._data)
+
+    def diffs(self) -> Iterator[tuple[bytes, bool]]:
+        """Yields each diff, and whether a new pickler has written it."""
+        end = 0
+        while (start := end + _HEADER.size) <= len(self._data):
+            length, has_new_pickler = _HEADER.unpack_from(self._data, end)
+            if not length:
+                return
+            if (end := start + length) > len(self._data):
+                raise damaged("diffs")
+            yield bytes(self._data[start:end]), has_new_pickler
+
+    def has_space(self, diff: bytes, growth_bytes: int) -> bool:
+        """Whether the diff can be appended. `growth_bytes`: by how much the diff makes the container's pickle larger;
+        negative for smaller.
+
+        All diffs must fit into the journal's new capacity. And that must not become much larger than the base,
+        as it would once the container has doubled."""
+        needed_bytes = len(self._data) + _HEADER.size + len(diff)
+        new_bytes = self._capacity_bytes + growth_bytes
+        return needed_bytes <= new_bytes <= min(self.base_bytes + SPARE_BYTES_MIN, 2**31)
+
+    def append(self, diff: bytes, growth_bytes: int, changes: Changes, *, has_new_pickler: bool) -> None:
+        """Writes the diff after the others, and changes the journal's capacity by `growth_bytes`."""
+        start, page_bytes = len(self._data), _page_bytes(self.base_bytes)
+        self._capacity_bytes += growth_bytes
+        self._data += _HEADER.pack(len(diff), has_new_pickler) + diff
+        for page in range(start // page_bytes, (len(self._data) - 1) // page_bytes + 1):
+            changes[page_path(self._path, page)] = bytes(self._data[page * page_bytes : (page + 1) * page_bytes])
+            self._page_count = max(self._page_count, page + 1)
+
+    def reset(self, base_bytes: int, changes: Changes) -> None:
+        """Empties the journal for a new base. An empty page stays, so that a load notices a lost journal."""
+        self.remove(changes)
+        self.base_bytes, self._data, self._capacity_bytes = base_bytes, bytearray(), spare_bytes(base_bytes)
+        changes[page_path(self._path, 0)], self._page_count = b"", 1
+
+    def remove(self, changes: Changes) -> None:
+        changes.update({page_path(self._path, page): MISSING for page in range(self._page_count)})
+
+
+def spare_bytes(base_bytes: int) -> int:
+    """Returns the capacity of an empty journal."""
+    return base_bytes // SPARE_SHARE + SPARE_BYTES_MIN
+
+
+def _page_bytes(base_bytes: int) -> int:
+    """Returns the size of a page for a base of this size. The formula is part of the stored format."""
+    return min(max(PAGE_BYTES_MIN, base_bytes // 4096), CHUNK_BYTES)
+
+
+def page_path(base_path: str, page: int) -> str:
+    return f"{base_path}/{page:x}"

@@ -1,0 +1,29 @@
+"""A fast check of whether a large container of numbers has changed: pickle the container, and compare the bytes.
+
+For a list of 100,000 floats, that is faster than comparing the items by identity, and as exact. The pickler here
+accepts only built-in data, so it runs no code of the user.
+"""
+
+from __future__ import annotations
+
+import pickle
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors.state.changes.pieces import PieceFile, Pieces
+
+NUMBERS: Final = frozenset({type(None), bool, int, float})
+"""The scalars that a pickler does not put into its memo. They are quick to pickle, and change no other pickle."""
+
+
+class _BuiltInPickler(pickle.Pickler):
+    def reducer_override(self, obj: Any) -> Any:
+        raise pickle.PicklingError(type(obj))
+
+
+def pickle_built_in(container: Any) -> Pieces | None:
+    """Returns the container's pickle, or None if it has anything but built-in data. Runs no code of the user."""
+    try:
+        _BuiltInPickler(file := PieceFile()).dump(container)
+    except (pickle.PicklingError, RecursionError):
+        return None
+    return file

@@ -1,0 +1,253 @@
+"""Chooses which large containers of a durable actor are saved as diffs (*tracked*), apart from its pickles.
+
+For example, `self.seen` grows to 10,000 strings. Now and then, `search` looks for such containers among the objects
+that the attributes' pickler has written. From then on container.py saves the set, and the attribute's pickle holds only
+a reference to it. If the set shrinks to half that size, or gets a mutable item, it is pickled with its attribute again.
+So tracking is only a matter of cost.
+
+A pickler calls no hook for an exact dict, list or set. But it writes only a reference for an object in its *memo*, the
+table of what it has written. So the attributes' pickler starts with each tracked container in its memo, at a place that
+the container's number gives, and so does the unpickler. For example, the container at the path `d/2` has place 258.
+
+A tracked container's *holder* is one attribute whose pickle refers to the container. A container without a holder is no
+longer part of the state.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections import deque
+from collections.abc import Iterable, Mapping
+from itertools import islice
+from typing import Any, Final
+
+from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors.layout import CONTAINERS, Changes, damaged
+from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues
+from raft_actors.kv.durable_actors.state.changes.diffs.census import NotDiffable, take_census
+from raft_actors.kv.durable_actors.state.changes.diffs.container import ContainerUpdate, TrackedContainer
+from raft_actors.kv.durable_actors.state.changes.entries import TableEntries
+from raft_actors.kv.durable_actors.state.changes.pieces import Pieces
+from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.objects.pickling import Pickled, StateCodec
+from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
+from raft_actors.kv.pickling.pickles import Finder
+from raft_actors.kv.pickling.type_rules import reducers_of
+
+ITEMS_MIN: Final = 10_000
+"""A container is tracked from this length on, and until it has shrunk to half of it."""
+SEARCH_PAUSE_MIN: Final = 32
+SEARCH_PAUSE_MAX: Final = 8192
+"""Limits of the *pause* between two searches for containers, counted in snapshots that have found a change."""
+WORTHWHILE_DIRTY_CHECKS: Final = 256
+"""Tracking that ends before so many snapshots was not worthwhile, because its start and its end each write the whole
+container. The pause between searches then becomes longer."""
+CONTAINERS_MAX: Final = 256
+_FIRST_PLACE: Final = 256
+"""The place of container 0 in the memo. `paths_in` searches pickles for references, and a reference to an earlier
+place has only two bytes, which would often occur in other data."""
+_REFERENCE: Final = re.compile(rb"j(.)\x01\x00\x00", re.DOTALL)
+"""The opcode LONG_BINGET with a place from 256 to 511."""
+_FILLERS: Final[list[Any]] = [[] for _ in range(_FIRST_PLACE + CONTAINERS_MAX)]
+"""Distinct objects for the places of the memo that have no container."""
+_CLASSES: Final = frozenset({dict, list, set, deque})
+_PLACES: Final = {f"{CONTAINERS}{number:x}": _FIRST_PLACE + number for number in range(CONTAINERS_MAX)}
+"""The place in the memo for each path that a container can have."""
+
+
+class TrackedContainers:
+    """The tracked containers of one object, by path.
+
+    A snapshot calls `begin`, pickles the attributes with `initial_memo` until `compare` returns True, and calls
+    `save`. After the first pickling, `search` may add containers. The snapshot may fail at any point before `save`."""
+
+    def __init__(
+        self, codec: StateCodec, chunks: ChunkedValues, values: Mapping[str, Pieces], holders: dict[str, str]
+    ) -> None:
+        """`values`: the stored values, by path; empty for a new state. Raises `ValueUnreadable`."""
+        if not holders.keys() <= _PLACES.keys():
+            raise damaged("index")
+        self._codec, self._chunks = codec, chunks
+        self.holders = holders
+        """For each container, one attribute that holds the container."""
+        self._saved = {path: TrackedContainer(path, codec, chunks) for path in holders}
+        """The containers of the last completed snapshot."""
+        own = {path: value for path, value in values.items() if path.startswith(CONTAINERS)} if holders else {}
+        for each in self._saved.values():
+            each.read(own)
+        self.has_new_fields = False
+        """Whether the load has given an item the default of a new field."""
+        self._tracked = self._saved.copy()
+        """The containers of the snapshot in progress."""
+        self._next_holders: dict[str, str] = {}
+        self._updates: dict[str, ContainerUpdate] = {}
+        """This and `_next_holders` are what `compare` has found, for `save`."""
+        self._references: dict[bytes, set[str]] = {}
+        """A cache: the containers to which a piece of a pickle refers."""
+        self._search_pause = self._until_search = SEARCH_PAUSE_MIN
+        """The present pause between two searches, and how much of the pause is left."""
+        self._searched_bytes: int | None = None
+        """The size of the attributes at the last search."""
+        self._candidates: dict[int, Any] = {}
+        """What the last search has found and left untracked, by id."""
+
+    def load(self, find: Finder | None) -> list[Any]:
+        """Builds the containers, and returns the initial memo. Raises whatever the items' own methods raise."""
+        for each in self._saved.values():
+            self.has_new_fields |= each.load(find)
+        return self.initial_memo([None] * len(_FILLERS))  # a pickle could change a filler
+
+    def initial_memo(self, fillers: list[Any] = _FILLERS) -> list[Any]:
+        """Returns the objects with which a memo starts. Their count is fixed: a new container shifts no reference."""
+        memo = fillers.copy() if self._tracked else []
+        for path, each in self._tracked.items():
+            memo[_PLACES[path]] = each.live
+        return memo
+
+    def size_bytes(self, attribute: str | None = None) -> int:
+        """Returns the size of the containers as they were last written whole: those of one attribute, or with None
+        all of them."""
+        if not self._tracked:
+            return 0
+        return sum(
+            x.journal.base_bytes for x in self._tracked.values() if attribute in (None, self.holders.get(x.path))
+        )
+
+    # -- the steps of a snapshot --------------------------------------------------------------------------------------
+
+    def begin(self) -> None:
+        """Starts a snapshot with the saved containers that are still large, and that something else still refers to."""
+        self._tracked, self._next_holders, self._updates = {}, {}, {}
+        for path, each in self._saved.items():
+            if len(each.live) >= ITEMS_MIN // 2 and cpython.outside_references(vars(each), "live"):
+                self._tracked[path] = each
+
+    def search(self, pickled: Pickled, new_bytes: int, old_pickles: Mapping[str, Pieces]) -> bool:
+        """Now and then, tracks the containers that the pickler has written. Returns whether there was one. Only for a
+        snapshot in which the attributes' pickles have changed, from `old_pickles` to a size of `new_bytes`.
+
+        A search is due when the pause is over, or when the state has doubled since the last search."""
+        if new_bytes < ITEMS_MIN:  # each item takes at least a byte, so no container is large enough
+            return False
+        old_bytes = sum(sum(map(len, pieces)) for pieces in old_pickles.values())
+        if self._searched_bytes is None:
+            self._searched_bytes = old_bytes + sum(each.journal.base_bytes for each in self._saved.values())
+        size_bytes = new_bytes + self.size_bytes()
+        has_doubled = size_bytes > 2 * self._searched_bytes
+        self._until_search -= 1
+        # No search in a call that shrinks the state: the whole container would be written, into a full store perhaps.
+        if new_bytes < old_bytes or not (has_doubled or self._until_search <= 0):
+            return False
+        self._until_search, self._searched_bytes = self._search_pause, size_bytes
+        saved = {id(each.live) for each in self._saved.values()}
+        large = [x for x in cpython.written_by(pickled.pickler) if type(x) in _CLASSES and len(x) >= ITEMS_MIN]
+        found = {id(each): each for each in large if id(each) not in saved and _may_be_diffable(each)}
+        # Choose a container when a second search finds it, which rules out those that calls keep replacing. If the
+        # state has doubled, choose at once, because the state has to be written anyway.
+        chosen = [found.pop(key) for key in list(found) if has_doubled or key in self._candidates]
+        self._candidates = found
+        free_paths = (path for path in _PLACES if path not in self._saved)
+        added = list(zip(free_paths, chosen, strict=False))
+        self._tracked |= {path: TrackedContainer(path, self._codec, self._chunks, each) for path, each in added}
+        return bool(added)
+
+    def compare(
+        self,
+        attributes: Mapping[str, Any],
+        pickles: Mapping[str, Pieces],
+        pickled: Pickled,
+        tables: Iterable[TableEntries],
+    ) -> bool:
+        """Finds the changes of the containers. This follows the pickling, in which a `__getstate__` may change one.
+        Returns False if a container can no longer be tracked, so that the attributes have to be pickled again."""
+        if not self._tracked:
+            return True
+        holders, updates = self._find_holders(attributes, pickles), {}
+        for path in holders:
+            # The attribute's pickler meets any error again, and names the attribute.
+            with contextlib.suppress(NotDiffable, Unsaveable, RuntimeError):
+                updates[path] = self._tracked[path].compare()
+        without_update = self._tracked.keys() - updates.keys()  # it has no holder, or its comparison has failed
+        unfit = without_update | _sharing_items(updates, pickled, tables)
+        if unfit - self._saved.keys():  # a container that `search` has only just chosen
+            self._back_off()
+        for path in unfit:
+            del self._tracked[path]
+        if not unfit:
+            self._next_holders, self._updates = holders, updates
+        return not unfit
+
+    def changed_paths(self) -> set[str]:
+        """Returns the containers in which `compare` has found something to write."""
+        return {path for path, update in self._updates.items() if update.base or update.diff}
+
+    def save(self, changes: Changes) -> int:
+        """Completes the snapshot, and adds what has to be written. Returns by how many bytes the containers have
+        grown."""
+        if not (self._tracked or self._saved):
+            return 0
+        ended = [each for path, each in self._saved.items() if path not in self._tracked]
+        growth_bytes = sum(each.remove(changes) for each in ended) + sum(x.growth_bytes for x in self._updates.values())
+        if any(each.dirty_check_count < WORTHWHILE_DIRTY_CHECKS for each in ended):
+            self._back_off()
+        elif ended:
+            self._search_pause = self._until_search = SEARCH_PAUSE_MIN
+        for path, each in self._tracked.items():
+            each.save(self._updates.pop(path), changes)
+        self.holders, self._saved = self._next_holders, self._tracked
+        return growth_bytes
+
+    def _back_off(self) -> None:
+        self._search_pause = self._until_search = min(4 * self._search_pause, SEARCH_PAUSE_MAX)
+
+    def _find_holders(self, attributes: Mapping[str, Any], pickles: Mapping[str, Pieces]) -> dict[str, str]:
+        """Returns a holder for the path of each tracked container to which a pickle refers.
+
+        An attribute that is the container itself comes first. For the other containers, the pickles are searched for
+        `_REFERENCE`. Other data may look like a reference. A container then stays stored needlessly, but only as long
+        as something else in the process holds the container (`begin`)."""
+        names = {id(value): name for name, value in reversed([*attributes.items()])}
+        holders = {path: names[id(each.live)] for path, each in self._tracked.items() if id(each.live) in names}
+        earlier, self._references = self._references, {}
+        for name in reversed([*pickles]):  # the smallest first
+            for piece in pickles[name] if len(holders) < len(self._tracked) else ():
+                if (paths := earlier.get(piece)) is None:
+                    paths = paths_in(piece)
+                self._references[piece] = paths
+                for path in paths.intersection(self._tracked):
+                    holders.setdefault(path, name)
+        return holders
+
+
+def paths_in(piece: bytes) -> set[str]:
+    """Returns the containers to which a piece of a pickle may refer."""
+    return {f"{CONTAINERS}{ord(number):x}" for number in set(_REFERENCE.findall(piece))}
+
+
+def _sharing_items(updates: dict[str, ContainerUpdate], pickled: Pickled, tables: Iterable[TableEntries]) -> set[str]:
+    """Returns the containers that may share a tuple or record with the rest of the state. A load would make two."""
+    if not (suspects := {path: each for path, each in updates.items() if each.has_identities}):
+        return set()
+    entries = [value for table in tables if table.collect_uses() for _, value in table.compared_values()]
+    records = [each for each in entries if kind_of(each) is TypeKind.RECORD]  # see aliases.py
+    outside = [*map(id, cpython.written_by(pickled.pickler)), *map(id, records)]  # the rest of the state, by id
+    others_count = len(outside) - len(_FILLERS)  # without the objects with which the memo started
+    # The check visits each of those objects. If they are more than twice as many as the container's items, the check
+    # costs more than diffs save. Such a container counts as sharing, without a check.
+    sharing = {path for path, x in suspects.items() if others_count > 2 * len(x.columns[0]) or x.holds_any(outside)}
+    for path, update in suspects.items():  # two containers may also share an item with each other
+        if added := update.added.identities:
+            for other_path, other in suspects.items():
+                if other_path != path and other.holds_any(added):
+                    sharing.update((path, other_path))
+    return sharing
+
+
+def _may_be_diffable(container: Any) -> bool:
+    """Whether the first items are constant, and the class has no rule of the user's. Rules out most containers fast."""
+    try:
+        take_census([list(islice(container.items() if type(container) is dict else container, 16))])
+    except (NotDiffable, RuntimeError):  # `RuntimeError`: a thread has changed the container
+        return False
+    return (reducers := reducers_of(type(container))) is None or not reducers.is_users

@@ -1,0 +1,426 @@
+"""Which entries of a table have changed since the last snapshot.
+
+A *snapshot* pickles the actor's state to find what has changed; it is unrelated to Raft's snapshots.
+
+No call may scan a table, so a snapshot compares only the entries that code can have changed:
+
+    `_uses.touched`   Code has taken the entry from the table, or assigned it, since the last snapshot.
+    `_takers`         A call has taken the entry, and is still open: it may change the entry after an `await`.
+    `_in_background`  *Background work*, a task or thread of no open call, has recently taken the entry.
+    `_shared`         Something outside the table refers to the entry, such as a variable of a thread.
+                      For a `kv.List`, whose items are the entries of a table, a reference to a part counts (items.py).
+    `aliased`         An attribute or a list holds the entry, as after `self.current = self.jobs["a"]` (aliases.py).
+
+A snapshot calls four methods of `TableEntries`, in this order:
+
+1. `collect_uses` fetches the table's *uses*: its notes of the keys that code has assigned, taken and removed.
+2. `compare` pickles the entries in the list above. It may raise, so it changes no saved entry.
+3. `apply` makes the new pickles the saved ones, and adds the writes.
+4. `watch` updates the list for the next snapshot.
+
+An entry is stored under a number that counts insertions (pages.py). So the numbers give the table's order, and a key
+may have any length. The stored bytes are the key as JSON, a newline, and the encoded value.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import time
+import weakref
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from itertools import filterfalse, islice
+from typing import Any, Final
+
+from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors.layout import Changes
+from raft_actors.kv.durable_actors.process.advice import warn_once
+from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues
+from raft_actors.kv.durable_actors.state.changes.items import Counts, ListItems
+from raft_actors.kv.durable_actors.state.changes.pages import BULK_ENTRIES_MIN, EntryKeys
+from raft_actors.kv.durable_actors.state.changes.pieces import Pieces, same_bytes, size_of
+from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, is_constant, kind_of
+from raft_actors.kv.durable_actors.state.objects.load_hooks import is_built_by_user
+from raft_actors.kv.durable_actors.state.objects.parts import saved_parts
+from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.kv.durable_actors.state.objects.primitives import Author
+from raft_actors.kv.durable_actors.state.objects.references import SavedReference
+from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable, cannot_be_saved
+from raft_actors.kv.durable_actors.state.objects.views import same_memory
+from raft_actors.kv.durable_actors.state.warnings.losses import ENTRIES_MAX, LossCheck, warn_of_losses
+from raft_actors.kv.durable_actors.table import Table, TableUses, UnreadEntry
+from raft_actors.kv.errors import PickleForbidden, ValueUnreadable
+from raft_actors.kv.protocol.encoded import Encoded
+
+SHARED_ENTRIES_WARNING: Final = 1000
+"""The actor logs a warning when something unsaved makes every snapshot compare this many entries of one table. The
+limit is high, because a call's result or variable may hold a whole history."""
+BACKGROUND_ENTRIES_MAX: Final = 100
+"""How many of the entries that background work has taken last are still compared, in case the work holds a part of one.
+Unlike a call, background work has no end after which its entries could be left alone."""
+_ABSENT: Final = object()
+
+
+@dataclass(slots=True)
+class _SavedEntry:
+    number: int
+    key_text: bytes
+    """The key as JSON."""
+    pieces: Pieces
+    """The encoded value."""
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.key_text) + size_of(self.pieces)
+
+
+@dataclass(slots=True)
+class Comparison:
+    """What one snapshot has found in a table."""
+
+    changed: dict[Any, Pieces]
+    """The encoded values that are new or have changed, by key."""
+    shared: set[Any]
+    """The keys of the mutable entries to which something outside the table refers."""
+    references: dict[Any, list[SavedReference]] = field(default_factory=dict)
+    """The `ObjectRef`s in each compared entry that has any, or had any."""
+    parts: list[Any] = field(default_factory=list)
+    """The objects in the pickles of the compared entries, once for each entry. Scalars are left out."""
+    held_parts: dict[Any, Counts] = field(default_factory=dict)
+    """For each compared item of a list, the result of `ListItems.count`."""
+
+
+class TableEntries:
+    """One table, and its entries as of the last snapshot."""
+
+    def __init__(self, table: Table[Any, Any], number: int, codec: StateCodec, chunks: ChunkedValues) -> None:
+        """The table's present entries count as new."""
+        self.table: Final = table
+        self.number: Final = number
+        """Identifies the table in the stored keys, and in the attributes' pickles."""
+        self.attribute = ""
+        """The attribute that holds the table, for error messages."""
+        self._codec = codec
+        self._stored = EntryKeys(number, chunks)
+        self._saved: dict[Any, _SavedEntry] = {}
+        self._next_number = 0
+        """The number for the next new entry."""
+        self._uses = TableUses(dict.fromkeys(table))
+        """The uses that the next snapshot saves."""
+        self._new_uses = TableUses()
+        """Where the table notes further uses."""
+        self._takers: dict[Any, set[Author]] = {}
+        """The open calls that have taken each entry, and may change it after an await."""
+        self._shared: set[Any] = set()
+        """The entries to which a task, an attribute or a variable still refers."""
+        self.aliased: dict[Any, bool] = {}
+        """The aliases of the last snapshot, each with its `UsedEntry.is_tolerated` (aliases.py)."""
+        self.aliases_s = 0.0
+        """The CPU time that the last `compare` has spent on the aliases."""
+        self._in_background: dict[Any, None] = {}
+        """The last entries that background work has taken, oldest first."""
+        self._items = ListItems(codec)
+        self._examined: dict[Any, None] | None = None
+        """For a list, from `compare` to `watch`: the items that this snapshot examines in full."""
+        self._loss_check = LossCheck()
+        self._references: dict[Any, list[SavedReference]] = {}
+        """The `ObjectRef`s in each entry that has any. This keeps their outcomes alive (references.py)."""
+        self._pending: dict[Any, list[SavedReference]] = {}
+        """For each entry, the references that were not ready when the entry was last pickled."""
+        table._uses = self._new_uses
+
+    @property
+    def is_list(self) -> bool:
+        return self.table._order is not None
+
+    def load(self, values: Mapping[str, Pieces]) -> None:
+        """Fills the empty table from its stored values, by the last part of their paths."""
+        stored, unread = self._stored.read(values), UnreadEntry(self._read)
+        for number in sorted(stored):
+            key_text, pieces = _split_off_key(stored[number])
+            key = _with_tuples(json.loads(key_text.decode()))
+            self._saved[key], self.table._entries[key] = _SavedEntry(number, key_text, pieces), unread
+            self._next_number = number + 1
+
+    def load_alias(self, key_text: bytes, value: Any) -> None:
+        """Makes a loaded entry the very object that a loaded attribute holds."""
+        key = _with_tuples(json.loads(key_text))
+        if type(self.table._entries[key]) is not UnreadEntry:
+            warn_once(
+                "a value's __setstate__ has taken an entry of a table in %s during the load, and has got a copy "
+                "that is not saved: take the entry in the actor's own __setstate__",
+                self.attribute,
+            )
+        self.table._entries[key], self.aliased[key] = value, False
+
+    def key_text(self, key: Any) -> bytes:
+        return self._saved[key].key_text if key in self._saved else json.dumps(key).encode()
+
+    def describe(self, key: Any) -> str:
+        what = "an item of the list" if self.is_list else f"the entry {key!r:.80} of the table"
+        return f"{what} in {self.attribute}"
+
+    def readable(self) -> dict[Any, Any] | list[Any]:
+        """Returns the loaded entries or items, with a `kv.types.Encoded` for each that cannot be read here."""
+        entries = {}
+        for key, saved in self._saved.items():
+            data = b"".join(saved.pieces)
+            try:
+                entries[key] = self._codec.decode(data)
+            except Exception:  # a pickle runs its writer's code, which may raise anything
+                entries[key] = Encoded(data)
+        return [entries[key] for key in self.table._order.numbers()] if self.is_list else entries
+
+    def _read(self, key: Any) -> Any:
+        """Decodes a loaded entry at its first use. Raises `ValueUnreadable`."""
+        saved = self._saved[key]
+        try:
+            value, is_outdated = self._codec.decode_entry(b"".join(saved.pieces))
+            # The call that takes the entry commits what differs from the stored bytes, such as an id that
+            # `__setstate__` has given. Without such code only the form can differ, such as the order of a set, and a
+            # read need not write.
+            pieces = self._codec.encode_pieces(value, saved.pieces, parts := list[Any]())
+            if not (is_outdated or any(map(is_built_by_user, set(map(type, parts))))):
+                saved.pieces = pieces
+        except PickleForbidden:
+            raise
+        except Exception as failure:  # a pickle runs its writer's code, which may raise anything
+            raise ValueUnreadable(
+                f"{self.describe(key)} cannot be loaded ({type(failure).__name__}: {failure!s:.200}): "
+                "make sure that the classes of its value are installed here, name a class that has moved in "
+                "types=[kv.TypeRule(cls, old_names=[...])], or delete the entry"
+            ) from failure
+        return value
+
+    def collect_uses(self) -> bool:
+        """Takes over what the table has noted, so that what a thread does during a snapshot is left for the next one.
+        Returns whether any entry has to be compared or removed."""
+        # If another durable object has this table too, that object has got the notes. Then any entry may have changed,
+        # so treat all saved entries as removed, and all present entries as new.
+        if self.table._uses is not self._new_uses:
+            self._new_uses = self.table._uses = TableUses(dict.fromkeys(self.table), set(self._saved))
+        with self.table._order.lock if self.is_list else contextlib.nullcontext():  # no change is half made
+            if self.is_list:
+                self.table._order.save(self.table)
+            if (new := self._new_uses).touched or new.removed:
+                self._new_uses = self.table._uses = TableUses()
+        self._examined = None
+        if new is not self._new_uses:
+            for key in new.removed:
+                self._uses.touched.pop(key, None)
+            self._uses.removed |= new.removed
+            self._uses.touched |= new.touched
+        is_watching = self._takers or self._shared or self.aliased or self._in_background
+        return bool(self._uses.touched or self._uses.removed or is_watching)
+
+    def _compared_keys(self) -> dict[Any, None]:
+        """Returns the keys whose entries may have changed, as an ordered set. New keys are in the order of the table.
+        Aliases keep their order, so that their pickle stays the same."""
+        if self._examined is not None:
+            return self._examined
+        aliased = {key: None for key in self.aliased if key not in self._uses.removed}
+        return aliased | self._uses.touched | dict.fromkeys([*self._takers, *self._shared, *self._in_background])
+
+    def compared_values(self) -> Iterator[tuple[Any, Any]]:
+        """Yields the key and the value of each entry that may have changed."""
+        for key in self._compared_keys():
+            if (value := self.table._entries.get(key, _ABSENT)) is not _ABSENT:
+                if type(value) is UnreadEntry:  # the table was loaded by another snapshot
+                    value = self.table._entries[key] = value.read(key)
+                yield key, value
+
+    def compare(self) -> Comparison:
+        """Encodes the entries that may have changed, and returns those whose bytes differ. The saved entries stay as
+        they are, so a snapshot may still fail afterwards. Raises `TypeMismatch`."""
+        self.aliases_s = 0.0
+        comparison = self._compare_items() if self.is_list else self._compare_each()
+        if self._codec.has_nested_tables and any(kind_of(each) is TypeKind.TABLE for each in comparison.parts):
+            message = "%s holds a further kv.Table or kv.List, which each use pickles whole: %s"
+            warn_once(message, self.attribute, "make the outer container a plain dict or list")
+        if self._loss_check.is_due(self._codec.class_count, has_changed=bool(comparison.changed)):
+            entries = ((f"{self.attribute}[{key!r:.40}]", value) for key, value in self.compared_values())
+            warn_of_losses(islice(entries, ENTRIES_MAX), self._codec.actor)
+        return comparison
+
+    def _compare_items(self) -> Comparison:
+        """Skips the items that a quick check finds unchanged, and adds those that share with a changed one."""
+        self._uses.touched |= dict.fromkeys(self._items.sharers(self._uses.removed) - self._uses.removed)
+        old: Iterable[Any] = filter(self._saved.__contains__, keys := self._compared_keys())
+        for others in filter(None, (self._uses.removed, self._references)):  # these need the full comparison
+            old = filterfalse(others.__contains__, old)
+        same = self._items.unchanged(self.table._entries, old, self._saved)
+        keys = self._examined = dict.fromkeys(filterfalse(same.__contains__, keys))
+        comparison = self._compare_each()
+        changed = self._items.with_other_parts(comparison.held_parts).union(comparison.changed)
+        if not (sharers := self._items.sharers(changed).difference(keys, self._uses.removed)):
+            return comparison
+        keys |= dict.fromkeys(sharers)
+        del comparison  # its parts would count as outside references
+        return self._compare_each()
+
+    def _compare_each(self) -> Comparison:
+        # Find the shared entries first. Otherwise a thread could change an entry that is already pickled, and then drop
+        # its reference, so that no later snapshot would compare the entry.
+        comparison = Comparison({}, {key for key in self._compared_keys() if self._is_shared(key)})
+        for key, value in self._timed_values() if self.is_list else ():
+            comparison.held_parts[key] = self._items.count(value, self._has_weak_holder)
+        met = self._codec.references.met  # grows by each `ObjectRef` that is pickled
+        for key, value in self._timed_values():
+            saved = None if key in self._uses.removed else self._saved.get(key)
+            old, met_before = None if saved is None else saved.pieces, len(met)
+            try:
+                if not same_bytes(pieces := self._codec.encode_pieces(value, old, comparison.parts), old):
+                    comparison.changed[key] = pieces
+            except Unsaveable as failure:
+                raise cannot_be_saved({self.describe(key): failure}) from None
+            if len(met) > met_before or key in self._references:
+                comparison.references[key] = met[met_before:]
+        return comparison
+
+    def _timed_values(self) -> Iterator[tuple[Any, Any]]:
+        """Like `compared_values`, and adds the time that the caller spends on each alias to `aliases_s`."""
+        for key, value in self.compared_values():
+            began_s = time.thread_time() if key in self.aliased else None
+            yield key, value
+            if began_s is not None:
+                self.aliases_s += time.thread_time() - began_s
+
+    def apply(self, comparison: Comparison, changes: Changes) -> int:
+        """Adds the changes for the result of `compare`, and for the removed entries. Returns by how many bytes the
+        table has grown."""
+        growth_bytes = 0
+        for key in self._uses.removed:
+            if (saved := self._saved.pop(key, None)) is not None:
+                self._stored.remove(saved.number, changes)
+                growth_bytes -= saved.size_bytes
+            self._keep_references(key, [])
+            self._items.update(key, {})
+        self._uses.removed.clear()
+        for key, counts in comparison.held_parts.items():
+            self._items.update(key, counts)
+        comparison.shared.update(filter(self._items.is_held, comparison.held_parts))
+        for key, references in comparison.references.items():
+            self._keep_references(key, references)
+        first_new = self._next_number
+        is_bulk = sum(key not in self._saved for key in comparison.changed) >= BULK_ENTRIES_MIN
+        for key, pieces in comparison.changed.items():
+            if (saved := self._saved.get(key)) is None:
+                saved = self._saved[key] = _SavedEntry(self._next_number, json.dumps(key).encode(), pieces)
+                self._next_number += 1
+                growth_bytes += saved.size_bytes
+            else:
+                growth_bytes += size_of(pieces) - size_of(saved.pieces)
+            saved.pieces = pieces
+            stored = [saved.key_text + b"\n", *pieces]
+            self._stored.put(saved.number, stored, changes, is_bulk=is_bulk and saved.number >= first_new)
+        self._stored.flush(changes)
+        return growth_bytes
+
+    def _keep_references(self, key: Any, references: list[SavedReference]) -> None:
+        self._references.pop(key, None)
+        self._pending.pop(key, None)
+        if references:
+            self._references[key] = references
+        if pending := [each for each in references if each.outcome is None]:
+            self._pending[key] = pending
+
+    def note_ready_references(self) -> None:
+        """Makes the next snapshot compare the entries in which a reference is no longer pending."""
+        self._uses.touched |= {key: None for key, pending in self._pending.items() if any(x.outcome for x in pending)}
+
+    def watch(self, shared: set[Any], authors: Collection[Author]) -> None:
+        """Decides which entries the next snapshot compares. `shared`: the keys in `Comparison.shared`. `authors`: the
+        calls and the background work that have run since the last snapshot.
+
+        The table does not note who has taken an entry, so each of the authors counts as having taken it. A call stays
+        among the entry's takers until a snapshot finds that the call has ended."""
+        self._examined = None
+        calls = {call for call in authors if not call.is_background}
+        open_calls = {call for call in calls if call.is_open}
+        for key in self._uses.touched if open_calls or len(calls) < len(authors) else ():
+            if type(self.table._entries.get(key)) not in SCALARS:
+                self._takers.setdefault(key, set()).update(calls)
+                if len(calls) < len(authors):  # an author is background work: move the key to the newest end
+                    self._in_background.pop(key, None)
+                    self._in_background[key] = None
+        self._uses.touched.clear()
+        if open_calls:
+            for key in (*self._shared, *self.aliased):  # a call can have reached these without the table
+                self._takers.setdefault(key, set()).update(open_calls)
+        for key in list(self._in_background)[:-BACKGROUND_ENTRIES_MAX]:
+            del self._in_background[key]
+        if len((shared & self._shared).difference(self.aliased)) >= SHARED_ENTRIES_WARNING:
+            warn_once(
+                "every call compares many entries of the container in %s (%d), because something outside it refers to "
+                "them: keep their keys there instead, or a copy.deepcopy",
+                self.attribute,
+                len(shared),
+            )
+        self._shared = shared
+        still_open = {key: {call for call in takers if call.is_open} for key, takers in self._takers.items()}
+        self._takers = {key: takers for key, takers in still_open.items() if takers}
+
+    def _is_shared(self, key: Any) -> bool:
+        """Whether something other than the table and the entry's own parts refers to a value that can change."""
+        entries = self.table._entries
+        if (kind := type(entries.get(key))) in SCALARS or kind is UnreadEntry or is_constant(entries.get(key)):
+            return False
+        try:
+            return key in self.aliased or self._has_weak_holder(entries[key]) or self._has_strong_holder(key)
+        except Exception:  # the value's own methods may raise anything, and a thread may have removed the entry
+            return True
+
+    def _has_strong_holder(self, key: Any) -> bool:
+        """Whether the entry's reference count shows a holder other than the table and the entry's own parts.
+
+        For example, the entry is a job, whose step refers back to the job. Beside the table's reference, the job then
+        has three that are *explained*: the step's, and those of the variables `parts` and `objects` below. A fourth
+        reference would be an outside holder's.
+
+        The argument is the key, because a variable with the value would count as a holder."""
+        entries = self.table._entries
+        bases = dict(enumerate(same_memory(entries[key])[1:]))  # {0: the base of an array}, or empty
+        if bases and cpython.outside_references(bases, 0) > 1:  # one is the entry's, and any other is a slice's
+            return True
+        if not cpython.outside_references(entries, key):
+            return False
+        # A part may refer back to its entry. An object that is not saved, such as the entry's task, is no part.
+        parts = saved_parts([entries[key]], skipped=[self._codec.actor, self.table])
+        objects = [part for part in parts.values() if kind_of(part) in (TypeKind.MUTABLE, TypeKind.RECORD)]
+        parts |= {id(vars(part)): vars(part) for part in objects if type(part).__dictoffset__}
+        explained = sum(each is entries[key] for each in cpython.referents(parts, objects, *parts.values()))
+        return cpython.outside_references(entries, key) != explained
+
+    def _has_weak_holder(self, value: Any) -> bool:
+        """Whether other code has a weak reference to the value, through which it could change the value."""
+        if not (references := dict(enumerate(weakref.getweakrefs(value)))):
+            return False
+        # Count who holds these weak references. One holder is expected for a pandas frame, which refers to itself, and
+        # for a lock or semaphore that our reducer follows. For any other value, none is expected.
+        kind = kind_of(value)
+        has_own = kind is TypeKind.DATA_FRAME or (kind is TypeKind.PRIMITIVE and self._codec.primitives.follows(value))
+        return sum(cpython.outside_references(references, key) for key in references) != int(has_own)
+
+    def remove(self, changes: Changes) -> int:
+        """Adds the changes that remove all entries, and returns the growth, which is negative. The table is no longer
+        part of the state, but stays usable."""
+        for saved in self._saved.values():
+            self._stored.remove(saved.number, changes)
+        self._stored.flush(changes)
+        if self.table._uses is self._new_uses:
+            self.table._uses = None
+        return -sum(saved.size_bytes for saved in self._saved.values())
+
+
+def _split_off_key(stored: Pieces) -> tuple[bytes, Pieces]:
+    """Returns the key's text and the encoded value of a stored entry."""
+    key_text, newline, data = stored[0].partition(b"\n")
+    if not newline and len(stored) > 1:  # the key is longer than a chunk
+        return _split_off_key([b"".join(stored)])
+    return key_text, [data, *stored[1:]] if data else stored[1:]
+
+
+def _with_tuples(key: Any) -> Any:
+    """Turns the lists of a decoded key back into tuples, which JSON does not have."""
+    return tuple(map(_with_tuples, key)) if type(key) is list else key

@@ -1,0 +1,161 @@
+"""Hashes a Python value by its content, so that equal values have the same hash (*fingerprint*) in every process.
+
+Durable actors use fingerprints only to detect two things: a `kv.once` id that is reused with other arguments, and an
+`__init__` that now creates other values. No fingerprint decides what is saved.
+
+The hash of a pickle will not do: its bytes depend on the order of a set, on which equal strings are one object, and on
+the job that defined a class. Some values are first put into a *normal form*, which leaves out how they lie in memory:
+an array has the same form whatever its strides, and a frame whatever its blocks.
+
+Fingerprints are stored, so the result for a value must never change. Release 1.1.0 had no normal forms. So a mark after
+the digits says whether one was used, and such a fingerprint is not compared with an unmarked one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import marshal
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import fields, is_dataclass
+from datetime import UTC, datetime
+from decimal import MAX_PREC, Context, Decimal
+from functools import lru_cache
+from types import BuiltinFunctionType, FunctionType
+from typing import Any, Final, cast
+
+from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, imported, kind_of
+from raft_actors.kv.pickling.stored_names import memory_of
+
+OBJECTS_MAX: Final = 50_000
+FLAT_LENGTH_MIN: Final = 1000
+"""A longer list of scalars is hashed at once, and counts as one object."""
+DIGITS: Final = 32
+
+
+def fingerprint(value: Any) -> str:
+    """Returns 32 hex digits and a mark, or "" if the value has a cycle or too many parts, or cannot be read. Equal
+    values of equal types have equal fingerprints."""
+    try:
+        digest = _digest(value, walk := _Walk(), ())
+        return digest.hex() + ("+" if walk.has_normal_form else "=")
+    except Exception:  # `_TooLarge`, or whatever a library raises, as for a tensor without data
+        return ""
+
+
+def differ(first: str | None, second: str | None) -> bool:
+    """Whether two fingerprints prove that their values differ."""
+    if not (first and second):
+        return False
+    return first[:DIGITS] != second[:DIGITS] and {first[DIGITS:], second[DIGITS:]} != {"", "+"}
+
+
+class _Walk:
+    """The state of one call of `fingerprint`."""
+
+    objects_left = OBJECTS_MAX
+    has_normal_form = False
+
+
+class _TooLarge(Exception):
+    """The value has a cycle, or more than `OBJECTS_MAX` parts."""
+
+
+def _digest(value: Any, walk: _Walk, outer: tuple[int, ...]) -> bytes:
+    """Hashes the value's class name and content. `outer`: the ids of the objects that contain this one."""
+    walk.objects_left -= 1
+    if walk.objects_left < 0 or id(value) in outer:
+        raise _TooLarge
+    kind, outer = type(value), (*outer, id(value))
+    if kind is Decimal or (kind is datetime and value.tzinfo):  # these have several spellings, of which one is normal
+        given, value = value, value.normalize(Context(MAX_PREC)) if kind is Decimal else value.astimezone(UTC)
+        walk.has_normal_form |= repr(given) != repr(value)
+    if kind is bytes or kind is bytearray:
+        content = value
+    elif kind is str:
+        content = value.encode(errors="surrogatepass")
+    elif kind is int:
+        content = hex(value).encode()
+    elif value is None or kind in (bool, float):
+        content = repr(value).encode()
+    elif isinstance(value, type | FunctionType | BuiltinFunctionType):
+        content = value.__name__.encode()
+    elif isinstance(value, set | frozenset):
+        content = b"".join(sorted([_digest(each, walk, outer) for each in value]))
+    elif kind in (list, tuple) and len(value) > FLAT_LENGTH_MIN and SCALARS.issuperset(map(type, value)):
+        content = marshal.dumps(value, 2)  # this version of the format does not show which items are one object
+    elif kind is dict:
+        content = b"".join(sorted([_digest(each, walk, outer) for each in value.items()]))
+    elif (form_of := _normal_form(cast("Any", kind))) is not None:
+        walk.has_normal_form = True
+        return _digest(form_of(value), walk, outer)
+    else:
+        content = b"".join([_digest(each, walk, outer) for each in (value if kind in (list, tuple) else _parts(value))])
+    return hashlib.sha256(kind.__name__.encode() + b" " + content).digest()[:16]
+
+
+@lru_cache(1000)
+def _normal_form(cls: type) -> Callable[[Any], Any] | None:
+    """Returns the function for a class whose pickle tells equal values apart."""
+    if is_dataclass(cls) and not all(field.compare for field in fields(cls)):
+        return lambda value: (cls.__name__, [getattr(value, each.name, None) for each in fields(cls) if each.compare])
+    rows = [(names, content_of) for names, content_of in _NORMAL_FORMS if issubclass(cls, imported(*names.split()))]
+    return (lambda value: (rows[0][0], rows[0][1](value))) if rows else None
+
+
+def _of_array(array: Any) -> Any:
+    if array.dtype.names:  # the bytes between the fields are arbitrary
+        return {name: array[name] for name in array.dtype.names}
+    is_masked = hasattr(array, "filled")
+    items = array.ravel().tolist() if array.dtype.hasobject else array.tobytes()  # which fills the masked cells
+    extras = sys.modules["numpy"].ma.getmaskarray(array) if is_masked else getattr(array, "__dict__", None)
+    return str(array.dtype), array.shape, items, extras
+
+
+def _of_tensor(tensor: Any) -> Any:
+    torch, data = sys.modules["torch"], tensor.detach().cpu()
+    if data.layout != torch.strided:
+        return tuple(data.shape), (data := data.to_sparse_coo().coalesce()).indices(), data.values()
+    data = data.dequantize() if data.is_quantized else data
+    dense = torch.empty(data.shape, dtype=data.dtype).copy_(data)  # a slice's own storage has its neighbours too
+    return str(tensor.dtype), tuple(data.shape), bytes(memory_of(dense.untyped_storage()))
+
+
+def _of_pandas(data: Any) -> Any:
+    """Takes a frame, a series or an index."""
+    if data.ndim == 2:
+        return data.columns, data.index, [column.array for _, column in data.items()]
+    if hasattr(data, "iloc"):
+        return data.name, data.index, data.array
+    return list(data.names), [data.get_level_values(level).array for level in range(data.nlevels)]
+
+
+def _of_column(column: Any) -> Any:
+    if type(column) is sys.modules["pandas"].arrays.NumpyExtensionArray:
+        return column.to_numpy()
+    is_hashed = column.dtype.kind != "O" or column.dtype.name in ("str", "string")  # objects are hashed as their `str`
+    return str(column.dtype), sys.modules["pandas"].util.hash_array(column) if is_hashed else column.to_numpy(object)
+
+
+_NORMAL_FORMS: Final[list[tuple[str, Callable[[Any], Any]]]] = [
+    ("numpy.ndarray", _of_array),
+    ("torch.Tensor", _of_tensor),
+    ("torch.UntypedStorage torch.TypedStorage", lambda storage: bytes(memory_of(storage.untyped().cpu()))),
+    ("pandas.DataFrame pandas.Series pandas.Index", _of_pandas),
+    ("pandas.api.extensions.ExtensionArray", _of_column),
+    ("pyarrow.Table pyarrow.RecordBatch", lambda table: (table.column_names, table.columns)),
+    ("pyarrow.Array pyarrow.ChunkedArray", lambda column: (str(column.type), column.to_pylist())),
+    ("builtins.memoryview", lambda view: (view.format, view.shape, view.tobytes())),
+    ("collections.defaultdict", dict),
+]
+"""The classes, whose text is hashed too and must stay, and the function that returns the content."""
+
+
+def _parts(value: Any) -> list[Any]:
+    """Returns what a pickle of the object would hold. An object that cannot be pickled has only its type."""
+    if kind_of(value) in (TypeKind.REFERENCE, TypeKind.HANDLE, TypeKind.THREAD):  # new ones in each process
+        return []
+    try:
+        return [list(part) if isinstance(part, Iterator) else part for part in value.__reduce_ex__(4)]
+    except Exception:  # the value's own methods may raise anything
+        return []

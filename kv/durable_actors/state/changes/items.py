@@ -1,0 +1,139 @@
+"""What a snapshot does for the items of a `kv.List`, beyond what entries.py does for the entries of any table.
+
+- A task may keep only a part of an item, as after `self.history.append({"chunks": chunks})`. The item is compared for
+  as long as the part's reference count shows such a holder (`count`, `is_held`).
+- A chat reads its whole history for each prompt. `unchanged` checks many items at once, many times as fast as the
+  comparison of entries.py, which then sees only the others.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import pickle
+import weakref
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import reduce
+from itertools import compress, filterfalse, repeat
+from types import FunctionType
+from typing import Any, Final, TypeAlias
+
+from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors.state.changes.pieces import same_bytes
+from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, is_constant, kind_of
+from raft_actors.kv.durable_actors.state.objects.parts import NO_STATE, saved_parts
+from raft_actors.kv.durable_actors.state.objects.pickling import OPAQUE, StateCodec
+
+SHARERS_MAX: Final = 16
+"""A part of more items than this, such as common options, is not followed: every call would compare all those items."""
+_DATA: Final = SCALARS | {dict, list, tuple}
+"""These classes need none of the codec's rules, so `pickle.dumps` gives the same bytes in a fraction of the time."""
+_TRANSPARENT: Final = (TypeKind.CONTAINER, TypeKind.SCALAR, TypeKind.CONSTANT, TypeKind.TUPLE, TypeKind.RECORD)
+Counts: TypeAlias = dict[int, tuple[int, Counter[int]]]
+"""For the id of a part: the number of all references to the part, and of those from each object in the item, by id."""
+
+
+class ListItems:
+    """Knows which items of one list share a part, in order to tell them from other holders of the part.
+
+    For example, each step of a replay buffer shares an array with the next step, so the steps explain two references to
+    that array. A third one belongs to a task, a thread or an attribute, which may change the array. If two items share
+    a dict, then the dict's reference to a list inside is one reference, although both items explain it."""
+
+    def __init__(self, codec: StateCodec) -> None:
+        self._codec = codec
+        self._counts: dict[Any, Counts] = {}
+        """The last result of `count` for each item, unless it was empty. The item keeps those ids in use."""
+        self._sharers: dict[int, dict[Any, Counter[int]]] = {}
+        """The reverse: for each of those parts, the keys of its items, with the references that each item explains."""
+
+    def count(self, item: Any, has_weak_holder: Callable[[Any], bool]) -> Counts:
+        """Counts the references to those mutable parts of the item to which something outside the item refers."""
+        try:
+            parts, explained = ({}, {}) if _private_classes([item]) else _visible_parts(item, self._codec.actor)
+            totals = {key: cpython.outside_references(parts, key) + has_weak_holder(parts[key]) for key in parts}
+            shared = (key for key in parts if totals[key] > explained[key].total() and not is_constant(parts[key]))
+            return {key: (totals[key], explained[key]) for key in shared}
+        except Exception:  # a thread may have changed a dict during the search, so the item counts as held
+            return {id(item): (1, Counter())}
+
+    def update(self, key: Any, counts: Counts) -> None:
+        """Notes the result of `count` for an item that was compared in full. An empty one stands for a removal too."""
+        for part in self._counts.pop(key, ()):
+            del self._sharers[part][key]
+            if not self._sharers[part]:
+                del self._sharers[part]
+        for part, (_, explained) in counts.items():
+            self._counts[key] = counts
+            self._sharers.setdefault(part, {})[key] = explained
+
+    def is_held(self, key: Any) -> bool:
+        """Whether something other than the list's items referred to a part of this item when it was last counted."""
+        groups = ((total, self._sharers[part].values()) for part, (total, _) in self._counts.get(key, {}).items())
+        return any(len(each) <= SHARERS_MAX and total > reduce(Counter.__or__, each).total() for total, each in groups)
+
+    def with_other_parts(self, counted: Mapping[Any, Counts]) -> set[Any]:
+        """Returns the items that share other parts than before. Their bytes may be the same, as those of a copy are."""
+        return {key for key, counts in counted.items() if counts.keys() != self._counts.get(key, {}).keys()}
+
+    def sharers(self, keys: Collection[Any]) -> set[Any]:
+        """Returns the items that share a part with one of these. They may have changed with it, or have a new holder.
+        These keys do not count towards `SHARERS_MAX`, because their items may have left the part."""
+        groups = map(self._sharers.__getitem__, {part for key in keys for part in self._counts.get(key, ())})
+        return set().union(*(group for group in groups if len(group) <= SHARERS_MAX + len(keys)))
+
+    def unchanged(self, items: Mapping[Any, Any], keys: Iterable[Any], saved: Mapping[Any, Any]) -> set[Any]:
+        """Returns those of the keys whose items still have their `saved` pieces, and to which nothing else refers, at
+        any depth. Such an item is no alias, and cannot change until code takes it again. Any doubt leaves items out."""
+        with contextlib.suppress(Exception):  # a thread may have removed an item, and pickling may raise anything
+            # Look for holders first, or a thread could change an item after its pickling and then drop its reference.
+            alone = cpython.keys_without_references(items, filterfalse(self._counts.__contains__, keys))
+            if (classes := _private_classes(values := list(map(items.__getitem__, alone)))) and classes <= _DATA:
+                pickles = zip(alone, map(pickle.dumps, values, repeat(pickle.HIGHEST_PROTOCOL)), strict=True)
+                return {key for key, data in pickles if OPAQUE + data == b"".join(saved[key].pieces)}
+            if classes:
+                earlier = [saved[key].pieces for key in alone]
+                return set(compress(alone, map(same_bytes, self._codec.encode_each(values, earlier), earlier)))
+        return set()
+
+
+def _private_classes(values: list[Any]) -> set[type] | None:
+    """Returns the classes in the values, or None unless each mutable part evidently has only one reference. A shared
+    constant is not entered, and counts as of the class `object`."""
+    level, classes = values, set[type]()
+    while level:
+        classes.update(map(type, level))
+        if not (classes <= _DATA or all(map(_shows_all_references, level))):
+            return None
+        if SCALARS.issuperset(map(type, cpython.referents(*level))):  # flat items need no loop in Python
+            break
+        parts = dict(enumerate([each for each in cpython.referents(*level) if type(each) not in SCALARS]))
+        for key in parts.keys() - cpython.keys_without_references(parts, parts, beyond=1):
+            if not is_constant(parts.pop(key)):
+                return None
+            classes.add(object)
+        level = list(parts.values())
+    return classes
+
+
+def _shows_all_references(value: Any) -> bool:
+    """Whether all sharing shows in reference counts. That is not so for a view, a tensor or a frame."""
+    if (kind := kind_of(value)) is TypeKind.ARRAY:
+        return value.base is None and not (value.dtype.hasobject or weakref.getweakrefcount(value))
+    is_of_python = kind is TypeKind.MUTABLE and type(value).__new__ is object.__new__  # type: ignore[comparison-overlap]
+    return (kind in _TRANSPARENT or is_of_python) and not weakref.getweakrefcount(value)
+
+
+def _visible_parts(item: Any, actor: object) -> tuple[dict[int, Any], dict[int, Counter[int]]]:
+    """Returns the item's saved parts, and how often each object in the item refers to each part, all by id. A reference
+    that the garbage collector cannot see, as from a view to its base, is not followed."""
+    saved = saved_parts([item], skipped=[actor])
+    entered = {key for key, x in saved.items() if kind_of(x) not in NO_STATE and type(x) is not FunctionType}
+    parts, explained, holders = dict[int, Any](), defaultdict[int, Counter[int]](Counter), [item]
+    for holder in holders:  # the list grows
+        for each in cpython.referents(holder):  # a pickle may hold only a copy of a container, such as a `__dict__`
+            if (id(each) in entered or kind_of(each) is TypeKind.CONTAINER) and each is not item:
+                explained[id(each)][id(holder)] += 1
+                if id(each) not in parts:
+                    holders.append(parts.setdefault(id(each), each))
+    return parts, explained

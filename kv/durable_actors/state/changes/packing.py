@@ -1,0 +1,200 @@
+"""Takes the small buffers out of a pickle's frames, and puts them back.
+
+A *frame* is a run of about 64 KiB of opcodes, with the small buffers (arrays, `bytes`, long strings) in between. If a
+deque drops its first array, all later bytes shift, and chunks.py would have to write every chunk again. So the pickle
+of a deque of 1,000 arrays of 10 kB, for example, is divided into three parts:
+
+- the *buffers*: the 10 MB of the arrays, one after the other. They are stored in *packs* of whole buffers, and a pack
+  keeps its bytes when earlier buffers are removed;
+- the *outline*: all other bytes, here 25 kB of opcodes;
+- the *lengths*: how many bytes to take from the outline and from the buffers, in turn.
+
+The pickle arrives as a list of *pieces* (pieces.py). A piece is either one frame, or bytes of a large buffer, which the
+pickler writes outside the frames. Only frames are divided.
+
+The parts give the same bytes again wherever the pickle was cut. So a misread opcode costs space, and never data.
+"""
+
+from __future__ import annotations
+
+import pickle
+import pickletools
+import re
+import struct
+import zlib
+from bisect import bisect_left
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from itertools import accumulate, chain, groupby
+from typing import Final
+
+from xxhash import xxh3_64_intdigest
+
+from raft_actors.kv.durable_actors.state.changes.pieces import Pieces, frame_start
+
+PACK_BYTES: Final = 32 * 1024
+"""A pack ends with the buffer that reaches this size, or earlier where a stored pack begins."""
+BYTES_LENGTH_MIN: Final = 16
+"""Shorter `bytes` stay in the outline. So does a `str` below 256 bytes."""
+BUFFER_SHARE_MIN: Final = 0.1
+"""A pickle is divided only if buffers are this share of its frames."""
+OUTLINE_SHARE_MAX: Final = 0.2
+"""If the buffers are tiny, or smaller in sum than the outline, the compressed outline may be at most this share of the
+frames. The removal of one item may write the whole outline again."""
+TINY_BYTES: Final = 256
+"""Buffers are tiny if their average size is below this."""
+BUFFER_DISTANCE_MIN: Final = 40
+"""The least bytes of frames for each buffer. With fewer, as in a list of hashes, dividing costs more than it saves."""
+_PREFIX_BYTES: Final = 64
+"""How many bytes `pack_starts` compares before it computes a hash."""
+_LENGTH_WIDTHS: Final = {
+    pickle.SHORT_BINBYTES: 1,
+    pickle.BINBYTES: 4,
+    pickle.BINUNICODE: 4,
+    pickle.LONG4: 4,
+    pickle.BYTEARRAY8: 8,
+}
+"""The opcodes that are followed by a length of so many bytes, and then by a buffer."""
+
+
+def _other_opcodes() -> re.Pattern[bytes]:
+    """Returns the pattern for a run of opcodes without a buffer. A loop in Python would take ten times as long."""
+
+    def counted(codes: bytes, limit: int) -> bytes:
+        """Matches one of these opcodes, a length byte below `limit`, and that many bytes."""
+        return b"[%b](?:%b)" % (codes, b"|".join(b"\\x%02x.{%d}" % (length, length) for length in range(limit)))
+
+    def fixed(width: int) -> bytes:
+        """Matches any opcode whose argument has `width` bytes."""
+        codes = [each.code for each in pickletools.opcodes if (each.arg.n if each.arg else 0) == width]
+        return b"[%b]%b" % (re.escape("".join(codes).encode("latin-1")), b"." * width)
+
+    short = counted(pickle.SHORT_BINUNICODE + pickle.LONG1, 256), counted(pickle.SHORT_BINBYTES, BYTES_LENGTH_MIN)
+    return re.compile(b"(?:%b)*+" % b"|".join([*map(fixed, (0, 1, 2, 4, 8)), *short]), re.DOTALL)
+
+
+_OTHER_OPCODES: Final = _other_opcodes()
+
+
+@dataclass(slots=True)
+class _DividedPiece:
+    """One piece of a pickle, and its share of the three parts."""
+
+    piece: bytes
+    outline: bytes
+    lengths: list[int]
+    """Pairs of lengths: bytes of the outline, then bytes of a buffer. The last pair has 0 for the buffer."""
+    buffers: list[memoryview]
+    """The bytes of the piece's buffers. `_divide` makes one view for each buffer, and `DividedPickle` replaces them by
+    one view of them all. So only `lengths` says where each buffer ends."""
+    is_frame: bool
+
+
+def _divide(piece: bytes) -> _DividedPiece:
+    """Takes the buffers out of a frame. A piece that is no frame goes into the outline as a whole."""
+    if (scan_at := frame_start(piece)) is None:
+        return _DividedPiece(piece, piece, [len(piece), 0], [], is_frame=False)
+    view, outline, lengths, buffers, taken = memoryview(piece), [], list[int](), [], 0
+    # Each round skips to the next opcode with a buffer. The opcode is followed by the buffer's length in `width` bytes,
+    # and then by the buffer, `piece[start:end]`. `piece[:taken]` is divided already.
+    while skipped := _OTHER_OPCODES.match(piece, scan_at):
+        opcode_at = skipped.end()
+        if (width := _LENGTH_WIDTHS.get(piece[opcode_at : opcode_at + 1])) is None:
+            break
+        start = opcode_at + 1 + width
+        if (end := start + int.from_bytes(piece[opcode_at + 1 : start], "little")) > len(piece):
+            break  # a large buffer, which is in the next pieces
+        outline.append(piece[taken:start])
+        buffers.append(view[start:end])
+        lengths += start - taken, end - start
+        taken = scan_at = end
+    lengths += len(piece) - taken, 0
+    return _DividedPiece(piece, b"".join([*outline, piece[taken:]]), lengths, buffers, is_frame=True)
+
+
+class DividedPickle:
+    """The three parts of one pickle."""
+
+    def __init__(self, pieces: Pieces, earlier: DividedPickle | None) -> None:
+        """`earlier`: the last pickle of the same value, whose unchanged frames need no second pass."""
+        old = dict(enumerate(earlier._divided)) if earlier else {}
+        self._divided: list[_DividedPiece] = [
+            old[position] if position in old and old[position].piece == piece else _divide(piece)
+            for position, piece in enumerate(pieces)
+        ]
+        self.buffers: Final = b"".join(chain.from_iterable(each.buffers for each in self._divided))
+        # A reused `_DividedPiece` still refers to the earlier pickle's memory. To free that memory, give each one the
+        # new piece, and a single view of its share of `self.buffers`.
+        view, end = memoryview(self.buffers), 0
+        for each, piece in zip(self._divided, pieces, strict=True):
+            start, end = end, end + len(piece) - len(each.outline)
+            each.piece, each.buffers = piece, [view[start:end]]
+
+    def is_worthwhile(self, margin: float) -> bool:
+        """Whether the saved writes outweigh dividing and compressing. The first rule that applies decides:
+
+        1. No, if the buffers are at most 10% of the frames (`BUFFER_SHARE_MIN`).
+        2. No, if the frames have less than 40 bytes for each buffer (`BUFFER_DISTANCE_MIN`).
+        3. Yes, if the buffers are in sum at least as large as the outline, and average 256 bytes (`TINY_BYTES`).
+        4. Otherwise yes only if the outline compresses to at most 20% of the frames (`OUTLINE_SHARE_MAX`).
+
+        Those numbers hold for a `margin` of 1. For a pickle that is stored divided, chunks.py passes 1.25, which moves
+        each limit towards yes: 10% becomes 8%. So a pickle near a limit does not keep changing its form.
+        """
+        frames = [each for each in self._divided if each.is_frame]
+        frame_bytes, buffer_bytes = sum(len(each.piece) for each in frames), len(self.buffers)
+        buffer_count = sum(len(each.lengths) // 2 - 1 for each in frames)  # every pair but the last has a buffer
+        outline_bytes = frame_bytes - buffer_bytes
+        if (
+            buffer_bytes * margin <= BUFFER_SHARE_MIN * frame_bytes
+            or frame_bytes * margin < BUFFER_DISTANCE_MIN * buffer_count
+        ):
+            return False
+        if buffer_bytes * margin >= max(outline_bytes, TINY_BYTES * buffer_count):
+            return True
+        sample = b"".join(each.outline[-4096:] for each in frames[:: 1 + len(frames) // 8])  # of up to 8 frames
+        compressed_bytes = outline_bytes * len(zlib.compress(sample, 1)) / len(sample)
+        return compressed_bytes <= OUTLINE_SHARE_MAX * margin * frame_bytes
+
+    def outline(self) -> Iterator[tuple[bytes, bool]]:
+        """Yields the outline's pieces, each with whether it consists of opcodes. The others are large buffers."""
+        for is_frame, run in groupby(self._divided, lambda each: each.is_frame):
+            if is_frame:
+                yield b"".join(each.outline for each in run), True
+            else:
+                yield from ((each.piece, False) for each in run)
+
+    def lengths(self) -> bytes:
+        return b"".join(struct.pack(f"<{len(each.lengths)}Q", *each.lengths) for each in self._divided)
+
+    def pack_starts(self, stored: Collection[memoryview]) -> list[int]:
+        """Returns where the packs begin in `buffers`: where one of the stored packs does, if possible.
+
+        A stored pack below `PACK_BYTES` is not looked for. So it merges with new neighbours, and packs stay large."""
+        full = [pack[:PACK_BYTES] for pack in stored if len(pack) >= PACK_BYTES]
+        prefixes, hashes = {bytes(pack[:_PREFIX_BYTES]) for pack in full}, set(map(xxh3_64_intdigest, full))
+        data, view = self.buffers, memoryview(self.buffers)
+        # `lengths` is [outline, buffer, outline, buffer, ..., outline, 0]. Take the buffers, without the final 0.
+        buffer_lengths = chain.from_iterable(each.lengths[1:-1:2] for each in self._divided)
+        bounds = [0, *accumulate(buffer_lengths)]  # where each buffer begins: only there may a pack begin
+        starts, position = list[int](), 0
+        while position < len(bounds) and (at := bounds[position]) < len(data):
+            is_known = data[at : at + _PREFIX_BYTES] in prefixes and xxh3_64_intdigest(view[at:][:PACK_BYTES]) in hashes
+            if is_known or not starts or at - starts[-1] >= PACK_BYTES:
+                starts.append(at)
+            # No pack may begin inside a stored pack, so skip its buffers.
+            position = bisect_left(bounds, at + PACK_BYTES, position) if is_known else position + 1
+        return starts
+
+
+def join_parts(outline: bytes, lengths: bytes, buffers: bytes) -> bytes:
+    """Returns the pickle. Raises `ValueError` if the parts do not belong together."""
+    if len(lengths) % 16:
+        raise ValueError("the lengths are not in pairs")
+    joined, view, outline_at, buffers_at = bytearray(), memoryview(buffers), 0, 0
+    for outline_bytes, buffer_bytes in struct.iter_unpack("<QQ", lengths):
+        joined += outline[outline_at : (outline_at := outline_at + outline_bytes)]
+        joined += view[buffers_at : (buffers_at := buffers_at + buffer_bytes)]
+    if (outline_at, buffers_at) != (len(outline), len(buffers)):
+        raise ValueError("the lengths do not add up")
+    return bytes(joined)

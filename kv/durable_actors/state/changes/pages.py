@@ -1,0 +1,79 @@
+"""The keys that hold the entries of one table (docs/internals/formats.md#durable-actors).
+
+An entry normally has a key of its own. But the store's work depends on the number of keys, and a change of more than
+10,000 keys needs several commits (commit/staging.py), which write each key three times. So when one call fills a table
+with 100,000 small entries, each 32 of them share a key: a *page*. A later change of such an entry writes its page
+again.
+
+An entry is in one place only. It leaves its page for a key of its own when it grows too large, and never returns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+import msgpack
+
+from raft_actors.kv.durable_actors.layout import TABLES, Changes, damaged
+from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues
+from raft_actors.kv.durable_actors.state.changes.pieces import Pieces
+from raft_actors.kv.protocol.conditions import MISSING
+
+PAGE: Final = "p"
+PAGE_ENTRIES: Final = 32
+"""Part of the stored format: page 1 has the entries 32 to 63."""
+ENTRY_BYTES_MAX: Final = 256
+"""The largest entry that a page takes."""
+BULK_ENTRIES_MIN: Final = 2000
+"""New entries go into pages if one snapshot adds this many."""
+
+
+class EntryKeys:
+    """Stores the entries of one table, by their numbers."""
+
+    def __init__(self, table_number: int, chunks: ChunkedValues) -> None:
+        self._prefix = f"{TABLES}{table_number:x}/"
+        self._chunks = chunks
+        self._paged: dict[int, bytes] = {}
+        """The entries that are stored in pages, by number."""
+        self._changed_pages: set[int] = set()
+
+    def read(self, stored: Mapping[str, Pieces]) -> dict[int, Pieces]:
+        """Returns the entries. `stored`: the table's values, by the last part of the path. Raises `ValueUnreadable`."""
+        entries = {}
+        try:
+            for name, pieces in stored.items():
+                if name.startswith(PAGE):
+                    page = enumerate(msgpack.unpackb(pieces[0]), PAGE_ENTRIES * int(name.removeprefix(PAGE), 16))
+                    self._paged |= {number: data for number, data in page if data is not None}
+                else:
+                    entries[int(name, 16)] = pieces
+        except (TypeError, ValueError):
+            raise damaged("tables") from None
+        if any(type(data) is not bytes for data in self._paged.values()):
+            raise damaged("tables")
+        return entries | {number: [data] for number, data in self._paged.items()}
+
+    def put(self, number: int, pieces: Pieces, changes: Changes, *, is_bulk: bool) -> None:
+        """`is_bulk`: whether this is one of many new entries."""
+        if (is_bulk or number in self._paged) and sum(map(len, pieces)) <= ENTRY_BYTES_MAX:
+            self._paged[number] = b"".join(pieces)
+            self._changed_pages.add(number // PAGE_ENTRIES)
+            return
+        if number in self._paged:
+            self.remove(number, changes)
+        self._chunks.put(f"{self._prefix}{number:x}", pieces, changes)
+
+    def remove(self, number: int, changes: Changes) -> None:
+        if self._paged.pop(number, None) is None:
+            self._chunks.remove(f"{self._prefix}{number:x}", changes)
+        else:
+            self._changed_pages.add(number // PAGE_ENTRIES)
+
+    def flush(self, changes: Changes) -> None:
+        """Adds the pages that `put` and `remove` have changed."""
+        for page in sorted(self._changed_pages):
+            entries = list(map(self._paged.get, range(page * PAGE_ENTRIES, (page + 1) * PAGE_ENTRIES)))
+            changes[f"{self._prefix}{PAGE}{page:x}"] = msgpack.packb(entries) if any(entries) else MISSING
+        self._changed_pages.clear()

@@ -1,0 +1,465 @@
+"""Finds what a durable actor's methods have changed, by pickling the attributes and comparing with the previous bytes.
+
+That step is called a *snapshot*; it is unrelated to Raft's snapshots. For example, after `self.count += 1`,
+`ChangeTracker.take` returns one change: the new pickle of `count`, under its key. `load` is the reverse, and builds
+the attributes from the stored keys.
+
+All attributes go through one pickler, so that an object which two of them share is one object again after a load. The
+pickle of an attribute may therefore refer to the earlier ones, by counting their objects. The largest attributes come
+first, so that a change of a small one does not shift these numbers in a large one. Tables (entries.py) and large flat
+containers (diffs/) are stored apart, and the pickles only refer to them. The key `index` lists the attributes.
+
+`take` has four steps. If one of the first three raises, the last snapshot stays as it was.
+
+1. Pickle the attributes.
+2. Compare those entries of the tables that may have changed.
+3. Find the *aliases*: entries that an attribute or a list holds too (aliases.py). Pickle them as a further attribute.
+4. Replace the last snapshot, and return what has to be written.
+
+There is one shortcut. If all attributes are scalars or tables, and only numbers were replaced, `_take_numbers` pickles
+only those numbers.
+"""
+
+from __future__ import annotations
+
+import json
+import pickle
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+from raft_actors.kv.durable_actors.layout import (
+    ALIASES,
+    ATTRIBUTES,
+    CANCELLED,
+    INDEX,
+    TABLES,
+    Changes,
+    attribute_of,
+    damaged,
+)
+from raft_actors.kv.durable_actors.lists import List
+from raft_actors.kv.durable_actors.process.advice import warn_once
+from raft_actors.kv.durable_actors.state.changes.aliases import AliasCost, find_aliases, repeated_parts
+from raft_actors.kv.durable_actors.state.changes.attributes import WHOLE
+from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues, sizes_by_path
+from raft_actors.kv.durable_actors.state.changes.diffs.numbers import NUMBERS
+from raft_actors.kv.durable_actors.state.changes.diffs.tracking import TrackedContainers, paths_in
+from raft_actors.kv.durable_actors.state.changes.entries import Comparison, TableEntries
+from raft_actors.kv.durable_actors.state.changes.pieces import Pieces, same_bytes, size_of
+from raft_actors.kv.durable_actors.state.objects.in_place import InPlaceLoad
+from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.objects.load_hooks import is_built_by_user
+from raft_actors.kv.durable_actors.state.objects.pickling import Pickled, StateCodec
+from raft_actors.kv.durable_actors.state.objects.primitives import Author
+from raft_actors.kv.durable_actors.state.objects.references import SavedReference
+from raft_actors.kv.durable_actors.state.objects.resources import holds_only_resources
+from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable, cannot_be_saved
+from raft_actors.kv.durable_actors.state.warnings.losses import LossCheck, warn_of_losses
+from raft_actors.kv.durable_actors.state.warnings.places import Places, classes_by_place, warn_of_plain
+from raft_actors.kv.durable_actors.state.warnings.secret_attributes import warn_of_secrets
+from raft_actors.kv.durable_actors.table import Table
+from raft_actors.kv.pickling.pickles import Finder
+
+SLOW_S: Final = 0.005
+SLOW_COUNT: Final = 5
+"""The warning comes when this many snapshots in a row have each taken more than `SLOW_S` seconds of CPU time."""
+SMALL_BYTES: Final = 4096
+"""Attributes up to this size count as equally large, so that their order is stable."""
+_CONSTANT: Final = SCALARS | {Table, List}
+"""The types whose objects always have the same pickle."""
+_Compared: TypeAlias = list[tuple[TableEntries, Comparison]]
+
+
+def read_index(data: bytes) -> tuple[list[str], list[str], dict[str, str]]:
+    """Returns the names of the attributes in the object's order, the names in the order of their pickles, and an
+    attribute for the path of each container that is saved as diffs."""
+    try:
+        names, order, *further = json.loads(data)
+        return names, order, dict(*further[:1])  # the third element is absent if there is no such container
+    except (TypeError, ValueError):
+        raise damaged("index") from None
+
+
+class ChangeTracker:
+    """The last snapshot of one object. Only the holder of the mutex uses it."""
+
+    def __init__(self, class_name: str, codec: StateCodec, stored: Mapping[str, Any]) -> None:
+        """`stored`: the stored keys of the attributes, by path; empty for a new state. Raises `ValueUnreadable`."""
+        self._class_name = class_name
+        self._codec = codec
+        self._chunks = ChunkedValues()
+        values = self._chunks.read(stored)
+        self._index = b"".join(values.get(INDEX, ())) if values else None
+        """The stored index. None until the first snapshot of a new state."""
+        self.names, order, holders = read_index(self._index) if self._index is not None else ([], [], {})
+        """The attributes, in the object's order."""
+        if not all(ATTRIBUTES + name in values for name in order):
+            raise damaged("attributes")
+        self._pickles = {name: values[ATTRIBUTES + name] for name in order}
+        """The pieces of each attribute's pickle, in the order of the pickles."""
+        self._containers = TrackedContainers(codec, self._chunks, values, holders)
+        self._is_restart = bool(values)
+        """Whether the last snapshot is one that was read from the store."""
+        self._tables: dict[int, TableEntries] = {}
+        """The tables in the attributes, by the id of the `Table`."""
+        self._stored_tables: dict[int, TableEntries] = {}
+        """The loaded tables, by number, until the first snapshot."""
+        self.places: Places = {}
+        """The classes in the attributes that hold tables, as of the last time that a table came or went (places.py)."""
+        self._next_table = 0
+        """The number for the next new table."""
+        self._simple_values: list[Any] | None = None
+        """The attributes' values at the last snapshot, if each was a scalar or a table. None: no shortcut applies."""
+        self._references: list[SavedReference] = []
+        """The `ObjectRef`s in the attributes. This list only keeps their outcomes alive (references.py)."""
+        self.growth_bytes = 0
+        """How much larger the last snapshot has found the state; negative for smaller. This counts the pickles, and not
+        the form in which they are stored. A full store accepts changes without growth (commit/committer.py)."""
+        self._slow_count = 0
+        """How many snapshots in a row were slow."""
+        self._tried_hashes: dict[str, object] = {}
+        """For some attributes with hooks (load_hooks.py), the result of `_hash_alone` that has passed a trial."""
+        self._loss_check = LossCheck()
+        self._alias_cost = AliasCost()
+        self.has_new_fields = False
+        """Whether the load has given an object the default of a new field."""
+        self.cancelled = ""
+        """The loaded value of the pseudo-attribute `CANCELLED`, which `load` keeps out of the attributes."""
+        self._load_tables(values)
+
+    # -- loading ------------------------------------------------------------------------------------------------------
+
+    def _load_tables(self, values: Mapping[str, Pieces]) -> None:
+        stored = defaultdict[int, dict[str, Pieces]](dict)
+        for path, data in values.items():
+            if path.startswith(TABLES):
+                _, table, entry = path.split("/")
+                stored[int(table, 16)][entry] = data
+        for number, entries in stored.items():
+            self._stored_table(number).load(entries)
+
+    def _stored_table(self, number: int) -> TableEntries:
+        if number not in self._stored_tables:  # an empty table has no keys
+            entries = self._stored_tables[number] = TableEntries(Table(), number, self._codec, self._chunks)
+            self._tables[id(entries.table)] = entries
+            self._next_table = max(self._next_table, number + 1)
+        return self._stored_tables[number]
+
+    def load(
+        self,
+        attributes: dict[str, Any],
+        find: Finder | None = None,
+        is_readable: Callable[[Any], bool] = lambda _: True,
+        in_place: InPlaceLoad | None = None,
+    ) -> None:
+        """Puts the stored attributes into the dict. After a failure the dict has those before the one that failed.
+        `is_readable`: whether `find` has found a value's classes. Raises whatever the objects' own methods raise."""
+        loaded: list[Any] = []
+        data = b"".join(piece for pieces in self._pickles.values() for piece in pieces)
+        order = list(self._pickles)
+
+        def table_of(number: int) -> Table[Any, Any]:
+            entries = self._stored_table(number)
+            entries.attribute = entries.attribute or f"{self._class_name}.{order[len(loaded)]}"
+            return entries.table
+
+        try:
+            self.has_new_fields, _ = self._codec.load(
+                data,
+                len(self._pickles),
+                loaded,
+                table_of,
+                find=find,
+                in_place=in_place,
+                initial_memo=lambda: self._containers.load(find),
+            )
+            self.has_new_fields |= self._containers.has_new_fields
+        finally:
+            found = dict(zip(self._pickles, loaded, strict=False))
+            self.cancelled = found.pop(CANCELLED, "")
+            attributes.update({name: found[name] for name in self.names if name in found})
+        for number, key_text, value in found.get(ALIASES, ()):
+            if is_readable(value):
+                self._stored_table(number).load_alias(key_text, value)
+
+    def pickles(self) -> dict[str, bytes]:
+        """Returns the pickle of each attribute, in the order of the pickles."""
+        return {name: b"".join(pieces) for name, pieces in self._pickles.items()}
+
+    def tables(self) -> list[TableEntries]:
+        return list(self._tables.values())
+
+    def bytes_by_attribute(self, changes: Changes) -> dict[str, int]:
+        """Returns how many bytes belong to each attribute. `changes`: of the last snapshot, or the keys just loaded."""
+        tables = {each.number: each.attribute.removeprefix(f"{self._class_name}.") for each in self._tables.values()}
+        written = defaultdict[str, int](int)
+        for path, size_bytes in sizes_by_path(changes).items():
+            if path.startswith(TABLES):
+                written[tables[int(path.split("/")[1], 16)]] += size_bytes
+            elif path != INDEX:
+                written[attribute_of(path, self._containers.holders)] += size_bytes
+        return written
+
+    # -- comparing ----------------------------------------------------------------------------------------------------
+
+    def take(
+        self, attributes: Mapping[str, Any], authors: Collection[Author] = (), *, is_trial: bool = False
+    ) -> Changes:
+        """Returns the changes since the last snapshot, by path. `authors`: the calls that have run since then. Raises
+        `TypeMismatch`, and then the last snapshot stays as it was. `is_trial`: the changes will not be committed."""
+        self.growth_bytes = 0
+        if (numbers := self._replaced_numbers(attributes)) is not None:
+            compared = _compare_entries(self._tables)
+            # With nested tables, an attribute's table may be an entry too.
+            if not (self._codec.has_nested_tables or repeated_parts(compared)):
+                return self._take_numbers(attributes, numbers, compared, authors)
+            del compared  # its parts would count as holders of the entries
+        met = self._codec.references.met  # grows by each `ObjectRef` that is pickled
+        met_before = len(met)
+        pickled, pickles, tables = self._pickle_attributes(attributes, may_search=not (is_trial or self._is_restart))
+        references = met[met_before:]
+        began_s = time.thread_time()
+        compared = _compare_entries(tables)
+        comparing_s = time.thread_time() - began_s
+        repeated = repeated_parts(compared)
+        if aliases := find_aliases(attributes, pickled, tables, repeated, self._codec, is_restart=self._is_restart):
+            rows = [(each.entries.number, each.entries.key_text(each.key), each.value) for each in aliases]
+            dump = partial(self._codec.dump, number_of=lambda table: getattr(tables.get(id(table)), "number", None))
+            # The same pickler continues, so the rows refer to the very objects in the attributes' pickles. It cannot
+            # start again, so it needs the roots of overlapping views beforehand (views.py).
+            unwritten = [each.value for each in aliases if each.acts_as_alias]
+            roots = dump([unwritten]).views.roots if unwritten else None
+            pickles[ALIASES] = dump([rows], after=pickled, roots=roots).values[-1]
+        self._alias_cost.check(aliases, comparing_s, time.thread_time() - began_s)
+
+        # From here on, this snapshot replaces the last one.
+        changes: Changes = {}
+        self._save_attributes(pickles, list(attributes), changes)
+        warn_of_secrets(self._class_name, attributes, pickled.classes)
+        may_lose = bool(pickled.classes) and not self._is_restart  # a loaded value has nothing left to lose
+        if may_lose and self._loss_check.is_due(self._codec.class_count, has_changed=bool(changes)):
+            names = [name for name in reversed(pickles) if name in attributes]
+            warn_of_losses([(f"{self._class_name}.{name}", attributes[name]) for name in names], self._codec.actor)
+        if self._is_restart or self._tables.keys() != tables.keys():
+            holders = {x.attribute.removeprefix(f"{self._class_name}.") for x in (self._tables | tables).values()}
+            before, self.places = self.places, classes_by_place({x: attributes.get(x) for x in holders})
+            warn_of_plain(self._class_name, before, self.places, "edit a container in place, as in `del items[:-20]`")
+        for key in self._tables.keys() - tables.keys():
+            self.growth_bytes += self._tables[key].remove(changes)
+        self._tables, self._is_restart, self._references = tables, False, references
+        self._stored_tables.clear()
+        # The shortcut for numbers updates neither aliases nor tracked containers. Even a state of scalars can have such
+        # a container, if a scalar's bytes look like a reference to the container (diffs/tracking.py).
+        is_simple = not (aliases or self._containers.holders) and _CONSTANT.issuperset(map(type, attributes.values()))
+        self._simple_values = list(attributes.values()) if is_simple else None
+        self._save_entries(compared, authors, changes)
+        for entries, _ in compared:
+            entries.aliased.clear()
+        for alias in aliases:
+            alias.entries.aliased[alias.key] = alias.is_tolerated
+        return changes
+
+    def _pickle_attributes(
+        self, attributes: Mapping[str, Any], *, may_search: bool
+    ) -> tuple[Pickled, dict[str, list[bytes]], dict[int, TableEntries]]:
+        """Returns the pickler's outcome, each attribute's pickle with the largest first, and the tables by id.
+        `may_search`: whether to look for further containers to save as diffs.
+
+        One round of pickling is usually enough. But a round can show that its own pickles will not do, and the
+        attributes are then pickled again:
+
+        - The search has found a large container, which from now on is saved as diffs, outside the pickles.
+        - The pickles were not in the order of their sizes. The next round uses the sorted order.
+        - A container can no longer be saved as diffs, and has to return into its attribute's pickle."""
+        # CPU time needs a system call, so it is measured only after a snapshot that was slow by the wall clock.
+        clock = time.thread_time if self._slow_count else time.perf_counter
+        began_s = clock()
+        order = [name for name in self._pickles if name in attributes]
+        order += [name for name in attributes if name not in self._pickles]
+        containers, tables, may_sort = self._containers, None, len(order) > 1
+        containers.begin()
+        while True:
+            pickled, tables = self._dump(attributes, order, tables)
+            earlier = [self._pickles.get(name, []) for name in order]
+            has_changed = pickled.values != earlier
+            # If nothing has changed, keep the earlier `bytes` objects: identical objects compare at no cost later.
+            pickles = dict(zip(order, pickled.values if has_changed else earlier, strict=True))
+            if has_changed and may_search:
+                may_search = False
+                size_bytes = sum(len(piece) for pieces in pickled.values for piece in pieces)
+                if containers.search(pickled, size_bytes, self._pickles):
+                    continue
+            pickled_order = order
+            if has_changed and may_sort:
+                order = sorted(order, key=lambda x: -_size_class(pickles[x]))
+            if order != pickled_order:  # pickle again, with the largest first
+                may_sort = False
+            elif containers.compare(attributes, pickles, pickled, tables.values()):
+                break
+            else:  # a container has returned into its attribute's pickle, which changes the sizes
+                may_sort = True
+        self._warn_if_slow(clock() - began_s)
+        if has_changed or containers.changed_paths():
+            self._require_loadable(pickled, attributes, order)
+        return pickled, pickles, tables
+
+    def _replaced_numbers(self, attributes: Mapping[str, Any]) -> list[str] | None:
+        """Returns the attributes in which one number has replaced another. None: something else may have changed."""
+        if self._simple_values is None or self._codec.has_nested_tables or list(attributes) != self.names:
+            return None
+        names = []
+        for (name, new), old in zip(attributes.items(), self._simple_values, strict=True):
+            if new is not old:
+                if type(new) not in NUMBERS or type(old) not in NUMBERS:
+                    return None
+                names.append(name)
+        return names
+
+    def _take_numbers(
+        self, attributes: Mapping[str, Any], names: list[str], compared: _Compared, authors: Collection[Author]
+    ) -> Changes:
+        """The snapshot of a state of counters and tables, for which no other attribute has to be pickled."""
+        changes: Changes = {}
+        for name in names:
+            if (pieces := [pickle.dumps(attributes[name], pickle.HIGHEST_PROTOCOL)]) != self._pickles[name]:
+                self.growth_bytes += size_of(pieces) - size_of(self._pickles[name])
+                self._pickles[name] = pieces
+                self._chunks.put(ATTRIBUTES + name, pieces, changes)
+        self._simple_values = list(attributes.values())
+        self._save_entries(compared, authors, changes)
+        return changes
+
+    def _dump(
+        self, attributes: Mapping[str, Any], order: list[str], known: Mapping[int, TableEntries] | None = None
+    ) -> tuple[Pickled, dict[int, TableEntries]]:
+        """Returns the pickles, and the tables that they refer to. `known`: the tables of this snapshot's last round."""
+        found: dict[int, TableEntries] = {}
+        current = ""  # the attribute that is being pickled
+
+        def each_value() -> Any:
+            nonlocal current
+            for current in order:
+                yield attributes[current]
+
+        def number_of(table: Table[Any, Any]) -> int:
+            if id(table) in found:  # the codec pickles a second time
+                return found[id(table)].number
+            entries = (known or self._tables).get(id(table))
+            if entries is None:
+                entries = TableEntries(table, self._next_table, self._codec, self._chunks)
+                self._next_table += 1
+            entries.attribute = f"{self._class_name}.{current}"
+            found[id(table)] = entries
+            return entries.number
+
+        try:
+            memo = self._containers.initial_memo()
+            return self._codec.dump(each_value(), number_of, earlier=self._pickles.values(), initial_memo=memo), found
+        except Unsaveable as failure:
+            raise self._error(attributes, order[failure.position], failure) from None
+
+    def _require_loadable(self, pickled: Pickled, attributes: Mapping[str, Any], order: list[str]) -> None:
+        hashes = {name: each for name, each in self._tried_hashes.items() if name in attributes}
+
+        def changed() -> Iterator[int]:
+            is_after_change = bool(self._containers.changed_paths())  # a load builds those first
+            for position, name in enumerate(order):
+                if pickled.values[position] != self._pickles.get(name):
+                    is_after_change = True
+                    yield position
+                # An unchanged pickle may refer to a list in an earlier one, and give the changed list to a hook.
+                elif is_after_change and any(map(is_built_by_user, pickled.classes_by_value[position])):
+                    hashes[name] = self._hash_alone(attributes[name], pickled)
+                    if hashes[name] != self._tried_hashes.get(name):
+                        yield position
+
+        try:
+            self._codec.require_loadable(pickled, map(attributes.get, order), is_whole=False, changed=changed())
+        except Unsaveable as failure:
+            raise self._error(attributes, order[failure.position], failure) from None
+        self._tried_hashes = hashes
+
+    def _hash_alone(self, value: Any, pickled: Pickled) -> object:
+        """Returns a hash of an attribute, including what it shares with other attributes. The result is a new object
+        if the attribute holds a container with a new diff, whose items are not in the pickle."""
+        try:
+            alone = self._codec.dump([value], lambda _: 0, earlier=pickled.values, initial_memo=pickled.initial_memo)
+        except Unsaveable:  # on its own, a chain of objects can be too deep
+            return object()
+        pieces, changed = tuple(alone.values[0]), self._containers.changed_paths()
+        return object() if changed and any(changed & paths_in(piece) for piece in pieces) else hash(pieces)
+
+    def _error(self, attributes: Mapping[str, Any], failed: str, failure: Unsaveable) -> Exception:
+        """Returns the error for the attribute that has failed, and for every other one that would."""
+        if failed == WHOLE:  # `transient=` has no effect on such a state
+            failure.advice = failure.advice or "leave that object out in __getstate__"
+            return cannot_be_saved({f"the state of {self._class_name}": failure})
+        failures, dispensable = {}, {}  # dispensable: holds no data of a call, so `transient=` can be advised
+        for name, value in attributes.items():
+            if (found := failure if name == failed else self._failure_of(value)) is not None:
+                failures[what := f"the attribute {self._class_name}.{name}"] = found
+                is_from_init = self._index is None
+                if is_from_init or kind_of(value) is TypeKind.OS_OBJECT or holds_only_resources(value):
+                    dispensable[what] = name
+        return cannot_be_saved(failures, dispensable)
+
+    def _failure_of(self, value: Any) -> Unsaveable | None:
+        try:
+            self._codec.require_loadable(self._codec.dump([value], lambda _: 0), [value], is_whole=False)
+        except Unsaveable as failure:
+            return failure
+        return None
+
+    def _save_attributes(self, pickles: dict[str, list[bytes]], names: list[str], changes: Changes) -> None:
+        """Makes these pickles the last snapshot. Adds the changes of the pickles, the containers and the index."""
+        for name, pieces in pickles.items():
+            if pieces == (old := self._pickles.get(name)):
+                pickles[name] = old  # the chunks keep these pieces in memory anyway
+            elif not same_bytes(pieces, old):
+                self._chunks.put(ATTRIBUTES + name, pieces, changes)
+                self.growth_bytes += size_of(pieces) - size_of(old or [])
+        for name in self._pickles.keys() - pickles.keys():
+            self._chunks.remove(ATTRIBUTES + name, changes)
+            self.growth_bytes -= size_of(self._pickles[name])
+        old_holders = self._containers.holders
+        self.growth_bytes += self._containers.save(changes)
+        has_new_holders = (holders := self._containers.holders) != old_holders
+        if has_new_holders or self._index is None or names != self.names or list(pickles) != list(self._pickles):
+            self._index = json.dumps([names, list(pickles), *([holders] if holders else [])]).encode()
+            self._chunks.put(INDEX, [self._index], changes)
+        self._pickles, self.names = pickles, names
+
+    def _save_entries(self, compared: _Compared, authors: Collection[Author], changes: Changes) -> None:
+        for entries, comparison in compared:
+            self.growth_bytes += entries.apply(comparison, changes)
+            entries.watch(comparison.shared, authors)
+
+    def _warn_if_slow(self, seconds: float) -> None:
+        if self._slow_count >= SLOW_COUNT or not self._pickles:
+            return
+        self._slow_count = self._slow_count + 1 if seconds > SLOW_S else 0
+        if self._slow_count == SLOW_COUNT:
+            size_bytes, name = max(
+                (size_of(pieces) + self._containers.size_bytes(name), name) for name, pieces in self._pickles.items()
+            )
+            warn_once(
+                "each save of %s spends %.0f ms on pickling and comparing its attributes, of which %s is the largest "
+                "(%s bytes): keep a large dict in a kv.Table and a large list or deque in a kv.List, and list in "
+                "transient= only what no call changes",
+                self._class_name,
+                1000 * seconds,
+                name,
+                f"{size_bytes:,}",
+            )
+
+
+def _compare_entries(tables: Mapping[int, TableEntries]) -> _Compared:
+    return [(entries, entries.compare()) for entries in tables.values() if entries.collect_uses()]
+
+
+def _size_class(pieces: list[bytes]) -> int:
+    """Returns the rank by which pickles are sorted. It grows only when a size doubles, so the order rarely changes."""
+    return (size_of(pieces) // SMALL_BYTES).bit_length()

@@ -1,0 +1,47 @@
+"""Pickles threads, tasks and the futures of executors as ended, because nothing runs them after a restart.
+
+So `if not job.thread.is_alive(): start_again()` works, and `join` returns. stored_names.py builds the objects.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import threading
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
+from raft_actors.kv.durable_actors.stored_names import EndedTask, cancelled_future, ended_thread
+
+
+def reduce_thread(thread: threading.Thread) -> tuple[Any, ...]:
+    """Saves a thread as ended, with the attributes that a subclass has added, such as a result."""
+    return ended_thread, (type(thread), thread.name, thread.daemon), cpython.added_attributes(thread)
+
+
+def reduce_future(future: concurrent.futures.Future[Any]) -> Any:
+    """Saves a future as cancelled, unless it is done."""
+    return NotImplemented if future.done() else (cancelled_future, ())
+
+
+class TaskReducer:
+    """A finished task keeps its result or exception, if that can be saved. Any other task comes back as cancelled."""
+
+    def __init__(self, try_to_save: Callable[[Any], object]) -> None:
+        """`try_to_save`: raises `Unsaveable` if its argument cannot be saved."""
+        self._try_to_save = try_to_save
+        self._is_saveable = weakref.WeakKeyDictionary[Any, bool]()
+
+    def reduce(self, task: asyncio.Task[Any]) -> tuple[Any, ...]:
+        # The pair (result, exception), or () for a task that comes back as cancelled.
+        ending = cpython.result_and_exception(task) if task.done() and not task.cancelled() else ()
+        if ending and task not in self._is_saveable:
+            self._is_saveable[task] = True  # first, because the result may refer back to the task
+            try:
+                self._try_to_save(ending)
+            except Unsaveable:
+                self._is_saveable[task] = False
+        return EndedTask, (task.get_name(),), ending if self._is_saveable.get(task) else ()

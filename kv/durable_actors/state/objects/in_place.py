@@ -1,0 +1,153 @@
+"""Loads the events, locks and queues of threads into the objects that `__init__` has made.
+
+`__init__` starts a thread that waits in `self.jobs.get()`. If the load replaced the queue, the thread would wait for
+ever. So such an object, if it is directly in an attribute, is pickled as `load_in_place("jobs", copy)`. A restart
+answers that call with `__init__`'s queue, and later moves the copy's contents into that queue.
+
+`InPlaceReducer` writes such pickles. `InPlaceLoad` reads them, and calls the object of `__init__` the *original*. A
+start calls `resolve` for each object during the load, `fill` when it installs the attributes, and `wake` at its end.
+"""
+
+from __future__ import annotations
+
+import copy
+import queue
+import threading
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any, Final
+
+from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.objects.primitives import PrimitiveReducer
+from raft_actors.kv.durable_actors.stored_names import load_in_place
+
+_LOCKS: Final = (type(threading.Lock()), type(threading.RLock()), threading.Condition)
+
+
+def _by_name(attributes: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the attributes that are loaded in place, and the locks of the conditions among them."""
+    found = {name: x for name, x in attributes.items() if type(x) in _LOCKS or kind_of(x) is TypeKind.THREAD_SIGNAL}
+    return found | {f"{name}.lock": cpython.lock_of(x) for name, x in found.items() if type(x) is threading.Condition}
+
+
+class InPlaceReducer:
+    """Reduces, for one pickler, the events, locks and queues that are directly in an attribute."""
+
+    def __init__(self, attributes: Mapping[str, Any], primitives: PrimitiveReducer) -> None:
+        # One `_Copy` for each object ends the recursion if an item refers back to its queue.
+        self._arguments = {
+            id(each): (name, _Copy(each, primitives)) for name, each in reversed(_by_name(attributes).items())
+        }
+
+    def reduce(self, value: Any) -> tuple[Any, ...] | None:
+        """Returns None if the value is not loaded in place."""
+        return (load_in_place, self._arguments[id(value)]) if id(value) in self._arguments else None
+
+
+class _Copy:
+    """Is unpickled as a copy of the original."""
+
+    def __init__(self, original: Any, primitives: PrimitiveReducer) -> None:
+        self._original, self._primitives = original, primitives
+
+    def __reduce__(self) -> Any:
+        original = self._original
+        if type(original) in _LOCKS:
+            return self._primitives.reduce(original)
+        make, arguments, *rest = original.__reduce_ex__(1)  # later protocols require that `self` has the same class
+        if isinstance(original, queue.Queue) and rest and type(rest[0]) is dict and "queue" in rest[0]:
+            with original.mutex:  # a thread may take an item while the pickler is at another one
+                rest[0] = rest[0] | {"queue": copy.copy(rest[0]["queue"])}
+        return make, arguments, *rest
+
+
+class InPlaceLoad:
+    """The loads of one start. No original changes before `fill`, so a trial load simply does not call `fill`."""
+
+    def __init__(self, created: Mapping[str, Any]) -> None:
+        """`created`: the attributes after `__init__`, without the transient ones."""
+        self.originals: Final = _by_name(created)
+        self._loaded: dict[str, Any] = {}
+        """The loaded copies for which `resolve` has returned the original, by name."""
+        self._initial = {name: _contents(each) for name, each in self.originals.items()}
+        """What each original held after `__init__`."""
+        self._abandoned: list[tuple[queue.Queue[Any], int]] = []
+        """How many items the earlier process had taken from each queue, without a `task_done`."""
+
+    def begin(self) -> None:
+        """Starts a load, and forgets any earlier load."""
+        self._loaded.clear()
+
+    def resolve(self, name: str, loaded: Any) -> Any:
+        """Returns `__init__`'s object of this name if that can stand for the loaded one, and else the loaded one."""
+        original = self.originals.get(name)
+        # `__init__` may have put one object under two names, whereas the saved state has two objects there.
+        is_taken = any(self.originals[other] is original for other in self._loaded if other != name)
+        if type(original) is not type(loaded) or is_taken:
+            return loaded
+        self._loaded[name] = loaded
+        return original
+
+    def fill(self) -> None:
+        """Gives the originals the saved contents. What a new thread has done since `__init__` returned comes on top:
+        an event stays set, and an item stays in its queue. The waiters continue to sleep.
+
+        For example, the saved queue has [a, b], and a new thread has put c into the original. Then c is added to the
+        loaded copy, and the original takes over the copy's attributes, [a, b, c]. The original keeps only its own
+        lock and conditions, because threads are waiting on those."""
+        for name, loaded in self._loaded.items():
+            if type(original := self.originals[name]) in _LOCKS:
+                continue
+            with _conditions(original)[0]:
+                added = _added_items(_contents(original), self._initial[name])
+                if isinstance(original, queue.Queue):
+                    self._abandoned.append((original, cpython.items_in_progress(loaded)))
+                    loaded.unfinished_tasks += max(0, cpython.items_in_progress(original))
+                    cpython.put_beyond_maxsize(loaded, added)
+                elif added:  # an event, which a new thread has set
+                    loaded.set()
+                vars(original).update({key: x for key, x in vars(loaded).items() if type(x) not in _LOCKS})
+
+    def wake(self, *, has_threads: bool) -> None:
+        """Wakes the threads that wait on an original, so that they see its saved contents.
+
+        `has_threads`: whether the actor has threads. If so, threads are taken to be the consumers of the queues. The
+        items that the earlier process had taken then count as done, so that `join` does not wait for them. Without
+        threads these items stay unfinished, because a later call may report one with `task_done`."""
+        for items, count in self._abandoned if has_threads else ():
+            with items.mutex:
+                items.unfinished_tasks -= max(0, min(count, cpython.items_in_progress(items)))
+        for original in (self.originals[name] for name in self._loaded):
+            if type(original) is threading.Condition:  # its holder may be waiting for the end of the start
+                threading.Thread(target=_notify, args=(original,), name="kv-durable-wake", daemon=True).start()
+            elif isinstance(original, queue.Queue) or (isinstance(original, threading.Event) and original.is_set()):
+                for condition in _conditions(original):
+                    _notify(condition)
+
+
+def _contents(primitive: Any) -> list[Any]:
+    """Returns the items of a queue, and one item for an event that is set."""
+    if isinstance(primitive, threading.Event):
+        return [True] if primitive.is_set() else []
+    return list(getattr(primitive, "queue", ()))
+
+
+def _added_items(present: list[Any], initial: list[Any]) -> list[Any]:
+    """Returns the present items that are not among the initial items, by identity and counting repeats."""
+    expected, added = Counter(map(id, initial)), []
+    for each in present:
+        expected[id(each)] -= 1
+        if expected[id(each)] < 0:
+            added.append(each)
+    return added
+
+
+def _conditions(signal: Any) -> list[threading.Condition]:
+    """Returns the conditions inside an event or a queue. All of them share one lock."""
+    return [each for each in vars(signal).values() if type(each) is threading.Condition]
+
+
+def _notify(condition: threading.Condition) -> None:
+    with condition:
+        condition.notify_all()

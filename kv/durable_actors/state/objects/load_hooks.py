@@ -1,0 +1,78 @@
+"""Tells whether loading a pickle runs the user's own code, so that the outcome depends on the data.
+
+For example, a set calls `__hash__` on each item that it loads. That works for two nodes, until a call links them to
+each other: one node is then hashed before it has its attributes. A method that a load may call is a *hook*. A pickle
+with hooks is loaded on trial whenever it changes (pickling.py), and a hook may change what was loaded (entries.py).
+
+The hooks of enums and of a few libraries do not count. They are known to work, and a trial takes as long as a snapshot.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import gc
+import sys
+from collections.abc import Collection, Iterable
+from enum import Enum
+from functools import lru_cache
+from itertools import chain
+from pickle import Pickler
+from types import FunctionType
+from typing import Any, Final
+
+from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors.state.objects.kinds import CLASSES_MAX
+from raft_actors.kv.pickling.type_rules import reducers_of
+
+_EXEMPT: Final = frozenset({*sys.stdlib_module_names, "numpy", "pandas", "dateutil", "pytz", "raft_actors"})
+_HOOKS: Final = ("__hash__", "__new__", "__reduce__", "__reduce_ex__", "__setstate__")
+
+
+@lru_cache(CLASSES_MAX)
+def _hooks_of(cls: type) -> set[str]:
+    names = _HOOKS if _is_frozen(cls) else (*_HOOKS, "__setattr__")  # a load sets slots with it
+    return set() if issubclass(cls, Enum | type) else {name for name in names if _is_users(getattr(cls, name, None))}
+
+
+def _is_users(method: Any) -> bool:
+    package = str(method.__module__).partition(".")[0] if type(method) is FunctionType else "builtins"
+    return package not in _EXEMPT and not package.startswith("namedtuple_")  # the module of a generated `__new__`
+
+
+def _is_frozen(cls: type) -> bool:
+    return getattr(getattr(cls, "__dataclass_params__", None), "frozen", False)
+
+
+def is_built_by_user(cls: type) -> bool:
+    """Whether the class has a hook other than `__hash__`, a `kv.TypeRule`, or a reducer of the user's in `copyreg`."""
+    has_rule = (reducers := reducers_of(cls)) is not None and reducers.is_users
+    return has_rule or bool(_hooks_of(cls) - {"__hash__"}) or _is_users(copyreg.dispatch_table.get(cls))
+
+
+def has_hooks(cls: type) -> bool:
+    return bool(_hooks_of(cls)) or is_built_by_user(cls)
+
+
+def is_always_tried(cls: type) -> bool:
+    """Whether any change of a state with such an object needs a trial. An exception is rebuilt from its arguments. A
+    hand-written `__hash__` may fail in any attribute that refers to the object, also in one that does not pickle it."""
+    return ("__hash__" in _hooks_of(cls) and not _is_frozen(cls)) or issubclass(cls, BaseException)
+
+
+def runs_hooks(classes: Collection[type], pickler: Pickler, skipped: Iterable[Any]) -> bool:
+    """Whether a load may call a hook of one of these classes. For `__hash__`, that needs an object in a set or among
+    the keys of a dict: most frozen dataclasses are never hashed.
+
+    `pickler`: has written the pickle. `skipped`: the containers that are stored apart."""
+    if any(map(is_built_by_user, classes)):
+        return True
+    if not (hashed := {cls for cls in classes if "__hash__" in _hooks_of(cls)}):
+        return False
+    # The garbage collector ignores a dict of scalars, such as the attributes of most records.
+    written = list(filter(gc.is_tracked, cpython.written_by(pickler)))
+    hashing = {cls for cls in set(map(type, written)) if issubclass(cls, dict | set | frozenset)}
+    containers = {id(each): each for each in written if type(each) in hashing}
+    keys = list(chain.from_iterable(map(containers.__getitem__, containers.keys() - map(id, skipped))))
+    while keys and hashed.isdisjoint(map(type, keys)):  # a tuple hashes its items
+        keys = [item for key in filter(gc.is_tracked, keys) if isinstance(key, tuple) for item in key]
+    return bool(keys)

@@ -1,0 +1,167 @@
+"""Lists the objects inside a value (its *parts*), so that a durable actor can tell whether two values share an object.
+
+For example, the parts of `{"tags": tags}` are the dict and the list `tags`. If an unsaved attribute also refers to
+`tags`, a restart would separate the two. There are two searches:
+
+- `saved_parts` finds what a pickle of the value would hold. It runs a pickler without output, and reads its memo.
+- `reachable` finds everything that the value refers to, whether or not that can be pickled.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import pickle
+import sys
+from collections import deque
+from collections.abc import Collection, Container, Iterable, Iterator
+from contextvars import ContextVar
+from itertools import islice
+from types import CellType, FunctionType
+from typing import Any, Final
+
+from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors.lists import List
+from raft_actors.kv.durable_actors.state.objects.kinds import (
+    ALWAYS_CONSTANT,
+    FROZEN,
+    RESOURCES,
+    SCALARS,
+    TypeKind,
+    contents,
+    is_constant,
+    kind_of,
+)
+from raft_actors.kv.durable_actors.state.objects.primitives import PrimitiveReducer
+from raft_actors.kv.durable_actors.table import UnreadEntry
+from raft_actors.kv.pickling import pickles
+
+NO_STATE: Final = (*ALWAYS_CONSTANT, TypeKind.PROCESS, TypeKind.EVENT_LOOP, TypeKind.OS_OBJECT)
+"""The kinds whose values hold nothing that a call could change and a snapshot would save."""
+_OUR_PACKAGE: Final = "raft_actors.kv.durable_actors"
+
+_SEPARATE_TABLES: Final[ContextVar[Container[int]]] = ContextVar("tables whose entries are no parts")
+
+
+def saved_parts(values: list[Any], *, skipped: Collection[Any], separate_tables: Container[int] = ()) -> dict[int, Any]:
+    """Returns the objects that a pickle of the values would hold, by id, without the insides of code and constants.
+
+    A pickler does the search, so the search is fast and follows `__getstate__`. It leaves out the `skipped` objects and
+    what only they lead to, and the entries of the tables whose ids are in `separate_tables`."""
+    pickler = _search(values, skipped, separate_tables)
+    parts = {key: part for key, (_, part) in cpython.memo_of(pickler).items() if type(part) not in SCALARS}
+    for each in (values, *skipped):
+        parts.pop(id(each), None)
+    return parts | {id(each): each for part in parts.values() for each in _copied_by_getstate(part)}
+
+
+def _copied_by_getstate(value: Any) -> list[Any]:
+    """Returns the containers in the value's attributes that its `__getstate__` may have copied. If that method returns
+    `{"tags": list(self.tags)}`, then `self.tags` is a part that no pickler sees."""
+    if kind_of(value) is not TypeKind.MUTABLE or not isinstance(type(value).__getstate__, FunctionType):
+        return []
+    with contextlib.suppress(Exception):  # the state may be no dict, and the value may have no `__dict__`
+        state = value.__getstate__()
+        copied = [
+            each
+            for name, each in vars(value).items()
+            if kind_of(state.get(name)) in (TypeKind.CONTAINER, TypeKind.TUPLE)
+        ]
+        return [each for each in copied if kind_of(each) is TypeKind.CONTAINER]
+    return []
+
+
+def saved_among(
+    ids: set[int], values: list[Any], *, skipped: Collection[Any], separate_tables: Container[int]
+) -> set[int]:
+    """Returns those of the ids that a pickle of the values would hold. Faster than `saved_parts` for large values."""
+    return cpython.written_among(_search(values, skipped, separate_tables), ids.difference(map(id, skipped)))
+
+
+def _search(values: list[Any], skipped: Collection[Any], separate_tables: Container[int]) -> pickle.Pickler:
+    """Returns a pickler whose memo holds the parts of the values."""
+    pickler = pickles.pickler(_NoFile(), _reduce_to_parts, is_state=True)  # type: ignore[arg-type]
+    cpython.skip_objects(pickler, skipped)
+    token = _SEPARATE_TABLES.set(separate_tables)
+    try:
+        pickler.dump(values)
+    finally:
+        _SEPARATE_TABLES.reset(token)
+    return pickler
+
+
+class _NoFile:
+    def write(self, _: object) -> None:
+        """Only the pickler's memo is of interest."""
+
+
+def _reduce_to_parts(value: Any) -> Any:
+    """Tells the search's pickler what the value's parts are. The pickle is never loaded, so a dummy object will do:
+
+    - `object, ()`: the value has no parts.
+    - `object, (), parts`: the value has these parts.
+    - `NotImplemented`: the value's ordinary pickle shows its parts."""
+    kind = kind_of(value)
+    if value is object:
+        return NotImplemented
+    if kind in NO_STATE or kind is TypeKind.DATA_FRAME or id(value) in _SEPARATE_TABLES.get():
+        return object, ()
+    if kind is TypeKind.THREAD:
+        return object, (), cpython.added_attributes(value)
+    if kind in RESOURCES or kind is TypeKind.GENERATOR or (kind is TypeKind.FUTURE and not value.done()):
+        return object, ()
+    if kind is TypeKind.THREAD_SIGNAL and type(items := vars(value).get("queue")) is deque:
+        return object, (), vars(value) | {"queue": items.copy()}  # a thread may take an item during the search
+    if type(value) is List:
+        return object, (), [value._table]
+    if kind is TypeKind.TABLE:  # nothing can share a part with an entry that is not loaded yet
+        return object, (), [each for each in value._entries.copy().values() if type(each) is not UnreadEntry]
+    if type(value) is FunctionType and "<locals>" not in value.__qualname__:  # its variables are the program's
+        return object, ()
+    if kind is TypeKind.RECORD and _has_own_pickle(type(value)) and not is_constant(value):
+        return NotImplemented
+    if kind in FROZEN:
+        return object, (), list(contents(value))
+    if kind is TypeKind.DICT_VIEW or type(value) is CellType:
+        return object, (), cpython.referents(value)
+    if kind is TypeKind.ARRAY:
+        base = value.base if kind_of(value.base) is TypeKind.ARRAY or type(value.base) is bytearray else None
+        return object, (), [base, value.tolist() if value.dtype.hasobject else None]
+    if kind is TypeKind.PRIMITIVE:
+        return PrimitiveReducer().reduce(value)
+    return NotImplemented
+
+
+def _has_own_pickle(cls: type) -> bool:
+    """Whether a record's class has pickle methods. Those may leave out a field that cannot be pickled."""
+    return any(isinstance(getattr(cls, name), FunctionType) for name in ("__getstate__", "__reduce__", "__reduce_ex__"))
+
+
+def reachable(
+    roots: Iterable[Any],
+    actor: object = None,
+    limit: int = sys.maxsize,
+    leaves: Container[type] = (),
+    skipped: Iterable[int] = (),
+) -> Iterator[Any]:
+    """Yields the objects that the roots refer to, nearest first, whether or not they can be pickled.
+
+    The walk does not enter the actor, the program's globals, objects of the classes in `leaves`, or those whose ids
+    are in `skipped`. It ends after `limit` objects."""
+    pending, seen = deque(roots), {id(actor), *skipped}
+    while pending and len(seen) < limit:
+        if type(each := pending.popleft()) in SCALARS or id(each) in seen:
+            continue
+        seen.add(id(each))
+        yield each
+        cls, kind = type(each), kind_of(each)
+        is_ours = kind is not TypeKind.TABLE and str(cls.__module__).startswith(_OUR_PACKAGE)
+        if cls in leaves or kind in NO_STATE or is_ours:
+            continue
+        if cls is FunctionType:
+            pending += (each.__closure__, each.__defaults__, each.__kwdefaults__)
+        elif kind is TypeKind.RECORD:
+            pending += contents(each)
+        elif kind is TypeKind.ARRAY:
+            pending.append(each.base)
+        else:
+            pending += islice(cpython.referents(each), limit)

@@ -1,0 +1,462 @@
+"""Pickles and unpickles the attributes, table entries and results of one durable object.
+
+Most values follow Python's own rules. `StateCodec._reduce_first` has the exceptions: for example, a `kv.Table` is saved
+as its number, and an `ObjectRef` as its value. A pickle with a new class is also loaded once *on trial*, so that a
+value which no restart could load fails the call that made it. So is a changed pickle whose loading runs the user's code
+(load_hooks.py).
+
+There are two ways in. `dump` and `load` handle several values with one pickler, such as all attributes. `encode` and
+`decode` handle one value on its own, such as a table's entry or a result. A pickler asks `_reduce` about each object
+that is not built-in data. `_reduce` finds the dump in progress in `_WRITING`, and passes new classes to
+`_reduce_first`. Both return a reduction, as `__reduce__` does, or `NotImplemented` for the ordinary rules.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import pickle
+import sys
+import traceback
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
+from operator import methodcaller
+from types import MappingProxyType, MethodType
+from typing import Any, Final
+
+from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors.lists import List, inner_table
+from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes
+from raft_actors.kv.durable_actors.state.changes.pieces import PieceFile, Pieces, same_bytes
+from raft_actors.kv.durable_actors.state.objects import ended, frames, resources
+from raft_actors.kv.durable_actors.state.objects.finalizers import (
+    has_finalizer,
+    is_due_to_placeholder,
+    reduce_to_placeholder,
+)
+from raft_actors.kv.durable_actors.state.objects.in_place import InPlaceLoad, InPlaceReducer
+from raft_actors.kv.durable_actors.state.objects.kinds import RESOURCES, SCALARS, TypeKind, imported, kind_of
+from raft_actors.kv.durable_actors.state.objects.load_hooks import has_hooks, is_always_tried, runs_hooks
+from raft_actors.kv.durable_actors.state.objects.overlaps import is_buffer, owner_of
+from raft_actors.kv.durable_actors.state.objects.primitives import PrimitiveReducer
+from raft_actors.kv.durable_actors.state.objects.references import SavedReferences
+from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
+from raft_actors.kv.durable_actors.state.objects.views import (
+    Roots,
+    ViewReducer,
+    owning,
+    reduce_dict_view,
+    reduce_wrapper,
+)
+from raft_actors.kv.durable_actors.state.warnings.losses import CLASSES_MAX
+from raft_actors.kv.durable_actors.stored_names import (
+    LOAD_CONTEXT,
+    LoadContext,
+    load_actor,
+    load_list,
+    load_table,
+)
+from raft_actors.kv.durable_actors.table import Table
+from raft_actors.kv.errors import PickleForbidden
+from raft_actors.kv.pickling import pickles
+from raft_actors.kv.pickling.library_types import Rejected
+from raft_actors.kv.pickling.type_rules import reducers_of
+from raft_actors.kv.protocol import values
+from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, ValueKind
+
+OPAQUE: Final = bytes([ValueKind.OPAQUE])
+_OWN_REDUCTION: Final = methodcaller("__reduce_ex__", pickle.HIGHEST_PROTOCOL)
+_OF_THE_PROCESS: Final = (
+    *RESOURCES,
+    TypeKind.FUTURE,
+    TypeKind.OS_OBJECT,
+    TypeKind.GENERATOR,
+    TypeKind.REFERENCE,
+    TypeKind.HANDLE,
+)
+_NO_PARTS: Final = SCALARS | {type, MethodType}
+"""These objects hold no state of their own, and most picklers refer to some."""
+_HASH_ADVICE: Final = "a set or dict may hash an object before it is loaded, so link such objects in lists, or by ids"
+
+
+@dataclass(slots=True)
+class Pickled:
+    """The outcome of one pickler."""
+
+    pickler: pickle.Pickler
+    file: PieceFile
+    views: ViewReducer
+    values: list[Pieces] = field(default_factory=list)
+    """The pieces of each value's pickle."""
+    classes: set[type] = field(default_factory=set)
+    """The classes of the objects that were pickled by Python's own rules."""
+    classes_by_value: list[set[type]] = field(default_factory=list)
+    """The classes in each value. An object that two values share counts for the first."""
+    initial_memo: Sequence[Any] = ()
+    """The objects that the pickler has treated as already written (diffs/tracking.py)."""
+
+
+@dataclass(slots=True)
+class _Writing:
+    """The options and the state of the `dump` that is in progress."""
+
+    codec: StateCodec
+    pickled: Pickled
+    number_of: Callable[[Table[Any, Any]], int | None] | None
+    """Returns the number by which a table is saved. Only a dump of the attributes has this function. A table without a
+    number is pickled with its entries."""
+    is_state: bool
+    """False for a result, which is stored without references, threads and tasks."""
+    has_placeholders: bool
+    """Whether a placeholder takes the place of each object with a `__del__` (finalizers.py)."""
+    classes: set[type] = field(default_factory=set)
+    """The ordinary classes in the value that is being pickled."""
+    in_place: InPlaceReducer | None = None
+    """Is created at the first lock, event or queue in the attributes."""
+    reducers: dict[type, pickles.Reducer] = field(default_factory=dict)
+    """The functions for the classes whose objects may share memory. The first object of each class adds its entry."""
+
+
+_WRITING: Final[ContextVar[_Writing]] = ContextVar("durable pickler")
+_SHARED: Final[ContextVar[dict[int, Any]]] = ContextVar("objects that a copy shares, by id")
+
+
+class StateCodec:
+    """Pickles the attributes, table entries and results of one object."""
+
+    def __init__(
+        self, actor: object, *, allow_pickle: bool, timeout_s: float, primitives: PrimitiveReducer | None = None
+    ) -> None:
+        """`timeout_s`: for the transfer of a reference's value."""
+        self.allow_pickle: Final = allow_pickle
+        self.actor: Final = actor
+        self.has_nested_tables = False
+        """Whether the entry of a table has ever held another table."""
+        self.references: Final = SavedReferences(
+            None if actor is None else type(actor).__name__, timeout_s, self.encode
+        )
+        self._tasks = ended.TaskReducer(self.encode)
+        self._not_copied: dict[int, Any] = {}
+        """The objects of the open `sharing` block, by id."""
+        self.primitives: Final = primitives or PrimitiveReducer()
+        self._tried_classes: set[type] = set()
+        """The classes that have had a trial, passed or not."""
+        self._loadable_classes: set[type] = set()
+        """The classes that have passed a trial, except those that are always tried."""
+        self._plain_classes: set[type] = set()
+        """Those of them whose loading never runs the user's code."""
+
+    @property
+    def class_count(self) -> int:
+        """How many classes have had a trial, up to about `CLASSES_MAX`."""
+        return len(self._tried_classes)
+
+    # -- writing ------------------------------------------------------------------------------------------------------
+
+    def dump(
+        self,
+        objects: Iterable[Any],
+        number_of: Callable[[Table[Any, Any]], int | None] | None = None,
+        *,
+        is_state: bool = True,
+        has_placeholders: bool = False,
+        after: Pickled | None = None,
+        earlier: Iterable[Pieces] = (),
+        initial_memo: Sequence[Any] = (),
+        roots: Roots | None = None,
+        is_each_alone: bool = False,
+    ) -> Pickled:
+        """Pickles the objects with one pickler, so that they may share parts. Raises `Unsaveable`.
+
+        `number_of`, `is_state`, `has_placeholders`: see `_Writing`.
+        `after`: a dump to continue, with its pickler.
+        `earlier`: the last pickles of the objects; what has not changed in their large arrays is not copied again.
+        `initial_memo`: containers that are stored apart, and get only a reference (diffs/tracking.py).
+        `roots`: a first dump has found objects that share memory, and this is the second (views.py).
+        `is_each_alone`: no pickle refers to an earlier one, and `classes_by_value` does not tell the values apart."""
+        file = PieceFile()
+        file.earlier = earlier
+        views = after.views if after else ViewReducer(saves_bases=number_of is not None)
+        views.roots |= roots or {}
+        pickled = after or Pickled(pickles.pickler(file, _reduce, is_state=is_state), file, views)  # type: ignore[arg-type]
+        if initial_memo:
+            cpython.skip_objects(pickled.pickler, initial_memo)
+            pickled.initial_memo = initial_memo
+        dumped = []
+        token = _WRITING.set(writing := _Writing(self, pickled, number_of, is_state, has_placeholders))
+        try:
+            for each in objects:
+                pickled.pickler.dump(each)
+                pickled.values.append(pickled.file.copy())
+                pickled.file.clear()
+                pickled.classes |= writing.classes
+                pickled.classes_by_value.append(writing.classes)
+                dumped.append(each)
+                if is_each_alone:
+                    pickled.pickler.clear_memo()
+                else:
+                    writing.classes, writing.reducers = set(), {}
+        except Exception as failure:  # an object's own methods may raise anything
+            raise Unsaveable(len(pickled.values), failure) from failure
+        finally:
+            _WRITING.reset(token)
+        if not views.loose or roots or after or not (roots := views.find_roots(pickled.pickler)):
+            return pickled
+        again = partial(self.dump, has_placeholders=has_placeholders, earlier=earlier, initial_memo=initial_memo)
+        return again(dumped, number_of, roots=roots)
+
+    def _reduce_first(self, obj: Any, writing: _Writing) -> Any:
+        """Returns the reduction of an object that needs a rule of this codec, or else `NotImplemented`. An ordinary
+        class is noted in `writing.classes`, so only its first object in each value comes here."""
+        cls: Any = type(obj)
+        kind = kind_of(obj)
+        if kind is TypeKind.TABLE:
+            if writing.number_of is not None and (number := writing.number_of(inner_table(obj))) is not None:
+                return (load_list, (number, obj.maxlen)) if cls is List else (load_table, (number,))
+            self.has_nested_tables |= writing.is_state
+            if cls is List and (self.allow_pickle or not writing.is_state):  # its own pickle is a plain list
+                return (List, ((), obj.maxlen), None, iter(obj)) if writing.is_state else NotImplemented
+        if not self.allow_pickle:
+            if obj is load_table or obj is load_list or obj is list:
+                return NotImplemented
+            raise Rejected(f"it holds a {cls.__name__}, and allow_pickle=False permits only built-in data")
+        if (reducers := reducers_of(cls)) is not None and reducers.is_users:
+            kind = TypeKind.MUTABLE  # a `kv.TypeRule` also decides for a file or a thread
+        match kind:
+            case TypeKind.ARRAY if cls not in writing.pickled.pickler.dispatch_table:
+                reduce: Any = writing.pickled.views.reduce_array if writing.is_state else _OWN_REDUCTION
+                return writing.reducers.setdefault(cls, reduce)(obj)
+            case TypeKind.ARRAY | TypeKind.DICT_VIEW:
+                return reduce_dict_view(obj) if kind is TypeKind.DICT_VIEW and writing.number_of else NotImplemented
+            case TypeKind.PRIMITIVE | TypeKind.THREAD_SIGNAL:
+                return self._reduce_primitive(obj, writing)
+            case _ if cls is type(self.actor):
+                return (load_actor, ()) if obj is self.actor and writing.is_state else NotImplemented
+            case TypeKind.PLACEMENT_GROUP if writing.is_state:
+                return resources.reduce_group(obj)
+            case _ if kind in _OF_THE_PROCESS:
+                return self._reduce_process_object(obj, is_state=writing.is_state)
+            case _ if writing.has_placeholders and has_finalizer(cls):
+                return reduce_to_placeholder(obj, is_state=writing.is_state)
+            case _:
+                writing.classes.add(cls)
+                if not writing.is_state or (reducers and reducers.is_users) or not (reduce := _sharing_reducer(cls)):
+                    return NotImplemented
+                return writing.reducers.setdefault(cls, partial(reduce, writing.pickled.views))(obj)
+
+    def _reduce_primitive(self, obj: Any, writing: _Writing) -> Any:
+        if writing.number_of is not None:  # only the attributes are loaded during a start
+            writing.in_place = writing.in_place or InPlaceReducer(all_attributes(self.actor), self.primitives)
+            if (reduction := writing.in_place.reduce(obj)) is not None:
+                return reduction
+        return self.primitives.reduce(obj) if kind_of(obj) is TypeKind.PRIMITIVE else NotImplemented
+
+    def _reduce_process_object(self, obj: Any, *, is_state: bool) -> Any:
+        """Reduces an object that belongs to this process or cluster, such as a thread, or raises `Rejected`."""
+        match kind_of(obj):
+            case TypeKind.HANDLE:
+                return resources.reduce_handle(obj, is_state=is_state)
+            case TypeKind.REFERENCE if is_state:
+                return self.references.reduce(obj)
+            case TypeKind.THREAD if is_state:
+                return ended.reduce_thread(obj)
+            case TypeKind.TASK if is_state:
+                return self._tasks.reduce(obj)
+            case TypeKind.FUTURE:
+                return ended.reduce_future(obj)
+            # Two objects are left to the ordinary rules: a standard stream, which cloudpickle saves by name, and a
+            # resource that belongs to the program, such as a metric in a global variable that a method uses.
+            case kind if obj in (sys.stdout, sys.stderr) or (kind is TypeKind.RESOURCE and pickles.IN_DEFINITION.get()):
+                return NotImplemented
+            case _:
+                raise resources.rejection(obj)
+
+    @contextlib.contextmanager
+    def sharing(self, objects: Iterable[Any]) -> Iterator[None]:
+        """Inside the block, pickling and loading a value copies everything except these objects, which the copy shares
+        with the value. Such a pickle holds their ids, and must not be stored."""
+        self._not_copied = {id(each): each for each in objects}
+        token = _SHARED.set(self._not_copied)
+        try:
+            yield
+        finally:
+            _SHARED.reset(token)
+            self._not_copied = {}
+
+    def is_saved_by_name(self, value: object) -> bool:
+        """Whether a load returns this very object, as it does for a logger."""
+        try:
+            has_finalizers = any(map(has_finalizer, self.dump([value]).classes))  # a copy would run them
+            return not has_finalizers and self.decode(self.encode(value)) is value
+        except Exception:  # an object's own methods may raise anything
+            return False
+
+    def require_loadable(
+        self, pickled: Pickled, objects: Iterable[Any], *, is_whole: bool, changed: Iterable[int] = (0,)
+    ) -> None:
+        """Loads the pickles on trial if they hold a new class, or if loading a changed one runs the user's code.
+        Otherwise a call could succeed and every later start fail. Raises `Unsaveable`.
+
+        `objects`: those that were pickled. `is_whole`: whether tables were pickled with their entries. `changed`: the
+        positions of the values that have changed."""
+        if pickled.classes <= self._plain_classes:
+            return
+        untried = pickled.classes - self._loadable_classes
+        classes = (cls for position in changed for cls in pickled.classes_by_value[position])
+        if not (untried or runs_hooks(set(classes), pickled.pickler, pickled.initial_memo)):
+            return
+        if len(self._tried_classes) < CLASSES_MAX:
+            self._tried_classes |= untried
+        if finalized := set(filter(has_finalizer, pickled.classes)):
+            passed = self._try_with_placeholders(list(objects), is_whole=is_whole)
+            # Keep the classes that may count as loadable: those that have passed, and those with a finalizer, which
+            # can never be tried. A class that occurs only in a value that the trial has left out stays untried.
+            untried &= finalized | passed
+        else:
+            self._try_load(pickled)
+        self._loadable_classes |= {each for each in untried if not is_always_tried(each)}
+        self._plain_classes |= {each for each in untried & self._loadable_classes if not has_hooks(each)}
+
+    def _try_with_placeholders(self, objects: list[Any], *, is_whole: bool) -> set[type]:
+        """Runs the trial with a placeholder for each object with a `__del__`, and returns the classes that have passed.
+        If one of `objects` fails only because it needs the real object, the trial is repeated without that one."""
+        while True:
+            pickled = self.dump(objects, None if is_whole else lambda _: 0, has_placeholders=True)
+            try:
+                self._try_load(pickled)
+                return pickled.classes
+            except Unsaveable as failure:
+                if not is_due_to_placeholder(failure.__cause__):
+                    raise
+                objects[failure.position] = None
+
+    def _try_load(self, pickled: Pickled) -> None:
+        loaded: list[Any] = []
+        try:
+            data = b"".join(piece for pieces in pickled.values for piece in pieces)
+            self.load(
+                data,
+                len(pickled.values),
+                loaded,
+                lambda _: Table(),
+                is_trial=True,
+                initial_memo=lambda: [each.copy() for each in pickled.initial_memo],
+            )
+        except Exception as failure:  # an object's own methods may raise anything
+            reason = f"its pickle cannot be loaded again, {type(failure).__name__}: {failure!s:.200}"
+            in_hash = any(frame.f_code.co_name == "__hash__" for frame, _ in traceback.walk_tb(failure.__traceback__))
+            raise Unsaveable(len(loaded), Rejected(reason, _HASH_ADVICE if in_hash else None)) from failure
+
+    def encode(self, value: Any, *, is_state: bool = True) -> bytes:
+        """Encodes a value on its own, such as a call's result. Raises `Unsaveable`."""
+        return b"".join(self.encode_pieces(value, is_state=is_state))
+
+    def encode_pieces(
+        self, value: Any, earlier: Pieces | None = None, parts: list[Any] | None = None, *, is_state: bool = True
+    ) -> Pieces:
+        """Encodes a value on its own, and leaves the bytes in pieces. `earlier`: the last encoding of a table's entry.
+        If the bytes are unchanged, they need no second trial. `parts`: gets the pickled objects, except `_NO_PARTS`.
+        Raises `Unsaveable`."""
+        kind = type(value)
+        if kind in SCALARS and (kind is not str or value.isascii()) and (kind is not int or _is_int64(value)):
+            return [values.encode(value, value_bytes_max=sys.maxsize).data]
+        pickled = self.dump([value], is_state=is_state, earlier=[earlier or []])
+        if parts is not None:
+            own = id(pickled.pickler.dispatch_table), id(vars(pickled.pickler)), id(self.actor)
+            parts += [x for x in cpython.written_by(pickled.pickler) if type(x) not in _NO_PARTS and id(x) not in own]
+        first, *others = pickled.values[0]
+        if not same_bytes(pieces := [OPAQUE + first, *others], earlier):
+            self.require_loadable(pickled, [value], is_whole=True)
+        return pieces
+
+    def encode_each(self, objects: list[Any], earlier: list[Pieces]) -> list[Pieces]:
+        """Pickles each object alone, but with one pickler and without a trial. Only for a comparison with the `earlier`
+        results of `encode_pieces`. Raises `Unsaveable`."""
+        pickled = self.dump(objects, earlier=earlier, is_each_alone=True)
+        return [[OPAQUE + first, *others] for first, *others in pickled.values]
+
+    # -- reading ------------------------------------------------------------------------------------------------------
+
+    def load(
+        self,
+        data: bytes,
+        count: int,
+        loaded: list[Any],
+        table_of: Callable[[int], Any],
+        *,
+        find: pickles.Finder | None = None,
+        is_trial: bool = False,
+        in_place: InPlaceLoad | None = None,
+        initial_memo: Callable[[], list[Any]] = list,
+    ) -> pickles.Outdated:
+        """The reverse of `dump`: puts the values of `count` pickles into `loaded`, and returns why they should be
+        written again, if so. `table_of`: returns the table with a number. `pickles.load_each` explains `find`,
+        `is_trial` and `initial_memo`. Raises whatever the objects' own methods raise."""
+        resolve = None if in_place is None else in_place.resolve
+        token = LOAD_CONTEXT.set(LoadContext(self.actor, table_of, is_trial, self.references.load, resolve))
+        try:
+            find = partial(_find_adapted, find or (None if self.allow_pickle else find_only_tables), {})
+            return pickles.load_each(data, count, loaded, find, is_trial=is_trial, initial_memo=initial_memo)
+        finally:
+            LOAD_CONTEXT.reset(token)
+
+    def decode(self, data: bytes) -> Any:
+        """The reverse of `encode`."""
+        return self.decode_entry(data)[0]
+
+    def decode_entry(self, data: bytes) -> tuple[Any, bool]:
+        """Returns the decoded value, and whether it should be written again because its classes have changed."""
+        if not data.startswith(OPAQUE):
+            return values.decode(Encoded(data)), False
+        loaded: list[Any] = []
+        outdated = self.load(data[1:], 1, loaded, lambda _: Table())
+        return loaded[0], any(outdated)
+
+
+def _is_int64(number: int) -> bool:
+    return INT64_MIN <= number <= INT64_MAX
+
+
+def _reduce(obj: Any) -> Any:
+    writing = _WRITING.get()
+    if writing.codec._not_copied and id(obj) in writing.codec._not_copied:
+        return _shared_object, (id(obj),)
+    if reduce := writing.reducers.get(cls := type(obj)):
+        return reduce(obj)
+    return NotImplemented if cls in writing.classes else writing.codec._reduce_first(obj, writing)
+
+
+@lru_cache(CLASSES_MAX)
+def _sharing_reducer(cls: Any) -> Callable[[ViewReducer, Any], Any] | None:
+    """Returns the reducer for a class whose objects may share memory, other than `numpy.ndarray` itself."""
+    if issubclass(cls, frames.holder_classes()):
+        return lambda views, holder: frames.reduce_holder(views.groups, views.copies, holder)
+    if cls is MappingProxyType or issubclass(cls, imported("numpy.void")):
+        return lambda _, view: reduce_wrapper(view)
+    return ViewReducer.reduce_buffer if is_buffer(cls) else None
+
+
+def _find_adapted(find: pickles.Finder | None, groups: frames.Groups, module: str, name: str, import_: Any) -> Any:
+    """A `Finder` under which arrays own their memory, and frames know what they share. `find` decides first."""
+    if find is not None:
+        return find(module, name, lambda *names: _find_adapted(None, groups, names[0], names[1], import_))
+    if module.startswith("pandas.") and name in frames.HOLDER_MAKERS:
+        return frames.grouping(import_(module, name), groups, owner_of)
+    is_array = module.startswith("numpy.") and name == "_frombuffer"
+    return partial(owning, import_(module, name)) if is_array else import_(module, name)
+
+
+def _shared_object(key: int) -> Any:
+    return _SHARED.get()[key]
+
+
+def find_only_tables(module: str, name: str, _: object) -> Any:
+    """A `Finder` under which a pickle imports nothing, and calls nothing but `load_table`, `load_list` and `list`."""
+    permitted: Any = {(x.__module__, x.__name__): x for x in (load_table, load_list, list)}.get((module, name))
+    if permitted is None:
+        raise PickleForbidden(
+            f"the stored value names {module}.{name}, and opening it would run its writer's code: if you trust the "
+            "writer, use allow_pickle=True"
+        )
+    return list if permitted is list else lambda *given: permitted(*given)  # noqa: PLW0108 - a pickle can set attributes

@@ -1,0 +1,139 @@
+"""How locks, events, semaphores and queues are pickled: with their flag, permits or items, and without their waiters.
+
+After a crash the waiters are gone, and so is the code that would release what it has acquired. So a permit is saved as
+free while a call or task that is still open holds it. A permit that its call has left acquired is state: the class
+hands out permits, and a later call releases this one. An asyncio lock counts as a semaphore with one permit.
+
+For example, a semaphore has 3 permits, and a call acquires one and awaits. Snapshots save 3 free permits while that
+call is open. If the call returns without a release, the next snapshot saves 2.
+
+The locks of `threading` are always saved as free. Its events, and `queue.Queue`, need no rule of their own, because
+they consist of locks, conditions and plain values. A permit that a thread holds is saved as acquired: Python does not
+show the `with` blocks of a running function.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Any, Final, Protocol
+
+from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors.stored_names import new_primitive
+
+_THREAD_LOCKS: Final[dict[type, Callable[[], object]]] = {
+    type(threading.Lock()): threading.Lock,
+    type(threading.RLock()): threading.RLock,
+}
+_CONDITIONS: Final = (asyncio.Condition, threading.Condition)
+
+
+def is_held(value: Any) -> bool:
+    """Whether the value is a `threading` lock or condition that this thread may hold. A plain lock has no owner."""
+    lock = cpython.lock_of(value) if issubclass(type(value), threading.Condition) else value
+    return type(lock) in _THREAD_LOCKS and cpython.may_hold(lock)
+
+
+class Author(Protocol):
+    """The code that has made a change: a call, or the actor's background work."""
+
+    @property
+    def is_open(self) -> bool: ...
+
+    @property
+    def is_background(self) -> bool: ...
+
+
+@dataclass(slots=True)
+class _Permits:
+    """What is known about the permits of one lock or semaphore."""
+
+    free: int
+    """The free permits at the last snapshot, including those that `with` blocks held."""
+    acquired: Counter[Author] = field(default_factory=Counter)
+    """How many permits each open author has taken with `acquire()`, and not released."""
+
+
+class PrimitiveReducer:
+    """Reduces the primitives of one object, and follows their permits from one snapshot to the next."""
+
+    def __init__(
+        self,
+        coroutines: Callable[[], Iterable[object]] = tuple,
+        author: Callable[[], Author | None] = lambda: None,
+        has_threads: Callable[[], bool] = bool,
+    ) -> None:
+        """`coroutines` returns the coroutines of the actor's calls and tasks. `author` returns who has run since the
+        last snapshot. `has_threads` returns whether the actor has threads of its own."""
+        self._coroutines = coroutines
+        self._author = author
+        self._has_threads = has_threads
+        self._permits = weakref.WeakKeyDictionary[Any, _Permits]()
+        self._in_blocks: Counter[int] | None = None
+        """The open `with` blocks, by the id of their primitive. None until this snapshot needs them."""
+        self.has_met_held_lock = False
+        """Whether this snapshot has met a `threading` lock or permit that an open call may hold."""
+
+    def begin_dirty_check(self) -> None:
+        self.has_met_held_lock = False
+        self._in_blocks = None
+
+    def follows(self, primitive: object) -> bool:
+        """Whether this reducer has a weak reference to the primitive."""
+        return primitive in self._permits
+
+    def followed(self) -> list[Any]:
+        """Returns the locks and semaphores that snapshots have met."""
+        return list(self._permits)
+
+    def reduce(self, primitive: Any) -> tuple[Any, ...]:
+        """Returns a reduction that builds the primitive as a restart should find it."""
+        kind = type(primitive)
+        self.has_met_held_lock |= is_held(primitive)
+        if kind in _THREAD_LOCKS:
+            return _THREAD_LOCKS[kind], ()
+        base = next(each for each in kind.__mro__ if each in cpython.WAITER_ATTRIBUTES)
+        state = {name: value for name, value in vars(primitive).items() if name not in cpython.WAITER_ATTRIBUTES[base]}
+        if base is asyncio.Lock:
+            is_free = not primitive.locked() or self._held_in_blocks(primitive) > 0
+            state[cpython.LOCKED_ATTRIBUTE] = self._free_after_a_crash(primitive, int(is_free), at_first=1) == 0
+        elif base is asyncio.Semaphore:
+            handed_over = cpython.permits_handed_over(primitive)
+            free = state[cpython.PERMITS_ATTRIBUTE] + handed_over + self._held_in_blocks(primitive)
+            state[cpython.PERMITS_ATTRIBUTE] = self._free_after_a_crash(primitive, free, at_first=free)
+        elif base is threading.Semaphore:
+            free, author = state[cpython.PERMITS_ATTRIBUTE] + self._held_in_blocks(primitive), self._author()
+            is_in_a_call = author is not None and not author.is_background
+            if (permits := self._permits.get(primitive)) is not None and (self._has_threads() or not is_in_a_call):
+                # A thread may have taken the missing permits. Lower the last snapshot's count too, so that
+                # `_free_after_a_crash` sees no drop, and the permits are saved as acquired.
+                permits.free = min(permits.free, free)
+            state[cpython.PERMITS_ATTRIBUTE] = self._free_after_a_crash(primitive, free, at_first=free)
+            # If more permits are saved as free than are free now, an open call or task holds the difference.
+            self.has_met_held_lock |= state[cpython.PERMITS_ATTRIBUTE] > vars(primitive)[cpython.PERMITS_ATTRIBUTE]
+        arguments = (kind, base, cpython.lock_of(primitive)) if base in _CONDITIONS else (kind, base)
+        return new_primitive, arguments, state
+
+    def _held_in_blocks(self, primitive: object) -> int:
+        if self._in_blocks is None:
+            self._in_blocks = cpython.count_with_blocks(self._coroutines())
+        return self._in_blocks[id(primitive)]
+
+    def _free_after_a_crash(self, primitive: object, free: int, *, at_first: int) -> int:
+        """Returns the number of permits to save as free: `free`, and those that open calls have taken with `acquire()`.
+
+        If `free` has changed since the last snapshot, this snapshot's author has taken or released the difference.
+        For example, `free` drops from 3 to 2 while call A runs, so A has one permit. The result is 2 + 1 as long as A
+        is open, and 2 once A has ended.
+
+        `at_first`: stands for the last snapshot's count if the primitive is new."""
+        permits = self._permits.setdefault(primitive, _Permits(at_first))
+        if (author := self._author()) is not None:
+            permits.acquired[author] += permits.free - free
+        permits.free = free
+        permits.acquired = Counter({each: n for each, n in permits.acquired.items() if n > 0 and each.is_open})
+        return free + permits.acquired.total()

@@ -1,0 +1,128 @@
+"""Follows the `ObjectRef`s in a state, so that no snapshot waits for a task.
+
+After `self.open.append(work.remote())`, the reference is *pending*, and is pickled as lost. Once `poll` has found the
+reference ready, it is pickled as its value or error. The *outcome* is what is saved: a pair of a kind, such as "lost",
+and a value, an error or a reason.
+
+The snapshot of the attributes, or of a table's entry, holds the `SavedReference`s that its pickle has met. Nothing else
+holds them for long, so Ray can free an object as soon as the state has dropped the reference.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import operator
+import weakref
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors.process import ray_objects
+from raft_actors.kv.durable_actors.process.advice import warn_once
+from raft_actors.kv.durable_actors.process.ray_objects import ReferenceOutcome
+from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
+from raft_actors.kv.durable_actors.stored_names import load_outcome
+
+FIRST_TRANSFER_S: Final = 5.0
+"""The most seconds that a snapshot waits for the ready value of a new reference to arrive from another node."""
+LATE_TRANSFER_S: Final = 0.2
+"""The most seconds that a snapshot waits for the value of a reference that was pending."""
+
+
+@dataclass(eq=False)
+class SavedReference:
+    """One `ObjectRef`, and what a snapshot saves of it."""
+
+    reference: Any
+    token: bytes
+    """Is the same in every pickle of the reference, so that equal references are equal again after a load."""
+    outcome: ReferenceOutcome | None = None
+    """None: the reference is pending."""
+    transfer: Future[Any] | None = None
+    """Fetches a value that Ray has reported as ready and not delivered in time, as when the value's node has died."""
+
+
+class SavedReferences:
+    """The references of one object."""
+
+    def __init__(self, class_name: str | None, timeout_s: float, try_to_save: Callable[[Any], object]) -> None:
+        """`class_name`: None for a reader from outside. `timeout_s`: for the transfer of a value that is ready.
+        `try_to_save`: raises `Unsaveable` if its argument cannot be saved."""
+        self.met: Final[list[SavedReference]] = []
+        """The references that were pickled or loaded since the end of the last snapshot."""
+        self.pending: Final = weakref.WeakSet[SavedReference]()
+        self._class_name = class_name
+        self._first_transfer_s = min(timeout_s, FIRST_TRANSFER_S)
+        self._waited_s = 0.0
+        """The seconds spent on transfers that timed out, since the end of the last snapshot. Later waits are shorter by
+        this time."""
+        self._try_to_save = try_to_save
+        self._by_id = weakref.WeakValueDictionary[bytes, SavedReference]()
+        """All known references, by Ray's id."""
+        self._loaded = weakref.WeakValueDictionary[tuple[bytes, str], SavedReference]()
+        """The references that `load` has made, by their token and the kind of their outcome."""
+
+    def reduce(self, reference: Any) -> tuple[Any, ...]:
+        """Returns a reduction that loads the reference's outcome. A new reference that is ready is fetched first."""
+        if (saved := self._by_id.get(ray_id := reference.binary())) is None:
+            token = hashlib.sha256(f"{ray_objects.cluster_name()}".encode() + ray_id).digest()[:16]
+            saved = self._by_id[ray_id] = SavedReference(reference, token)
+            self.pending.add(saved)
+            self._fetch_ready([saved], self._first_transfer_s)
+        self.met.append(saved)
+        if reference is not saved.reference:  # an equal object, whose value need not be written twice
+            return operator.getitem, ([saved.reference], 0)  # loads as `saved.reference` itself
+        return load_outcome, (saved.token, *(saved.outcome or ("lost", "its task had not finished")))
+
+    def poll(self, *, everywhere: bool) -> bool:
+        """Fetches the pending references that are ready, and returns whether there were any. `everywhere`: not only
+        those in `met`."""
+        pending = [each for each in set(self.pending if everywhere else self.met) if not each.outcome]
+        self._fetch_ready(pending, LATE_TRANSFER_S)
+        return any(each.outcome for each in pending)
+
+    def end_dirty_check(self) -> None:
+        self.met.clear()
+        self._waited_s = 0.0
+
+    def _fetch_ready(self, pending: list[SavedReference], transfer_s: float) -> None:
+        """Fetches the outcomes of those references that are ready. Skips a reference whose transfer is still open."""
+        if asked := {each.reference: each for each in pending if each.transfer is None or each.transfer.done()}:
+            for reference in ray_objects.ready_among(list(asked)):
+                self._fetch(asked[reference], transfer_s)
+
+    def _fetch(self, saved: SavedReference, transfer_s: float) -> None:
+        timeout_s = max(0, transfer_s - self._waited_s)
+        if (outcome := ray_objects.outcome_of(saved.reference, timeout_s)) is None:
+            self._waited_s += timeout_s
+            saved.transfer = saved.reference.future()
+            return
+        try:
+            self._try_to_save(outcome)
+        except Unsaveable as failure:  # the call that has stored the reference may have been answered long ago
+            outcome = "lost", f"its value could not be saved ({failure.reason})"
+            warn_once(
+                "%s holds an ObjectRef whose value cannot be saved (%s), so a restart will lose it: let the task "
+                "return plain data",
+                str(self._class_name),
+                failure.reason,
+            )
+        saved.outcome, saved.transfer = outcome, None
+        self.pending.discard(saved)
+
+    def load(self, token: bytes, outcome: ReferenceOutcome) -> Any:
+        """Returns an `ObjectRef` with the saved outcome."""
+        kind, content = outcome
+        if (saved := self._loaded.get((token, kind))) is None:
+            saved = SavedReference(ray_objects.reference_to(outcome), token, outcome)
+            self._loaded[token, kind] = self._by_id[saved.reference.binary()] = saved
+        if kind == "lost" and self._class_name is not None:
+            warn_once(
+                "%s has lost an ObjectRef in a restart, because %s: ray.wait counts such a reference as ready, and "
+                "ray.get raises kv.errors.DurableActorError; submit the task again when it does",
+                self._class_name,
+                content,
+            )
+        self.met.append(saved)
+        return saved.reference

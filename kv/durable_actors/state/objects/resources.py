@@ -1,0 +1,195 @@
+"""*Resources*: threads, tasks, executors, child actors and the like, which end with the process.
+
+    self.pool = ThreadPoolExecutor()  # in `__init__`: not saved, because a restart's `__init__` makes it again
+    self.jobs["a"].thread = Thread()  # anywhere else, a thread or task is saved as ended (ended.py)
+    self.jobs["a"].pool = ThreadPoolExecutor()  # and any other resource is an error
+
+The table of types (kinds.py) says which classes are resources.
+"""
+
+from __future__ import annotations
+
+import io
+import weakref
+from collections.abc import Collection, Iterable, Mapping
+from types import FunctionType
+from typing import Any, Final
+
+from raft_actors.errors import HeadUnreachable
+from raft_actors.kv.durable_actors.process import placement_groups, ray_objects
+from raft_actors.kv.durable_actors.process.advice import warn_once
+from raft_actors.kv.durable_actors.state.changes.attributes import WHOLE
+from raft_actors.kv.durable_actors.state.objects.init_tasks import InitTasks, can_be_cancelled
+from raft_actors.kv.durable_actors.state.objects.kinds import RESOURCES, TypeKind, is_constant, kind_of
+from raft_actors.kv.durable_actors.state.objects.parts import reachable
+from raft_actors.kv.durable_actors.stored_names import load_group, load_named_handle, load_unnamed_handle
+from raft_actors.kv.pickling.library_types import Rejected
+from raft_actors.network import ray_internals
+
+_SAVE_AN_INDEX: Final = (
+    "let __init__ create the children in an attribute that holds only children, such as a list, and save a child's "
+    "index instead of its handle (for an object that wraps children, such as an ActorPool, use transient=)"
+)
+_SAVE_A_POSITION: Final = (
+    "keep the generator in an attribute of its own, listed in transient=, keep its position in a saved attribute, and "
+    "in __setstate__ create the generator again at that position"
+)
+"""With `transient=` alone, a restart would repeat the generator's items without any error."""
+
+
+def holds_only_resources(value: Any) -> bool:
+    """Whether the value is a resource, or a plain container of resources. Raises `HeadUnreachable`."""
+    members = _members(value)
+    if not members or not all(kind_of(each) in RESOURCES or _is_child(each) for each in members):
+        return False
+    return type(value) is not dict or all(map(is_constant, list(value)))
+
+
+def _members(value: Any) -> Collection[Any]:
+    if type(value) is dict:
+        return list(value.values())
+    return list(value) if type(value) in (list, tuple, set, frozenset) else [value]
+
+
+def _is_child(value: Any) -> bool:
+    """Whether the value is the handle of a *child*: an actor without a name, which ends with this actor's process."""
+    return kind_of(value) is TypeKind.HANDLE and (actor := ray_objects.identify(value)).is_owned and not actor.name
+
+
+class ResourceAttributes:
+    """The attributes that `__init__` has filled only with resources."""
+
+    def __init__(self, class_name: str, created: Mapping[str, Any]) -> None:
+        self.names: Final = frozenset(name for name, x in created.items() if name != WHOLE and holds_only_resources(x))
+        self.tasks: Final = InitTasks(class_name, {name: x for name, x in created.items() if name in self.names})
+        self._class_name = class_name
+        self._initial_keys = {name: set(created[name]) for name in self.names if _has_threads_or_tasks(created[name])}
+        """The keys that `__init__` has put into each dict of threads or tasks."""
+        members = [(name, each) for name in self.names for each in _members(created[name])]
+        self._with_threads = {name for name, x in members if kind_of(x) is TypeKind.THREAD and not can_be_cancelled(x)}
+        self._pools = {name for name, each in members if _is_child(each)}
+        for name in sorted(self._pools):
+            warn_once(
+                "%s holds child actors, which end with this actor's process, so after a crash the attribute "
+                "returns to what __init__ makes: if the children have state, make them durable too, each with its "
+                "own key=; listing the attribute in transient= silences this warning",
+                f"{class_name}.{name}",
+            )
+
+    def is_unsaved(self, name: str, value: Any) -> bool:
+        """Whether a restart keeps what its `__init__` makes, if the attribute has this value. A pool that has lent out
+        all its children counts too, because those end with the process."""
+        is_empty_pool = name in self._pools and not _members(value)
+        return name in self.names and (is_empty_pool or holds_only_resources(value))
+
+    def leave_out(self, attributes: dict[str, Any]) -> None:
+        """Removes from `attributes` each of `names` that is not to be saved."""
+        for name in self.names:
+            if self.is_unsaved(name, value := attributes.get(name)):
+                del attributes[name]
+                if (
+                    name in self._initial_keys
+                    and type(value) is dict
+                    and not self._initial_keys[name].issuperset(value)
+                ):
+                    warn_once(
+                        "%s has got a new key, but after a crash the attribute returns to the threads or tasks that "
+                        "__init__ makes: keep those that methods start in another dict, which __init__ leaves empty",
+                        f"{self._class_name}.{name}",
+                    )
+            elif name in self._with_threads:
+                warn_once(
+                    "%s no longer holds the thread that __init__ has put there, but after a crash __init__ starts "
+                    "that thread again, and nothing can cancel it: start the thread in __setstate__ instead, and only "
+                    "if a saved attribute says that it should run",
+                    f"{self._class_name}.{name}",
+                )
+
+
+def _has_threads_or_tasks(value: Any) -> bool:
+    return type(value) is dict and any(kind_of(each) in (TypeKind.THREAD, TypeKind.TASK) for each in _members(value))
+
+
+def reduce_handle(handle: Any, *, is_state: bool) -> tuple[Any, ...]:
+    """Saves an actor's handle by the actor's name, or else by its id. Raises `Rejected` for a child in the state.
+    `is_state`: False for a call's result, which may be a child."""
+    if type(handle) is ray_objects.DeadHandle:
+        return handle.__reduce__()
+    actor = ray_objects.identify(handle)
+    if actor.name is not None:
+        return load_named_handle, (*actor.name, ray_internals.actor_id_of(handle))
+    if actor.is_owned and is_state:
+        raise Rejected("it holds a child actor, which ends with this actor's process", _SAVE_AN_INDEX)
+    return load_unnamed_handle, ray_objects.encode_handle(handle)
+
+
+def reduce_group(group: Any) -> Any:
+    """Saves a placement group that `__init__` has made by its position, and any other one by the ordinary rules."""
+    made = placement_groups.MADE
+    return (load_group, (made.index(key), key)) if (key := group.id.hex()) in made else NotImplemented
+
+
+def revive(saved: Any, created: Any) -> Any:
+    """Returns an attribute's saved value, with the live handle or placement group of `__init__` in place of a dead one.
+    In a list, tuple or dict, that is the one with the same index or key. Raises `HeadUnreachable`."""
+
+    def choose(old: Any, new: Any) -> Any:
+        return new if _is_alive(new) and _is_alive(old) is False else old
+
+    if type(saved) is not type(created) or type(saved) not in (list, tuple, dict):
+        return choose(saved, created)
+    keys = saved.keys() & created.keys() if type(saved) is dict else range(min(len(saved), len(created)))
+    changes = {key: new for key in keys if (new := choose(saved[key], created[key])) is not saved[key]}
+    if type(saved) is tuple and changes:
+        return tuple(changes.get(index, each) for index, each in enumerate(saved))
+    for key, new in changes.items():
+        saved[key] = new  # in place, because another attribute may share the container
+    return saved
+
+
+def _is_alive(value: Any) -> bool | None:
+    """None: the value is neither a handle nor a placement group."""
+    if kind_of(value) is TypeKind.HANDLE:
+        return ray_objects.is_alive(value)
+    return placement_groups.is_alive(value) if kind_of(value) is TypeKind.PLACEMENT_GROUP else None
+
+
+def rejection(value: Any) -> Rejected:
+    """Returns the error for an object that cannot outlive its process."""
+    if isinstance(value, io.IOBase):
+        return Rejected("it holds a closed file" if value.closed else "it holds an open file")
+    if kind_of(value) is TypeKind.GENERATOR:
+        return Rejected("it holds a generator", _SAVE_A_POSITION)
+    if kind_of(value) is TypeKind.EVENT_LOOP:
+        return Rejected("it holds an event loop")
+    name = f"{type(value).__module__}.{type(value).__name__}".replace("_thread._local", "threading.local")
+    return Rejected(f"it holds a {name}")
+
+
+def releases_something(value: Any) -> bool:
+    """Whether Python code runs when the object is dropped, as it does to delete a `TemporaryDirectory`."""
+    if kind_of(value) is not TypeKind.MUTABLE:
+        return False
+    callbacks = [each.__callback__ for each in weakref.getweakrefs(value) if type(each) is weakref.ref]
+    return isinstance(getattr(type(value), "__del__", None), FunctionType) or weakref.finalize in map(type, callbacks)
+
+
+def needs_a_new_process(actor: object, saved: Iterable[Any], unsaved: Iterable[Any]) -> bool:
+    """Whether a discarded object must not be replaced within its process, as happens after a failed commit.
+
+    That is so if the values of its attributes hold something that would keep running beside the new object, such as a
+    thread. It is also so if dropping a saved value would release something that the new object needs, such as a
+    temporary directory. Tasks do not count, because they can be cancelled."""
+    try:
+        return any(map(_keeps_running, reachable(unsaved, actor))) or any(
+            _keeps_running(each) or releases_something(each) for each in reachable(saved, actor)
+        )
+    except HeadUnreachable:
+        return True
+
+
+def _keeps_running(value: Any) -> bool:
+    kind = kind_of(value)
+    if kind is TypeKind.HANDLE:
+        return ray_objects.identify(value).is_owned
+    return kind is TypeKind.EXECUTOR or (kind is TypeKind.THREAD and value.is_alive())

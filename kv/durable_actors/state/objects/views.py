@@ -1,0 +1,188 @@
+"""How views are pickled: as views of the object that they show. Python's own rules would make each an independent copy.
+
+`self.weights = self.parameters[:10]` must still follow `self.parameters` after a load, and `self.names =
+self.by_name.keys()` its dict. An array is saved in one of three ways:
+
+- An array that owns its memory is saved with its data, and owns its memory again after a load.
+- A view of a known array is saved as an offset into that array. The array is known if the pickler has written it. In
+  the attributes, the base of a writable view counts as known too, and is saved with the view.
+- Any other view is *loose*, and so are a `memoryview` and a tensor's memory that NumPy may share. A loose object is
+  saved as a copy, so that a table's entry does not hold a whole array for one row. But if the finished pickle has two
+  objects that overlap (overlaps.py), the value is pickled again, and both become views of one *root*.
+
+This file imports NumPy only for a `memoryview` that Python alone cannot build.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import pickle
+import sys
+from dataclasses import dataclass, field
+from functools import cache
+from operator import getitem
+from types import MappingProxyType
+from typing import Any, Final, TypeAlias
+
+from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.objects.overlaps import (
+    Extent,
+    extent_of,
+    is_array,
+    is_loose,
+    overlapping,
+    owner_of,
+)
+from raft_actors.kv.pickling import pickles
+from raft_actors.kv.pickling.library_types import Rejected, reject_mapped_array
+from raft_actors.kv.pickling.stored_names import fill_array, new_array_view, new_buffer_view, set_attributes
+from raft_actors.kv.pickling.subclasses import attributes_of
+
+Roots: TypeAlias = dict[tuple[int, int], tuple[Any, int]]
+"""A root and its address, by the start and the end of a loose object. The key is no id, because a `__getstate__` may
+make new views for each pickler."""
+
+_DICT_VIEWS: Final[dict[type, Any]] = {type(method({})): method for method in (dict.keys, dict.values, dict.items)}
+_NATIVE_FORMATS: Final = frozenset("cbB?hHiIlLqQnNfd")
+"""Those that `memoryview.cast` accepts."""
+_NUMBER_KINDS: Final = "biufc"
+"""The values of `dtype.kind` for booleans and numbers."""
+
+
+def same_memory(value: Any) -> tuple[Any, ...]:
+    """Returns the value, and its base too if the value is an array that shows all of its base.
+
+    The result of `reshape` is such a view, and NumPy gives its slices that base, not the array itself."""
+    is_whole_view = kind_of(value) is TypeKind.ARRAY and _stays_a_view(value) and value.nbytes == value.base.nbytes
+    return (value, value.base) if is_whole_view else (value,)
+
+
+def _stays_a_view(array: Any) -> bool:
+    """Whether the array is a writable view of a contiguous array (`forc`) of plain data."""
+    base = array.base
+    if not (type(base) is type(array) and array.size and array.flags.writeable and base.flags.forc):
+        return False
+    return not (array.dtype.hasobject or base.dtype.hasobject)  # their bytes are addresses
+
+
+def reduce_dict_view(view: Any) -> Any:
+    return _DICT_VIEWS[type(view)], tuple(cpython.referents(view))
+
+
+def reduce_wrapper(view: Any) -> Any:
+    """Reduces a `MappingProxyType`, or one record of an array. Their own pickles hold a copy of what they show."""
+    if type(view) is not MappingProxyType:
+        return getitem, (sys.modules["numpy"].asarray(view), ())
+    [mapping] = cpython.referents(view)
+    return (MappingProxyType, (mapping,)) if isinstance(mapping, dict) else NotImplemented
+
+
+@dataclass(slots=True)
+class ViewReducer:
+    """Reduces the arrays and buffers of one pickler."""
+
+    saves_bases: bool
+    """Whether a writable view is saved with its base."""
+    roots: Roots = field(default_factory=dict)
+    """The result of an earlier pickler's `find_roots`, or empty."""
+    loose: list[Any] = field(default_factory=list)
+    """Grows by each loose object."""
+    groups: dict[int, list[Any]] = field(default_factory=dict)
+    """Which blocks and indexes of pandas share their arrays (frames.py)."""
+    copies: dict[int, Any] = field(default_factory=dict)
+    """By the id of a view in a frame, the copy that pandas would pickle. The base of such a view is not saved."""
+    _written: set[int] = field(default_factory=set)
+    """The ids of the written arrays that own their memory."""
+
+    def reduce_array(self, array: Any) -> Any:
+        """Does not look up the rules for arrays. A replay buffer has thousands of arrays, and the look-up takes longer
+        than pickling a small array."""
+        if (base := array.base) is None:
+            self._written.add(id(array))
+        elif self.saves_bases and _stays_a_view(array) and id(array) not in self.copies and base.flags.writeable:
+            return type(array), (array.shape, array.dtype, base, _offset(array, base), array.strides)
+        elif id(base) in self._written and not base.dtype.hasobject:
+            return _reduce_array_view(array, base, _offset(array, base))
+        elif (reduction := self.reduce_buffer(array)) is not NotImplemented:
+            return reduction
+        else:
+            array = self.copies.get(id(array), array)
+        # NumPy returns the same reduction, but imports two modules for each array, which takes three times as long.
+        if (dtype := array.dtype).kind in _NUMBER_KINDS and dtype.isnative and array.flags.c_contiguous:
+            return _from_buffer(), (pickle.PickleBuffer(array), dtype, array.shape, "C")
+        if len(reduction := array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)) == 2:
+            return reduction
+        # NumPy's other pickle, as for dates and objects, loses the flags. It also gives the array its memory only after
+        # the items, and an item may be a view of the array.
+        strides = array.strides if array.nbytes and (base is None or array.flags.forc) else None
+        arguments = array.shape, array.dtype, None, 0, strides
+        return type(array), arguments, (reduction[2], array.flags.writeable), None, None, fill_array
+
+    def reduce_buffer(self, obj: Any) -> Any:
+        """Reduces an object that may be loose. `NotImplemented`: the object's own pickle is the copy."""
+        if not is_loose(obj) or pickles.IN_DEFINITION.get():
+            return NotImplemented
+        if type(obj) is memoryview or is_array(obj):
+            reject_mapped_array(obj)
+        if type(obj) is memoryview and (obj.ndim != 1 or obj.format not in _NATIVE_FORMATS or is_array(obj.obj)):
+            import numpy as np  # noqa: PLC0415 - only for such a view
+
+            return memoryview, (np.asarray(obj),)
+        self.loose.append(obj)
+        root, start = self.roots.get((extent := extent_of(obj))[:2], (obj, 0)) if self.roots else (obj, 0)
+        if root is obj and type(obj) is memoryview:
+            return new_buffer_view, ((bytes if obj.readonly else bytearray)(obj), 0, obj.nbytes, memoryview, obj.format)
+        if root is obj:
+            return NotImplemented
+        if is_array(obj):
+            return _reduce_array_view(obj, root, extent.address - start)
+        layout = (obj.format, obj.strides[0] // obj.itemsize, obj.readonly) if hasattr(obj, "format") else ()
+        return new_buffer_view, (root, extent.start - start, extent.end - start, type(obj), *layout)
+
+    def find_roots(self, pickler: pickle.Pickler) -> Roots:
+        """Returns the roots for the loose objects that overlap."""
+        groups = overlapping(self.loose, cpython.written_by(pickler))
+        return {extent[:2]: root for extents in groups for root in [_root_of(extents)] for extent in extents}
+
+
+@cache
+def _from_buffer() -> Any:
+    """Returns the function by which NumPy's pickles create an array. A load makes that array an owner: see `owning`."""
+    return sys.modules["numpy"].empty(1).__reduce_ex__(pickle.HIGHEST_PROTOCOL)[0]
+
+
+def _root_of(extents: list[Extent]) -> tuple[Any, int]:
+    """Returns the saved object that owns the memory of these extents, or else just the memory that they cover."""
+    start, end = extents[0].start, max(extent.end for extent in extents)
+    for extent in extents:
+        if owner_of(extent.shown) is extent.shown and not hasattr(extent.shown, "data_ptr"):
+            return extent.shown, extent.start
+    if not (is_array(owner := owner_of(extents[0].shown)) and owner.dtype.hasobject):
+        # A load turns this buffer into a bytearray.
+        return pickle.PickleBuffer((ctypes.c_ubyte * (end - start)).from_address(start)), start
+    items = owner.ravel("K")
+    first, last = ((address - items.ctypes.data) // items.itemsize for address in (start, end - 1))
+    return (root := items[first : last + 1]), root.ctypes.data
+
+
+def _offset(array: Any, base: Any) -> Any:
+    is_whole = array.nbytes == base.nbytes and array.flags.forc  # `ctypes` is slow
+    return 0 if is_whole or not array.size else array.ctypes.data - base.ctypes.data
+
+
+def _reduce_array_view(array: Any, root: Any, offset: int) -> Any:
+    # Such items are addresses. A load sets them right only in an array of objects, and not in one of `StringDType`.
+    if array.dtype.hasobject and (array.dtype.kind == "T" or not is_array(root)):
+        raise Rejected(f"it holds overlapping arrays of {array.dtype}", "give one of the arrays a copy()")
+    arguments = array.shape, array.dtype, root, offset, array.strides
+    # A subclass has attributes, such as the mask of a masked array.
+    state = () if kind_of(array) is TypeKind.ARRAY else (attributes_of(array), None, None, set_attributes)
+    return new_array_view, (type(array), array.flags.writeable, *arguments), *state
+
+
+def owning(from_buffer: Any, *arguments: Any) -> Any:
+    """Takes the place of NumPy's `_frombuffer` in a load. That function returns a view, which cannot be resized."""
+    array = (view := from_buffer(*arguments)).copy("K")
+    array.setflags(view.flags.writeable)
+    return array

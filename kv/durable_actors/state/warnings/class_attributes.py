@@ -1,0 +1,45 @@
+"""The warning about a container that belongs to the class, such as `items = []`, which methods change through `self`.
+
+Such a container is no attribute of the object, so it is not saved, and every restart empties it.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections import deque
+from typing import Final
+
+from raft_actors.kv.durable_actors.process.advice import warn_once
+
+ITEMS_MAX: Final = 100
+"""A larger container is compared only by its length."""
+
+
+class ClassContainers:
+    """The containers among a class's attributes, as they were when the object had been built."""
+
+    def __init__(self, cls: type) -> None:
+        self._class_name = cls.__name__
+        members = {name: inspect.getattr_static(cls, name, None) for name in dir(cls) if not name.startswith("__")}
+        self._watched = {
+            name: (each, _summary(each))
+            for name, each in members.items()
+            if isinstance(each, list | dict | set | deque)
+        }
+
+    def warn_of_changes(self) -> None:
+        if not self._watched:
+            return
+        for name in [name for name, (each, summary) in self._watched.items() if _summary(each) != summary]:
+            del self._watched[name]
+            warn_once(
+                "%s has changed, but belongs to the class and is not saved: create it in __init__",
+                f"{self._class_name}.{name}",
+            )
+
+
+def _summary(container: list[object] | dict[object, object] | set[object] | deque[object]) -> object:
+    """Returns a value that differs after most changes of the container: the ids of its items, or its length."""
+    if len(container) > ITEMS_MAX:
+        return len(container)
+    return list(map(id, container.values() if isinstance(container, dict) else container))

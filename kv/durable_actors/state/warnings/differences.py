@@ -1,0 +1,189 @@
+"""Finds where an object differs from the copy that its pickle has produced.
+
+For example, `differences({"self.index": index}, {"self.index": copy})` yields "self.index has length 3, and comes back
+with length 0". The walk follows attributes, items and lengths, nearest first, and visits a bounded number of objects.
+
+A class with pickle methods of its own may drop a cache or rebuild its insides, so a difference in its private
+attributes does not count. The walk must not change the live object, so it calls no Python property, no `__getitem__`
+and no `==` of an unknown class: those may fill a cache, or reorder one.
+"""
+
+from __future__ import annotations
+
+import array
+import contextlib
+import copyreg
+from collections import OrderedDict, deque
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+from raft_actors.kv.durable_actors.state.objects.finalizers import TrialPlaceholder
+from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.kv.pickling import type_rules
+from raft_actors.kv.pickling.subclasses import PICKLE_METHODS, attributes_of
+
+OBJECTS_MAX: Final = 10_000
+"""The most pairs of objects that one walk compares."""
+END_ITEMS: Final = 50
+"""How many items are compared at each end of a long container."""
+ARRAY_ITEMS: Final = 10_000
+"""About how many items of a large array are compared, at equal distances."""
+
+_CONTAINERS: Final[tuple[Any, ...]] = (OrderedDict, dict, list, tuple, deque, set, frozenset, bytearray, array.array)
+_COMPOUND: Final = (TypeKind.TUPLE, TypeKind.RECORD, TypeKind.CONTAINER, TypeKind.ARRAY, TypeKind.MUTABLE)
+DATA: Final = (TypeKind.SCALAR, TypeKind.CONSTANT, TypeKind.DATA_FRAME, *_COMPOUND)
+"""The kinds that are compared. The others, such as locks and tables, are saved in their own way, or are no state."""
+_ABSENT: Final = object()
+
+
+class Difference(NamedTuple):
+    path: str
+    """Such as `self.jobs['a'].tags`."""
+    how: str
+    """Continues a sentence that begins with the path. It quotes no value, because a value may be a secret."""
+    cause: type | None
+    """The nearest class on the path that has pickle methods of its own."""
+
+    def __str__(self) -> str:
+        return f"{self.path} {self.how}"
+
+
+class _Pair(NamedTuple):
+    """An object of the live value, and the object at the same path in the copy."""
+
+    path: str
+    live: Any
+    copy: Any
+    cause: type | None = None
+    """The nearest class on the path that has pickle methods of its own."""
+    is_public: bool = True
+    """False among the private attributes of `cause`, where a difference is not reported."""
+
+
+def _has_own_pickle(cls: type) -> bool:
+    """False if the pickle of an instance is known to hold all its attributes and items."""
+    reducers = type_rules.reducers_of(cls)
+    if cls in copyreg.dispatch_table or (reducers is not None and reducers.is_users):
+        return True
+    bases = (each for each in cls.__mro__ if each.__module__ not in ("builtins", "collections"))
+    return any(not PICKLE_METHODS.isdisjoint(vars(each)) for each in bases)
+
+
+def differences(live: Mapping[str, Any], copies: Mapping[str, Any]) -> Iterator[Difference]:
+    """Compares the values of the same name. Each path begins with that name."""
+    pairs = [_Pair(name, value, copies.get(name, _ABSENT)) for name, value in live.items()]
+    seen: set[tuple[int, int, bool]] = set()
+    for pair in pairs:  # the list grows, and keeps alive the objects whose ids are in `seen`
+        how, key = None, (id(pair.live), id(pair.copy), pair.is_public)
+        with contextlib.suppress(Exception):  # `__len__` may raise anything, and a thread may change a container
+            if key in seen or not _is_compared(pair):
+                continue
+            if kind_of(pair.live) not in (TypeKind.SCALAR, TypeKind.CONSTANT):
+                seen.add(key)
+            has_own_pickle = _is_of_one_class(pair) and decides_its_pickle(pair.live)
+            current = pair._replace(cause=type(pair.live)) if has_own_pickle else pair
+            how = _how_it_differs(current)
+            if how is None and kind_of(pair.live) not in (TypeKind.SCALAR, TypeKind.CONSTANT):
+                pairs += islice(_parts(current, has_own_pickle), max(0, OBJECTS_MAX - len(pairs)))
+        if how is not None and pair.is_public:
+            yield Difference(pair.path, how, current.cause)
+
+
+def _is_compared(pair: _Pair) -> bool:
+    return pair.live is not pair.copy and kind_of(pair.live) in DATA and type(pair.copy) is not TrialPlaceholder
+
+
+def decides_its_pickle(value: Any) -> bool:
+    """Whether the value is an object whose pickle may leave something out."""
+    return kind_of(value) in (TypeKind.MUTABLE, TypeKind.RECORD, TypeKind.DATA_FRAME) and _has_own_pickle(type(value))
+
+
+def _is_of_one_class(pair: _Pair) -> bool:
+    """Whether both objects have the same class. Compares names, because a load takes the newest version of a class."""
+    return type(pair.live).__name__ == type(pair.copy).__name__
+
+
+def _how_it_differs(pair: _Pair) -> str | None:
+    """Returns the `how` of a `Difference`, or None. Looks only at the two objects, and not at their parts."""
+    live, copy, kind = pair.live, pair.copy, kind_of(pair.live)
+    if copy is _ABSENT:
+        return "does not come back"
+    if not _is_of_one_class(pair):
+        return f"is of type {type(live).__name__}, and comes back as {type(copy).__name__}"
+    if kind in (TypeKind.SCALAR, TypeKind.CONSTANT):
+        is_equal = live == copy or repr(live) == repr(copy)  # NaN equals nothing
+        return None if is_equal else "comes back with another value"
+    if kind is TypeKind.ARRAY:
+        # The letters stand for numbers, times and fixed-width strings. Other bytes, such as addresses, may differ.
+        is_equal = live.shape == copy.shape and (live.dtype.kind not in "biufcmMSU" or _sample(live) == _sample(copy))
+        return None if is_equal else "comes back with other items"
+    has_gained_keys = type(live) is dict and 0 < len(live) < len(copy)  # a `__setstate__` may add default settings
+    if not has_gained_keys and (length := _length(live)) != (other := _length(copy)):
+        return f"has length {length}, and comes back with length {other}"
+    return None
+
+
+def _sample(values: Any) -> bytes:
+    return bytes(values.flat[:: values.size // ARRAY_ITEMS + 1].tobytes())
+
+
+def _container_base(value: Any) -> Any:
+    return next((base for base in _CONTAINERS if issubclass(type(value), base)), None)
+
+
+def _length(value: Any) -> int | None:
+    """Returns the length of a container, or of an object with pickle methods of its own; else None. The attributes of
+    any other object show what it has lost, and its `__len__` may make a request to a server."""
+    if (base := _container_base(value)) is not None:
+        return int(base.__len__(value))
+    with contextlib.suppress(TypeError):
+        return len(value) if decides_its_pickle(value) else None
+    return None
+
+
+def _parts(pair: _Pair, has_own_pickle: bool) -> Iterator[_Pair]:
+    """Yields a pair for each attribute of the live object, and for some of its items."""
+    cls, copied = type(pair.live), _attributes(pair.copy, has_own_pickle)
+    for name, value in _attributes(pair.live, has_own_pickle).items():
+        if hasattr(member := getattr(cls, name, None), "__get__") and not hasattr(member, "__set__"):
+            continue  # the value of a cached property
+        copy = copied.get(name, _ABSENT)
+        is_public = not name.startswith("_") if has_own_pickle else pair.is_public
+        yield _Pair(f"{pair.path}.{name}", value, copy, pair.cause, is_public)
+    for key, value, copy in _items(pair.live, pair.copy):
+        yield _Pair(f"{pair.path}[{key}]", value, copy, pair.cause, pair.is_public)
+
+
+def _attributes(value: Any, has_own_pickle: bool) -> dict[str, Any]:
+    attributes = attributes_of(value)
+    if has_own_pickle and "grad_fn" in dir(
+        type(value)
+    ):  # a tensor of PyTorch 2.13, whose attributes are not in its dict
+        attributes |= {"grad": value.grad} if value.is_leaf else {"grad_fn": value.grad_fn}
+    return attributes
+
+
+def _items(live: Any, copy: Any) -> Iterator[tuple[str, Any, Any]]:
+    """Yields the key as text, the live item and the copy's item."""
+    base = _container_base(live)
+    if base in (set, frozenset):
+        for item in islice(base.__iter__(live), 2 * END_ITEMS):
+            if type(item) in (int, str, bytes) and not base.__contains__(copy, item):
+                yield "...", item, _ABSENT
+    elif base in (dict, OrderedDict):
+        for (key, value), (_, at_same_position) in zip(_ends(base.items(live)), _ends(base.items(copy)), strict=False):
+            if type(key) in (int, str, bytes):
+                yield f"{key!r:.40}", value, dict.get(copy, key, _ABSENT)
+            elif len(base.keys(live)) == len(base.keys(copy)):  # the copy of such a key may not equal the key
+                yield "...", value, at_same_position
+    elif base is not None:
+        for index in _ends(range(base.__len__(live))):
+            yield str(index), base.__getitem__(live, index), base.__getitem__(copy, index)
+
+
+def _ends(items: Any) -> list[Any]:
+    """Returns the first and the last `END_ITEMS` items."""
+    return (
+        list(items) if len(items) <= 2 * END_ITEMS else [*islice(items, END_ITEMS), *islice(reversed(items), END_ITEMS)]
+    )

@@ -1,0 +1,130 @@
+"""Warns, before any crash, of a value that would come back changed.
+
+A library's `__getstate__` may leave out a part of its object, and no error says so. So at commits 1, 2, 4, 8 and so on,
+`LossCheck` pickles and loads the values once more, and differences.py compares each copy with the live value.
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterable, Iterator
+from contextvars import ContextVar
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors.process.advice import warn_once
+from raft_actors.kv.durable_actors.state.objects.finalizers import TrialPlaceholder, has_finalizer
+from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.warnings.differences import DATA, Difference, decides_its_pickle, differences
+from raft_actors.kv.pickling import pickles, type_rules
+
+BYTES_MAX: Final = 16 * 1024 * 1024
+"""The most that one check pickles and loads."""
+ENTRIES_MAX: Final = 10
+"""The most entries of a table that one check compares."""
+CLASSES_MAX: Final = 100
+"""Up to this many classes, each new one causes a check. Some programs make a new class in every call."""
+
+_COPIED: Final = (*DATA, TypeKind.CODE, TypeKind.FUNCTION, TypeKind.DICT_VIEW)
+
+
+class LossCheck:
+    """Decides when to check the attributes of one object, or the entries of one table."""
+
+    def __init__(self) -> None:
+        self._tracker = self._commits = self._classes = 0
+        """The snapshots so far, those of them that found a change, and the last `class_count`."""
+
+    def is_due(self, class_count: int, *, has_changed: bool) -> bool:
+        """Counts a snapshot, and returns whether it should check. `class_count`: how many classes the state has held.
+
+        A check is due for a new class, and when the count of the snapshots or of the commits reaches a power of two.
+        Snapshots without a change count too, because a change that the pickle misses causes no commit."""
+        self._tracker += 1
+        self._commits += has_changed
+        has_new_class, self._classes = self._classes < class_count, class_count
+        is_power_of_two = self._tracker.bit_count() == 1 or (has_changed and self._commits.bit_count() == 1)
+        return class_count > 0 and (is_power_of_two or has_new_class)
+
+
+def warn_of_losses(values: Iterable[tuple[str, Any]], actor: object) -> None:
+    """Warns once for each class whose pickle loses something."""
+    for loss in find_losses(values, actor):
+        if loss.cause is None:
+            continue  # every pickle on the path is complete, so a thread has changed the value meanwhile
+        if loss.path.endswith(".grad_fn"):
+            warn_once(
+                "a restart of %s would lose the autograd graph of %s: keep the tensor's detach() there, and run the "
+                "forward pass in the call that runs backward()",
+                type(actor).__name__,
+                loss.path.removesuffix(".grad_fn"),
+            )
+        else:
+            warn_once(
+                "the pickle of %s is incomplete, so a restart would change the state: %s. Pass types=[kv.TypeRule(cls, "
+                "save=..., load=...)] to kv.durable, or kv.TypeRule(cls, compare=False) if the difference is harmless",
+                f"{loss.cause.__module__}.{loss.cause.__qualname__}",
+                str(loss),
+            )
+
+
+def find_losses(values: Iterable[tuple[str, Any]], actor: object) -> Iterator[Difference]:
+    """Yields what the pickles of these named values lose. Stops at `BYTES_MAX`, so pass the small values first."""
+    live, copies, copier = {}, {}, _Copier(actor)
+    for name, value in values:
+        try:
+            copies[name], live[name] = copier.copy(value), value
+        except _TooLarge:
+            break
+        except Exception:  # a `__setstate__` may need the object behind a placeholder
+            continue
+    return differences(live, copies)
+
+
+class _TooLarge(Exception):
+    """The check has pickled `BYTES_MAX` bytes."""
+
+
+class _Copier:
+    """Copies data, and puts a placeholder for everything else, so that no `__setstate__` reaches the live actor.
+
+    The copier is both the file of its pickler (`write`), and the pickler's hook for each object (`reduce`)."""
+
+    def __init__(self, actor: object) -> None:
+        self._actor = actor
+        self._bytes_left = BYTES_MAX
+        self._file = io.BytesIO()
+        self._copied_classes: dict[type, bool] = {}
+        """The classes in the value that is being copied, and whether each has pickle methods of its own."""
+
+    def copy(self, value: Any) -> Any:
+        """Returns the value after pickling and loading it, or the value itself if its pickle cannot lose anything."""
+        if type(value) in SCALARS:
+            return value
+        self._file, self._copied_classes = io.BytesIO(), {}
+        token = _COPIER.set(self)
+        try:
+            pickles.pickler(self, _reduce, is_state=True).dump(value)  # type: ignore[arg-type]
+        finally:
+            _COPIER.reset(token)
+        return pickles.loads(self._file.getvalue()) if any(self._copied_classes.values()) else value
+
+    def write(self, data: Any) -> None:
+        self._bytes_left -= (view := memoryview(data)).nbytes
+        if self._bytes_left < 0:
+            raise _TooLarge
+        self._file.write(view.tobytes("A"))
+
+    def reduce(self, obj: Any) -> Any:
+        if (cls := type(obj)) not in self._copied_classes:
+            is_data = kind_of(obj) in _COPIED and cls is not type(self._actor)
+            if not is_data or has_finalizer(cls) or not type_rules.is_compared(cls):
+                return TrialPlaceholder, ()
+            self._copied_classes[cls] = decides_its_pickle(obj)
+        return NotImplemented
+
+
+_COPIER: Final[ContextVar[_Copier]] = ContextVar("durable loss check")
+
+
+def _reduce(obj: Any) -> Any:
+    return _COPIER.get().reduce(obj)

@@ -1,0 +1,207 @@
+"""What durable actors need from the store beyond its public calls. No other file here uses a client's private members.
+
+For example, a commit in a full store may have to use the overdraft, and `Client.commit` has no argument for that. If
+the client's internals change, only this file has to follow. A rule in tests/repository/rules.py keeps it so.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
+from raft_actors.kv.client import Client
+from raft_actors.kv.protocol.commands import ConditionKind
+from raft_actors.kv.protocol.conditions import MISSING
+from raft_actors.kv.protocol.encoded import Encoded, Versioned
+from raft_actors.kv.protocol.requests import key_ttl_ms
+from raft_actors.kv.protocol.results import Committed
+from raft_actors.kv.protocol.values import decode_listed
+from raft_actors.kv.recipes.subscription import ReadSubscription
+from raft_actors.kv.recipes.watch import Change, PointInTimeRead, Watch
+from raft_actors.kv.stand_ins import StandIn, StoreScope
+from raft_actors.recording.recorder import Recorder
+
+if TYPE_CHECKING:
+    from raft_actors.kv.recipes import Transaction
+
+# -- how the client is set up -----------------------------------------------------------------------------------------
+
+
+def timeout_of(store: Client) -> float:
+    """Returns the client's default timeout in seconds."""
+    return store._calls.timeout_s
+
+
+def deadline_of(store: Client, timeout_s: float | None) -> float:
+    """Returns when a caller's `timeout_s` ends, by the monotonic clock. Raises `ConfigError`."""
+    return store._calls.until_s(timeout_s)
+
+
+def allows_pickle(store: Client) -> bool:
+    return store._requests.allow_pickle
+
+
+def value_bytes_max(store: Client) -> int:
+    return store._requests.limits.value_bytes_max
+
+
+def checked_store_key(store: Client, key: str) -> str:
+    """Raises `InvalidArgument` now, instead of at the commit, if the store would not take the key."""
+    return store._requests.key(key)
+
+
+def recorder_of(store: Client) -> Recorder:
+    return store._calls.records.recorder
+
+
+# -- a test's store ---------------------------------------------------------------------------------------------------
+
+
+def scope_of(store: Client) -> StoreScope | None:
+    """Returns the lifetime of the test to which the store belongs; None outside a test."""
+    return store._scope
+
+
+def stand_in_of(store: Client) -> StandIn | None:
+    """Returns None unless the store is in memory."""
+    return None if store._scope is None else store._scope.stand_in
+
+
+def time_of_day_ms(store: Client) -> int:
+    """Returns the milliseconds since 1970: real time, or the test's clock if the store is in memory."""
+    return time.time_ns() // 1_000_000 if (stand_in := stand_in_of(store)) is None else stand_in.time_of_day_ms()
+
+
+def time_of_day_s(store: Client) -> int:
+    """Returns the whole seconds since 1970."""
+    return time_of_day_ms(store) // 1000
+
+
+# -- writes -----------------------------------------------------------------------------------------------------------
+
+
+class Expiring(NamedTuple):
+    """A value that the store removes after `ttl_s` seconds."""
+
+    value: Any
+    ttl_s: float
+
+
+def add_changes(transaction: Transaction, changes: Mapping[str, Any]) -> None:
+    """`changes` may hold `MISSING` and `Expiring`."""
+    for key, value in changes.items():
+        if value is MISSING:
+            transaction.delete(key)
+        elif type(value) is Expiring:
+            transaction.put(key, value.value, ttl_s=value.ttl_s)
+        else:
+            transaction.put(key, value)
+
+
+@dataclass(slots=True)
+class EncodedCommit:
+    """A conditional commit, ready to be sent or to be joined with others."""
+
+    versions: list[tuple[str, int]] = field(default_factory=list)
+    """The conditions: the version that each of these keys must have."""
+    changes: dict[str, Encoded | None] = field(default_factory=dict)
+    """None removes the key."""
+    ttls_ms: dict[str, int] = field(default_factory=dict)
+    size_bytes: int = 0
+
+    @staticmethod
+    def of(store: Client, versions: Mapping[str, int], changes: Mapping[str, Any]) -> EncodedCommit:
+        """`changes` may hold `MISSING` and `Expiring`. Raises `SizeLimitExceeded` for a value that is too large."""
+        commit = EncodedCommit(list(versions.items()))
+        for key, change in changes.items():
+            value = change
+            if type(change) is Expiring:
+                value, commit.ttls_ms[key] = change.value, key_ttl_ms(change.ttl_s)
+            encoded = commit.changes[key] = None if value is MISSING else store._requests.encode(value)
+            commit.size_bytes += len(key) + (0 if encoded is None else len(encoded.data))
+        return commit
+
+    def add(self, other: EncodedCommit) -> None:
+        self.versions += other.versions
+        self.changes |= other.changes
+        self.ttls_ms |= other.ttls_ms
+        self.size_bytes += other.size_bytes
+
+    def send(self, store: Client, *, may_overdraw: bool = False) -> Committed:
+        conditions = [(ConditionKind.VERSION_IS, key, version) for key, version in self.versions]
+        request = store._requests.commit_encoded(conditions, self.changes, {}, {}, {}, ttls_ms=self.ttls_ms)
+        return store._calls.wait(store._requests.overdrawing(request, may_overdraw=may_overdraw))
+
+
+def add_conditions(transaction: Transaction, versions: Mapping[str, int]) -> None:
+    """Requires that these keys have these versions, without reading them."""
+    for key, version in versions.items():
+        transaction._count_written_key(key, version)
+
+
+def allow_overdraft(transaction: Transaction) -> None:
+    """Lets the commit exceed the store's quota by the overdraft."""
+    transaction._may_overdraw = True
+
+
+# -- reads ------------------------------------------------------------------------------------------------------------
+
+
+def read_together(store: Client, keys: list[str]) -> list[Versioned[Any] | None]:
+    """Reads the keys at one moment, and opens no pickle. None: the key is missing."""
+    found = store._calls.wait(store._requests.get_encoded(keys))
+    return [each and Versioned(decode_listed(each.value, False), each.version) for each in found.values()]
+
+
+def read_page(
+    store: Client, prefix: str, after: str | None, limit: int, timeout_s: float | UseDefault = USE_DEFAULT
+) -> tuple[dict[str, Versioned[Encoded]], bool]:
+    """Returns one page of a scan, with the keys' versions, and whether more keys follow."""
+    page = store._calls.wait(store._requests.page(prefix, after, limit), timeout_s)
+    return page.items, page.more
+
+
+def read_expiries_ms(store: Client, prefix: str, after: str) -> dict[str, int]:
+    """Returns, for one page of keys, the milliseconds until each expires; 0: never."""
+    return store._calls.wait(store._requests.expiries_page(prefix, after))
+
+
+def measure(store: Client, prefixes: list[str]) -> tuple[dict[str, int], dict[str, int]]:
+    """Returns, by prefix, the bytes of the values, and what the quota counts for them. Downloads no value."""
+    value_bytes, quota_bytes, after = dict.fromkeys(prefixes, 0), dict.fromkeys(prefixes, 0), None
+    while True:
+        page = store._calls.wait(store._requests.measure_page(prefixes, after))
+        for prefix, (of_values, of_quota) in zip(prefixes, page.sizes, strict=False):
+            value_bytes[prefix] += of_values
+            quota_bytes[prefix] += of_quota
+        if page.last is None:
+            return value_bytes, quota_bytes
+        prefixes, after = prefixes[len(page.sizes) - 1 :], page.last.decode()
+
+
+def read_at_one_moment(store: Client, prefix: str) -> PointInTimeRead:
+    """Returns a `with` block that reads any number of keys as they were at one write."""
+    return PointInTimeRead(store._waiter, prefix)
+
+
+def follow_writes(store: Client, prefix: str, until_s: float) -> ReadSubscription:
+    """Returns a `with` block that collects the writes under the prefix, for `writes_so_far`."""
+    return ReadSubscription(store._waiter, prefix.encode(), until_s)
+
+
+def writes_so_far(store: Client, subscription: ReadSubscription) -> dict[str, Encoded] | None:
+    """Returns the last value of each key that was written since the previous call, and still exists. None: the
+    subscription has missed writes."""
+    if (news := store._calls.run(subscription.until_fresh())) is None:
+        return None
+    last_values = {key: value for each in news for _, key, _, _, value in each.changes}
+    return {key.decode(): Encoded(value) for key, value in last_values.items() if value is not None}
+
+
+def changes_at_hand(watch: Watch) -> list[Change]:
+    """Takes the changes that have already arrived, without waiting."""
+    return list(islice(watch, len(watch._ready)))

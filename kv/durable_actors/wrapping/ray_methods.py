@@ -1,0 +1,204 @@
+"""Adapts the subclass that Ray makes of a durable class, so that whatever Ray lets a caller call is a durable call.
+
+Ray reaches an actor's code in two ways, which need different forms of one method:
+
+- For `actor.add.remote()`, Ray invokes the function that it has found in its subclass: the method's *entry*. In an
+  async actor every entry is async, so that a sync method can wait for the mutex and the commit.
+- A compiled graph, a function of `__ray_call__`, `len` and `repr` look the method up on the object, the *facade*
+  (wrappers.py), and need the result at once. So the facade has a class of its own, with the forms that the user wrote.
+
+Four methods are added or wrapped, although the user may not have written them:
+
+- `__kv_committed__` answers the entry and the exit of a caller's `kv.committed` block.
+- `__kv_deliver__` applies a message that the actor has sent to itself (own_messages.py).
+- `__ray_call__`, with which Ray runs any function on the actor, commits what the function has changed.
+- `__ray_shutdown__` commits the calls that write-behind has already answered, and then runs the user's own hook.
+
+Ray pickles its subclass by value, so the entries reach this process's instances only through importable functions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import inspect
+from collections.abc import Callable, Coroutine
+from contextvars import copy_context
+from types import MethodType
+from typing import Any, Final
+
+from raft_actors.kv.calls import run
+from raft_actors.kv.durable_actors.calls import methods
+from raft_actors.kv.durable_actors.calls.methods import INSTANCES, IS_INSPECTING, WRAPPED, method_of, within, wrap
+from raft_actors.kv.durable_actors.messages import delivery
+from raft_actors.kv.durable_actors.messages.own_messages import DELIVER
+from raft_actors.kv.durable_actors.messages.schedule import DueMessage
+from raft_actors.kv.durable_actors.process.ray_process import HANDLE_ATTRIBUTES
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending, submit_once
+from raft_actors.kv.durable_actors.settings import Method
+from raft_actors.kv.durable_actors.write_behind import confirmation
+from raft_actors.kv.durable_actors.write_behind.answering_early import CONFIRM, WriteBehindInstance
+from raft_actors.network import ray_internals
+
+RAYS_CLASS: Final = "_kv_durable_rays_class"
+"""The attribute of a facade's class that holds Ray's subclass."""
+_UNREACHABLE: Final = frozenset({"__annotate__", "__annotate_func__", *HANDLE_ATTRIBUTES})
+"""No caller can call these: `actor.__repr__` is the handle's own method. The first two are Python's annotations."""
+
+
+def reachable_members(cls: type) -> dict[str, Any]:
+    """Returns the attributes of the class that a caller could call through a handle, if they are methods."""
+    return {name: inspect.getattr_static(cls, name, None) for name in dir(cls) if name not in _UNREACHABLE}
+
+
+def adapt(cls: Any, *, is_async: bool) -> None:
+    """Gives Ray's subclass its entries, and makes it create objects of the facade's class."""
+
+    def new(wanted: type, /, *args: Any, **kwargs: Any) -> Any:
+        create, wanted = cls.__base__.__new__, facade_class(cls) if wanted is cls else wanted
+        return create(wanted) if create is object.__new__ else create(wanted, *args, **kwargs)
+
+    for name, member in reachable_members(cls.__base__).items():
+        is_entry = hasattr(member, WRAPPED) and methods.is_async_function(member) == is_async
+        if inspect.isfunction(member) and not is_entry and name not in vars(cls):
+            setattr(cls, name, wrap(getattr(member, WRAPPED, None) or method_of(name, member), is_async=is_async))
+        elif isinstance(member, staticmethod | classmethod) and inspect.isfunction(function := member.__func__):
+            setattr(cls, name, type(member)(_counted(name, function)))
+    setattr(cls, CONFIRM, _added_entry(CONFIRM, confirm, is_async=is_async))
+    setattr(cls, DELIVER, _added_entry(DELIVER, deliver, is_async=is_async))
+    ray_internals.wrap_function_calls(cls, lambda each: _counted(each.__name__, _committing(each, is_async=is_async)))
+    cls.__new__ = staticmethod(new)
+
+
+def _added_entry(
+    name: str, serve: Callable[[object, CallWaiter, Any], Coroutine[Any, Any, Any]], *, is_async: bool
+) -> Callable[..., Any]:
+    def call(self: Any, argument: Any) -> Any:
+        return run(serve(self, Blocking(), argument))
+
+    async def call_async(self: Any, argument: Any) -> Any:
+        return await serve(self, Suspending(), argument)
+
+    entry = call_async if is_async else call
+    entry.__name__ = name
+    return entry
+
+
+@functools.lru_cache(256)
+def facade_class(cls: Any) -> type:
+    """Returns the class of the objects that Ray, or a test, creates from Ray's subclass."""
+    own: dict[str, Any] = {name: x for name, x in reachable_members(cls.__base__).items() if inspect.isfunction(x)}
+    own_hook = own.pop("__ray_shutdown__", None)
+    special = [method_of(name, each) for name, each in own.items() if not hasattr(each, WRAPPED)]
+    calls = {method.name: wrap(method, is_async=method.is_async) for method in special}
+
+    def look_up(self: Any, name: str) -> Any:
+        """A compiled graph gets `__iadd__` by its name, which makes a call. An operator does not come here."""
+        return MethodType(calls[name], self) if name in calls else cls.__getattribute__(self, name)
+
+    def shut_down(self: Any) -> Any:
+        before_exit(self)  # first, because the user's hook may take the attributes apart
+        return None if own_hook is None else own_hook(self)
+
+    own |= {"__getattribute__": look_up, "__ray_shutdown__": shut_down, "__module__": cls.__module__, RAYS_CLASS: cls}
+    own["__init__"] = cls.__base__.__init__
+    own["__repr__"] = functools.partialmethod(inspected, cls.__base__.__repr__, cls.__name__)
+    if "__bool__" in own or "__len__" in own:
+        own["__bool__"] = functools.partialmethod(inspected, own.get("__bool__", lambda self: len(self) > 0), True)
+    return type(cls.__name__, (cls,), own)
+
+
+def inspected(facade: object, method: Callable[[Any], Any], fallback: object) -> Any:
+    """Runs `__repr__` or `__bool__` without making a call, and returns `fallback` instead of raising.
+
+    Ray takes the actor's `repr` after a start, and its truth value after any exception, and an error there ends the
+    process. But the store may be down, and if the state could not be loaded yet, the object has no attributes."""
+    token = IS_INSPECTING.set(True)
+    try:
+        return method(facade)
+    except Exception:  # the user's method may raise anything
+        return fallback
+    finally:
+        IS_INSPECTING.reset(token)
+
+
+def _counted(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wraps what Ray runs without a durable call, such as a static method, so that its deaths are counted too."""
+    return within(functools.partial(counting_deaths, name, methods.is_generator(function)), function)
+
+
+def counting_deaths(name: str, is_stream: bool, *_: object) -> contextlib.AbstractContextManager[None]:
+    """A static method has no `self`, so the instance is the one to which this process belongs."""
+    instance = next((each for each in reversed(INSTANCES.copy().values()) if each.process.has_own_process), None)
+    return contextlib.nullcontext() if instance is None else instance.counting_deaths(name, is_stream=is_stream)
+
+
+async def confirm(facade: object, waiter: CallWaiter, object_id: str | None) -> str | None:
+    """Serves the entry or the exit of a `kv.committed` block (answering_early.py). Returns None for an object that is
+    not durable, as in the run of a crash test that uses the plain class."""
+    return await confirmation.confirm(INSTANCES.get(id(facade)), waiter, object_id)
+
+
+async def deliver(facade: object, waiter: CallWaiter, message: DueMessage) -> bool:
+    return await delivery.deliver(INSTANCES[id(facade)], waiter, message)
+
+
+def before_exit(facade: object) -> None:
+    if isinstance(instance := INSTANCES.get(id(facade)), WriteBehindInstance):
+        instance.before_exit()
+    if instance is not None and instance.live is not None:
+        instance.live.current.meter.flush()
+
+
+def _committing(ray_call: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:
+    """Wraps `__ray_call__`, whose function may change attributes directly, so that those changes are committed.
+
+    In general the function is no call, because a compiled graph sends a function that loops over calls for ever. In an
+    async actor it runs beside the event loop, as in the plain class. There the user's function is one call, or another
+    call's snapshot could hold half of its changes."""
+    method = Method(name=ray_call.__name__, function=ray_call, is_async=False, is_stale=True)
+    as_one_call = wrap(method, is_async=False)
+
+    @functools.wraps(ray_call)
+    def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        run(before_direct_changes(self, Blocking()))
+        try:
+            return ray_call(self, *args, **kwargs)
+        finally:
+            run(commit_direct_changes(self, Blocking()))
+
+    @functools.wraps(ray_call)
+    async def call_async(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if has_state(self) and not ray_internals.is_rays_function(args[0] if args else None):
+            return await in_own_thread(functools.partial(as_one_call, self, *args, **kwargs))
+        await before_direct_changes(self, Suspending())
+        try:
+            return await in_own_thread(functools.partial(ray_call, self, *args, **kwargs))
+        finally:
+            await commit_direct_changes(self, Suspending())
+
+    return call_async if is_async else call
+
+
+def has_state(facade: object) -> bool:
+    return (instance := INSTANCES.get(id(facade))) is not None and instance.live is not None
+
+
+async def in_own_thread(job: Callable[[], Any]) -> Any:
+    """`asyncio.to_thread` would wait for a free thread of the user's pool, and a compiled graph would keep one."""
+    return await asyncio.shield(asyncio.wrap_future(submit_once(functools.partial(copy_context().run, job))))
+
+
+async def commit_direct_changes(facade: object, waiter: CallWaiter) -> None:
+    """Commits what the function has changed, by making a call whose method (`id`) does nothing."""
+    instance = INSTANCES.get(id(facade))
+    if instance is not None and instance.live is not None and not instance.live.is_discarded:
+        await instance.call(waiter, Method(name="", function=id, is_async=False, is_stale=True), (), {})
+
+
+async def before_direct_changes(facade: object, waiter: CallWaiter) -> None:
+    """Commits the calls that write-behind has answered. The function runs without the mutex, so the timer of
+    write-behind must find nothing to pickle meanwhile."""
+    if isinstance(instance := INSTANCES.get(id(facade)), WriteBehindInstance):
+        await instance.commit_answered(waiter)

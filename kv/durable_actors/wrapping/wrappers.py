@@ -1,0 +1,333 @@
+"""How the methods of a durable class become calls.
+
+The object that Ray or a test creates is a *facade*. Its constructor builds an inner object of the same class, whose
+`__dict__` it shares, and methods always get the inner object as `self`. So a method that is invoked on the facade is a
+call (instance.py), and a method that is invoked on `self` is part of one (nested.py).
+
+Ray pickles a class with its methods, and takes only real functions as methods. So each wrapper is a function with its
+method's signature, and refers to nothing but what can be imported.
+
+The file has two halves:
+
+- When the class is defined, `make_durable` replaces `__init__` and each method by a wrapper (methods.py). A hook does
+  the same for each subclass. `@ray.remote` also derives two classes from the user's class, and `_adapt_subclass` adapts
+  those.
+- When an object is created, the wrapper of `__init__` (`_constructor`) starts a `DurableInstance` for the facade.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import weakref
+from collections import deque
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Final
+
+from raft_actors.errors import ConfigError
+from raft_actors.kv.calls import run
+from raft_actors.kv.durable_actors.calls.instance import DurableInstance
+from raft_actors.kv.durable_actors.calls.methods import INSTANCES, MARKS, WRAPPED, is_async_function, method_of, wrap
+from raft_actors.kv.durable_actors.commit.live import LiveObject, live_object_of
+from raft_actors.kv.durable_actors.lists import List
+from raft_actors.kv.durable_actors.messages.own_messages import OwnMessages
+from raft_actors.kv.durable_actors.process import creation, libraries, probing, ray_process
+from raft_actors.kv.durable_actors.process.interface import LocalProcess, Process
+from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
+from raft_actors.kv.durable_actors.settings import DurableSettings, Method
+from raft_actors.kv.durable_actors.start.crashes import CrashHistory
+from raft_actors.kv.durable_actors.start.dependencies import Dependencies
+from raft_actors.kv.durable_actors.start.starting import Construction
+from raft_actors.kv.durable_actors.start.succession import ActorSuccession, chosen_key
+from raft_actors.kv.durable_actors.table import Table
+from raft_actors.kv.durable_actors.wrapping import ray_methods
+from raft_actors.kv.durable_actors.write_behind.answering_early import WriteBehindInstance
+from raft_actors.kv.durable_actors.write_behind.deferring import WriteBehindObject
+from raft_actors.kv.durable_actors.write_behind.records import WriteBehindCalls
+from raft_actors.network import ray_internals
+
+SETTINGS: Final = "_kv_durable_settings"
+"""The attribute of a durable class that holds its `DurableSettings`."""
+FORWARDS: Final = "_kv_durable_forwards"
+"""The attribute of a forwarder (`_forwarder`), and of its wrapper, that holds the inherited method."""
+FINALIZED: Final = "_kv_durable_finalized"
+"""The attribute that a facade's `__del__` leaves in the `__dict__` that it shares."""
+SPECIAL_METHODS: Final = frozenset(
+    {"__call__", "__getitem__", "__setitem__", "__delitem__", "__next__", "__setstate__"}
+)
+"""The special methods that are calls of any durable object. The others are calls only through Ray (ray_methods.py)."""
+
+
+def instance_of(facade: object) -> DurableInstance | None:
+    return INSTANCES.get(id(facade))
+
+
+def choose_process(facade: object) -> Process:
+    """Returns a `RayProcess` if the facade is this process's Ray actor, and otherwise a `LocalProcess`. Raises
+    `ConfigError`."""
+    if not ray_internals.is_actor_class(cls := type(facade)):
+        if getattr(cls, SETTINGS).key is None:
+            libraries.require_driver(cls)
+        return LocalProcess(cls.__name__)
+    if not ray_internals.is_own_actor(facade):
+        return LocalProcess(None)
+    libraries.require_no_deployment_actor(cls)
+    return ray_process.RayProcess()
+
+
+# -- the class --------------------------------------------------------------------------------------------------------
+
+
+def make_durable(cls: type, settings: DurableSettings) -> None:
+    """Raises `ConfigError`."""
+    if not hasattr(cls, SETTINGS):
+        _extend_to_subclasses(cls)
+    setattr(cls, SETTINGS, settings)
+    _wrap_methods(cls)
+
+
+def _extend_to_subclasses(cls: type[Any]) -> None:
+    own_hook = vars(cls).get("__init_subclass__")
+
+    def hook(subclass: type, /, **options: Any) -> None:
+        if own_hook is None:
+            super(cls, subclass).__init_subclass__(**options)
+        else:
+            own_hook.__get__(None, subclass)(**options)
+        _adapt_subclass(subclass)
+
+    cls.__init_subclass__ = classmethod(hook)  # type: ignore[assignment]
+
+
+def _adapt_subclass(cls: Any) -> None:
+    """Adapts a new subclass of a durable class. That is the class of what `ray.remote` returns, or a subclass of the
+    user's own, or the subclass that Ray instantiates in the actor's process."""
+    if ray_process.is_actor_factory(cls):
+        creation.adapt_factory(cls)
+    elif not ray_internals.is_actor_class(cls):
+        _wrap_methods(cls)
+    elif ray_internals.users_class(cls) is not cls:  # and not the facade's class, which derives from Ray's subclass
+        ray_methods.adapt(cls, is_async=is_async_class(cls))
+        creation.hook_default_retries(cls)
+
+
+def _functions(cls: type) -> dict[str, Any]:
+    """Returns the methods that can be calls: no static or class methods, and few of the special ones."""
+    names = [
+        name for name in dir(cls) if name in SPECIAL_METHODS or not (name.startswith("__") and name.endswith("__"))
+    ]
+    members = {name: inspect.getattr_static(cls, name, None) for name in names}
+    return {name: member for name, member in members.items() if inspect.isfunction(member)}
+
+
+def methods_of(cls: type) -> dict[str, Method]:
+    """Returns the methods of a durable class that can be calls, by name."""
+    return {
+        name: getattr(function, WRAPPED) for name, function in _functions(cls).items() if hasattr(function, WRAPPED)
+    }
+
+
+def is_async_class(cls: type) -> bool:
+    """Whether Ray runs the class on an event loop."""
+    members = [inspect.getattr_static(cls, name, None) for name in dir(cls)]
+    functions = [getattr(member, "__func__", member) for member in members]
+    return any(map(is_async_function, functions))
+
+
+def _wrap_methods(cls: type[Any]) -> None:
+    _require_saveable(cls)
+    _replace_descriptors(cls)
+    creation.hook_default_retries(cls)
+    finalizer = getattr(cls, "__del__", None)
+    if inspect.isfunction(finalizer) and not (hasattr(finalizer, WRAPPED) or inspect.iscoroutinefunction(finalizer)):
+        cls.__del__ = _finalizer(finalizer)
+    for name, present in {**_functions(cls), "__init__": cls.__init__}.items():
+        definition = _definition(cls, name)
+        if hasattr(present, WRAPPED) and getattr(present, FORWARDS, present) is definition:
+            continue  # the class has a wrapper of this very definition already
+        function = definition if vars(cls).get(name) is definition else _forwarder(cls, name, definition)
+        if name == "__init__":
+            setattr(cls, name, _constructor(function, is_async=inspect.iscoroutinefunction(definition)))
+        else:
+            method = method_of(name, definition, function)
+            setattr(cls, name, wrap(method, is_async=method.is_async))
+
+
+def _replace_descriptors(cls: type) -> None:
+    """Replaces each descriptor that Ray would take as a method, such as a `functools.partialmethod`, by a real
+    function, which can then be wrapped."""
+    for name, member in ray_methods.reachable_members(cls).items():
+        if inspect.isfunction(member) or isinstance(member, staticmethod | classmethod):
+            continue
+        is_static = isinstance(getattr(member, "func", None), staticmethod | classmethod)
+        if is_static or not hasattr(type(member), "__get__"):
+            continue
+        # From Python 3.14 on, a class no longer returns a function for a `singledispatchmethod`.
+        shown = member.func if isinstance(member, functools.singledispatchmethod) else getattr(cls, name, None)
+        if inspect.isfunction(shown):
+            setattr(cls, name, _as_function(member, shown, name))
+
+
+def _as_function(descriptor: Any, shown: Callable[..., Any], name: str) -> Callable[..., Any]:
+    def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return descriptor.__get__(self, type(self))(*args, **kwargs)
+
+    async def async_method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return await method(self, *args, **kwargs)
+
+    function = async_method if inspect.iscoroutinefunction(shown) else method
+    function.__name__, function.__doc__ = name, shown.__doc__
+    vars(function).update({key: value for key, value in vars(shown).items() if key.startswith(MARKS)})
+    vars(function).update(ray_internals.method_options(shown))
+    return function
+
+
+def _require_saveable(cls: type) -> None:
+    if issubclass(cls, dict | list | set | deque | bytearray):
+        raise ConfigError(
+            f"{cls.__name__} is itself a container, whose items are no attributes and would not be saved: keep the "
+            "container in an attribute"
+        )
+    for name in dir(cls):
+        if type(inspect.getattr_static(cls, name, None)) in (Table, List):
+            raise ConfigError(
+                f"{cls.__name__}.{name} is an attribute of the class, and would not be saved: create it in __init__"
+            )
+
+
+def _definition(cls: type, name: str) -> Any:
+    """Returns the method that the class would have without forwarders."""
+    members = (vars(base)[name] for base in cls.__mro__ if name in vars(base))
+    return next(member for member in members if not hasattr(member, FORWARDS))
+
+
+def _forwarder(cls: type, name: str, definition: Any) -> Callable[..., Any]:
+    """Returns a function that calls an inherited method, so that this class has something to wrap. The function goes
+    through `super`, so a subclass with further bases keeps its method resolution order."""
+
+    @functools.wraps(_no_constructor if definition is object.__init__ else definition)
+    def forward(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return getattr(super(cls, self), name)(*args, **kwargs)
+
+    setattr(forward, FORWARDS, definition)
+    return forward
+
+
+def _no_constructor(self: object) -> None:
+    """Loads the saved attributes."""
+
+
+# -- the facade -------------------------------------------------------------------------------------------------------
+
+
+def _constructor(init: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:
+    @functools.wraps(init)
+    def construct(self: Any, /, *args: Any, **kwargs: Any) -> None:
+        if _is_facade(self):
+            run(_start(self, Blocking(), init, args, kwargs))
+        else:
+            init(self, *args, **kwargs)
+
+    @functools.wraps(init)
+    async def construct_async(self: Any, /, *args: Any, **kwargs: Any) -> None:
+        if _is_facade(self):
+            await _start(self, Suspending(), init, args, kwargs)
+        else:
+            await init(self, *args, **kwargs)
+
+    wrapper = construct_async if is_async else construct
+    wrapper.__name__ = "__init__"
+    setattr(wrapper, WRAPPED, None)
+    return wrapper
+
+
+def _is_facade(new: object) -> bool:
+    """Whether the object whose `__init__` begins is a facade, and so gets a durable state.
+
+    An inner object is no facade. Neither is an object that a method creates with `type(self)(...)`, which would take
+    the state from its creator. The exception is a class whose `key=` is a function: that object can have its own
+    key."""
+    if live_object_of(new) is not None or (probing.probe is not None and probing.probe.is_plain):
+        return False
+    creator = live_object_of(running_object())
+    is_sibling = creator is not None and type(creator.actor) is type(new) and not creator.constructor.is_open
+    return not is_sibling or callable(getattr(type(new), SETTINGS).key)
+
+
+async def _start(
+    facade: Any, waiter: CallWaiter, init: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> None:
+    cls: type = vars(type(facade)).get(ray_methods.RAYS_CLASS, type(facade))
+    settings, process = getattr(cls, SETTINGS), choose_process(facade)
+    construction = Construction(
+        cls=ray_internals.users_class(cls),
+        is_async=is_async_class(cls),
+        init=init,
+        args=args,
+        kwargs=kwargs,
+        preset=dict(vars(facade)) if cls.__dictoffset__ else {},
+        key=chosen_key(settings, process, args, kwargs),
+    )
+    try:
+        reference: Callable[[], Any] = weakref.ref(facade)
+        weakref.finalize(facade, INSTANCES.pop, id(facade), None).atexit = False
+    except TypeError:  # a class with `__slots__`, outside Ray: the facade stays alive, so that its id stays its own
+
+        def reference() -> Any:
+            return facade
+
+    def share_attributes(live: LiveObject) -> None:
+        with contextlib.suppress(AttributeError, TypeError):  # there is no `__dict__`, or no facade any more
+            object.__setattr__(reference(), "__dict__", vars(live.actor))
+
+    instance = INSTANCES[id(facade)] = _new_instance(construction, settings, process, share_attributes)
+    await instance.start(waiter)
+
+
+def _new_instance(
+    construction: Construction,
+    settings: DurableSettings,
+    process: Process,
+    share_attributes: Callable[[LiveObject], None],
+) -> DurableInstance:
+    """Puts the runtime together with the features of a durable actor."""
+    class_name, messages = construction.cls.__name__, OwnMessages(is_on_ray=process.has_own_process)
+    history = CrashHistory(process, class_name, is_async=construction.is_async)
+
+    def on_built(live: LiveObject) -> None:
+        share_attributes(live)
+        messages.follow(live)
+
+    dependencies = Dependencies(
+        process=process,
+        history=history,
+        succession=ActorSuccession(process, settings, class_name, history),
+        before_start_commit=messages.before_start_commit,
+        on_built=on_built,
+        before_call=messages.resume,
+    )
+    # A crash test turns write-behind off: lost calls would hide every other difference.
+    if settings.write_behind_s is None or probing.probe is not None:
+        instance = DurableInstance(construction, settings, dependencies)
+    else:
+        dependencies = replace(dependencies, records=WriteBehindCalls, object_class=WriteBehindObject)
+        instance = WriteBehindInstance(construction, settings, dependencies)
+    messages.serve(instance)
+    return instance
+
+
+def _finalizer(function: Callable[[Any], None]) -> Callable[[Any], None]:
+    """A facade and its inner object share their attributes, so `__del__` runs for only one of them."""
+
+    @functools.wraps(function)
+    def finalize(self: Any) -> None:
+        attributes = getattr(self, "__dict__", {})
+        if not attributes.get(FINALIZED):
+            function(self)
+            attributes[FINALIZED] = True
+
+    setattr(finalize, WRAPPED, None)
+    return finalize

@@ -1,0 +1,131 @@
+"""`kv.committed`: a block with which a caller waits until its calls to a write-behind actor are committed.
+
+An actor with `write_behind_s` answers a call before committing it. A single `flush()` call could not confirm the
+commit: after a crash Ray would retry the flush in the new process, where nothing is unsaved, and it would succeed.
+
+So the block calls the actor twice. Its entry learns the id of the actor's present object, and its exit asks that same
+object to commit. If the object was replaced in between, the exit raises `ChangesLost`. write_behind/answering_early.py
+is the actor's side.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+
+from ray.exceptions import RayActorError, RayTaskError
+
+from raft_actors.client.sender import check_timeout
+from raft_actors.client.timeouts import finite_s, limit_s
+from raft_actors.errors import Timeout
+from raft_actors.kv.calls import run, would_stall_loop
+from raft_actors.kv.durable_actors.calls.instance import DurableInstance
+from raft_actors.kv.durable_actors.calls.methods import target_of
+from raft_actors.kv.durable_actors.errors import block_not_committed
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending, submit_once
+from raft_actors.kv.durable_actors.write_behind.answering_early import CONFIRM, WriteBehindInstance
+from raft_actors.kv.errors import InvalidArgument, UseAio
+from raft_actors.network.actors import head_timeout, result_of
+
+
+async def confirm(instance: DurableInstance | None, waiter: CallWaiter, object_id: str | None) -> str | None:
+    """Serves the entry or the exit of a block. Without write-behind, every answered call is committed already."""
+    return await instance.confirm(waiter, object_id) if isinstance(instance, WriteBehindInstance) else None
+
+
+class committed:
+    """A caller's `with` or `async with` block that ends when its calls to an actor with `write_behind_s` are committed.
+
+    The block covers the calls that were both sent and answered inside it, so get their results before it ends. If the
+    actor has crashed since the block began, or a commit has failed, leaving the block raises `ChangesLost`. Some of the
+    calls may then be saved. A block that ends with an exception waits for nothing, and promises nothing.
+
+    The entry and the exit each make one call to the actor. The block also accepts a durable actor without write-behind.
+    Like any call, the entry raises `ChangesLost` if an earlier commit has failed, and then the block does not run.
+
+    Example:
+        with kv.committed(counter):
+            ray.get([counter.add.remote(word) for word in words])
+    """
+
+    def __init__(self, actor: object, *, timeout_s: float | None = None) -> None:
+        """Creates a block.
+
+        Args:
+            actor: The handle of a durable actor, or an object of a durable class outside Ray.
+            timeout_s: Seconds after which the entry or the exit raises `Timeout`. None: no limit, as in `ray.get`.
+
+        Raises:
+            InvalidArgument: `actor` is neither.
+        """
+        self._timeout_s = limit_s(timeout_s)
+        check_timeout(self._timeout_s)
+        self._actor = actor
+        self._local = target if isinstance(target := target_of(actor), DurableInstance) else None
+        self._object_id: str | None = None
+        """None: the block is not open, or the actor has no write-behind."""
+        if self._local is None and not hasattr(getattr(actor, CONFIRM, None), "remote"):
+            raise InvalidArgument(
+                f"kv.committed cannot wait for this {type(actor).__name__}: use the block in the caller, and pass the "
+                "handle of an actor whose class has @kv.durable"
+            )
+
+    def __enter__(self) -> None:
+        if would_stall_loop():
+            raise UseAio("`with kv.committed(...)` would block the event loop, so nothing was done: write `async with`")
+        self._open(self._ask(None))
+
+    def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
+        object_id, self._object_id = self._object_id, None
+        if failure is None and object_id is not None:
+            self._ask(object_id)
+
+    async def __aenter__(self) -> None:
+        self._open(await self._ask_async(None))
+
+    async def __aexit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
+        object_id, self._object_id = self._object_id, None
+        if failure is None and object_id is not None:
+            await self._ask_async(object_id)
+
+    def _open(self, object_id: str | None) -> None:
+        if self._object_id is not None:
+            raise InvalidArgument("this block is already open: write `with kv.committed(actor):` for each block")
+        self._object_id = object_id
+
+    def _ask(self, object_id: str | None) -> Any:
+        with self._explaining_errors(is_exit=object_id is not None):
+            if (local := self._local) is not None:  # in a thread, because a commit cannot be interrupted
+                answer = submit_once(lambda: run(confirm(local, Blocking(), object_id)))
+                return answer.result(finite_s(self._timeout_s))
+            with head_timeout(self._timeout_s):
+                return result_of(getattr(self._actor, CONFIRM).remote(object_id), self._timeout_s)
+
+    async def _ask_async(self, object_id: str | None) -> Any:
+        with self._explaining_errors(is_exit=object_id is not None):
+            async with asyncio.timeout(finite_s(self._timeout_s)):
+                if self._local is not None:
+                    return await confirm(self._local, Suspending(), object_id)
+                return await getattr(self._actor, CONFIRM).remote(object_id)
+
+    @contextlib.contextmanager
+    def _explaining_errors(self, *, is_exit: bool) -> Iterator[None]:
+        try:
+            yield
+        except RayTaskError as failure:
+            raise failure.cause from None
+        except RayActorError as failure:
+            if is_exit:
+                raise block_not_committed("the actor has died, or cannot be reached") from failure
+            raise
+        except TimeoutError as failure:
+            if isinstance(failure, Timeout):
+                raise
+            consequence = "the block's calls may not be committed yet" if is_exit else "the block was not run"
+            raise Timeout(
+                f"the actor has not answered kv.committed within {self._timeout_s:g} s, so {consequence}: check the "
+                "store with `raft-kv status`, or allow a longer timeout_s",
+                outcome="unknown" if is_exit else "not_done",
+            ) from None

@@ -1,0 +1,284 @@
+"""The live object (live.py) of a class with `write_behind_s`, whose calls answer before their commit.
+
+Suppose that 200 calls end within 50 ms. Each adds its *record*, the id and result, to the next checkpoint, and answers.
+A timer then takes one *snapshot*, which pickles the state to find what has changed, and commits the checkpoint.
+
+No checkpoint may hold a record without the call's changes, so `checkpoint` takes any snapshot that is still owed.
+So a crash loses a call's record and its changes together, and no retry applies a call twice.
+
+A call takes one of three paths (`end_call`):
+
+- Usually it *shares* the timer's snapshot, and answers at once. It is not yet known if the call has changed anything,
+  so even a read gets a record.
+- A generator, or a method with large results, takes its own snapshot first, and needs no record if it has only read.
+- The call waits for its commit, as without write-behind, if it uses `kv.once` or `kv.enqueue`, if it is a generator
+  that has changed something, or if answering early is too risky at present (`_admit_answer`).
+
+Suppose that an idle actor's state is replaced by a copy, and a read arrives. No commit is due that would notice the
+copy. So after the lease (lease.py), a call takes its own snapshot, and asks the store if that finds no change
+(`must_check_owner`).
+
+The *authors* of a snapshot are the calls whose changes it may hold. *Unscheduled* code runs without the actor's mutex.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+import time
+from collections.abc import AsyncIterator, Collection
+from functools import partial
+from typing import Final
+
+from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
+from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
+from raft_actors.kv.durable_actors.process.ray_objects import ACTOR_EXITS
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
+from raft_actors.kv.durable_actors.scheduling.call_states import ENDED, HAS_SHARED, MAY_SHARE
+from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, Timers
+from raft_actors.kv.durable_actors.settings import DurableSettings, Method
+
+ANSWER_NOW: Final = StateCheckpoint()
+"""Stands for the checkpoint of a write-behind call, which does not wait for it."""
+GRACE_S: Final = 5.0
+"""Calls wait once the oldest unsaved answer is older than `write_behind_s` plus this many seconds."""
+PACE_FACTOR: Final = 3
+PACED_DELAY_S_MAX: Final = 1.0
+"""No call runs during a snapshot. So that slow snapshots do not starve the calls, the timer waits at least
+`PACE_FACTOR` times as long as its last snapshot took, up to this many seconds."""
+RESULT_BYTES_MAX: Final = 16 * 1024
+"""A larger result is worth a snapshot that shows whether the call has only read, and so needs no record."""
+UNSENT_RESULT_BYTES_MAX: Final = 1024 * 1024
+"""With more bytes of results in the next checkpoint, a call waits for its commit."""
+
+
+def _paced_delay_s(began_s: float) -> float:
+    """Returns for how long calls may run after a snapshot that has begun then, and has just ended."""
+    return min(PACE_FACTOR * (time.monotonic() - began_s), PACED_DELAY_S_MAX)
+
+
+class WriteBehindObject(LiveObject):
+    """A live object with write-behind. Only the holder of the actor's mutex changes the attributes below, except where
+    a docstring says otherwise."""
+
+    def __init__(
+        self, cls: type, settings: DurableSettings, current: CurrentInstance, timers: Timers, *, is_async: bool
+    ) -> None:
+        super().__init__(cls, settings, current, timers, is_async=is_async)
+        assert settings.write_behind_s is not None
+        self.id: Final = os.urandom(16).hex()
+        """Identifies this object to a `kv.committed` block. No other object has this id, in any process."""
+        self.age_s_max: Final = settings.write_behind_s + GRACE_S
+        """Calls wait once the oldest unsaved answer is older than this."""
+        self.pause_until_s = 0.0
+        """Until then, by the monotonic clock, each call waits for its commit. Any thread may set this."""
+        self._delay_s = settings.write_behind_s
+        self._paced_delay_s = 0.0
+        """The timer's least delay, from the duration of its last snapshot (`PACE_FACTOR`)."""
+        self._paced_until_s = 0.0
+        """The timer's earliest time, by the monotonic clock, from the duration of a snapshot for `must_check_owner`."""
+        self._answered_calls = ActorCall(f"the answered calls of {cls.__name__}", stage=ENDED)
+        """One placeholder call, which is the author of the changes of all answered calls. If those changes cannot be
+        saved, the placeholder gets the error, and not a call that happens to be running."""
+        self._owes_dirty_check = False
+        """Whether calls have been answered since the last snapshot."""
+        self._possible_read: str | None = None
+        """The id of the only call since the last snapshot. Its record is dropped if nothing has changed."""
+        self._result_bytes = 0
+        """The size of the results in `unsent`."""
+        self._method_needs_commit: dict[str, bool] = {}
+        """By name: whether a method is known to use `kv.once`, `kv.enqueue` or `kv.send`."""
+        self._methods_with_large_results: set[str] = set()
+        """The methods that have returned a large result, or one that cannot be stored."""
+        self._is_timer_set = False
+        self._timer_loop: asyncio.AbstractEventLoop | None = None
+        """The event loop on which the timer is set. None: the timer is a thread."""
+
+    def learn_from(self, discarded: WriteBehindObject) -> None:
+        """Takes over what the previous object of this process has found out about the methods."""
+        self._method_needs_commit, self._methods_with_large_results = (
+            discarded._method_needs_commit,
+            discarded._methods_with_large_results,
+        )
+
+    # -- before a body ------------------------------------------------------------------------------------------------
+
+    def may_share(self, method: Method) -> bool:
+        """Whether a call of this method may run without a snapshot before it. Any thread may ask.
+
+        A method that can let other calls run in its middle may not. Without that snapshot, a call that only waits would
+        count as an author of the earlier calls' changes, and a crash would interrupt it."""
+        if method.may_commit_midway or (method.may_suspend and not method.is_exclusive):
+            return False
+        return not (
+            method.name in self._methods_with_large_results or self._expects_commit(method) or self._must_calls_wait()
+        )
+
+    def must_check_owner(self) -> bool:
+        """Whether the lease has run out, and no change is known to be unsaved. Any thread may ask.
+
+        Answered calls without a snapshot do not count as a change, or steady reads would never ask the store."""
+        return not (self.current.has_lease or self.unsent.changes or self.committer.has_queued_changes)
+
+    def _must_calls_wait(self) -> bool:
+        """Whether all calls wait for their commit at present: a rejection is likely, or `pause_until_s` says so."""
+        return bool(self.unsent.items) or self.committer.expects_rejection() or time.monotonic() < self.pause_until_s
+
+    def _expects_commit(self, method: Method) -> bool:
+        """Whether the method's calls will probably wait for their commit. The first guess comes from the method's
+        code."""
+        if (known := self._method_needs_commit.get(method.name)) is None:
+            uses = partial(cpython.uses_name, method.function)
+            guess = method.is_internal or method.once_by is not None or uses("enqueue") or (uses("kv") and uses("send"))
+            known = self._method_needs_commit.setdefault(method.name, guess)
+        return known
+
+    def before_step(self, call: ActorCall) -> None:
+        """Lets a call that may share run without a snapshot. Before any other call, takes the snapshot that is owed."""
+        unscheduled = self._unscheduled
+        # Since the last snapshot, only answered calls and unscheduled background work may have changed the state.
+        has_no_author = self._author is None and (not unscheduled or unscheduled == {self.scheduler.background})
+        if call.sharing.is_allowed and has_no_author:
+            self._author = self._last_call = call
+            call.sharing = HAS_SHARED if self._owes_dirty_check or unscheduled else MAY_SHARE
+            self._possible_read = None
+            return
+        if call.method is not None and self._expects_commit(call.method):
+            # The answered calls get a checkpoint of their own, so a full queue's rejection undoes only this call.
+            self.queue_deferred()
+        elif self._owes_dirty_check and not unscheduled:  # with unscheduled code, the base class takes this snapshot
+            self.find_changes(call)
+        super().before_step(call)
+
+    # -- after a body -------------------------------------------------------------------------------------------------
+
+    def end_call(self, call: ActorCall, ending: BodyEnding, *, is_recorded: bool, is_stale: bool) -> StateCheckpoint:
+        """Takes one of the three paths at the head of this file. Returns `ANSWER_NOW`, or else the checkpoint for which
+        the call has to wait."""
+        method = call.method
+        assert method is not None
+        call.close()
+        # A call that has shared needs a record even if the bytes stay the same: one call may add an item that the next
+        # call removes.
+        is_recorded |= call.sharing.has_happened
+        checks_owner = not is_stale and self.must_check_owner()
+        has_own_dirty_check = checks_owner or (
+            not call.sharing.is_allowed and (method.is_generator or method.name in self._methods_with_large_results)
+        )
+        if checks_owner:
+            began_s = time.monotonic()
+            self.find_changes(call)
+            self._paced_until_s = _paced_delay_s(began_s) + time.monotonic()
+        elif has_own_dirty_check:
+            self.find_changes(call)
+        if call.needs_commit:
+            self._method_needs_commit[method.name] = True
+        if isinstance(ending.failure, ACTOR_EXITS):
+            self.pause_until_s = math.inf  # the process is about to exit, so this call and all later ones wait
+        waits = call.needs_commit or method.once_by is not None or (method.is_generator and call.has_changed)
+        if waits or (checks_owner and not self.unsent.changes) or not self._admit_answer():
+            if not has_own_dirty_check:
+                self.find_changes(call)
+            return self._queue_ending(call, ending, is_recorded=is_recorded, is_stale=is_stale)
+        # The call answers now. Without a snapshot of its own it gets a record in any case, which the owed snapshot
+        # drops again if the call proves to be a lone read (`_possible_read`).
+        is_recorded |= call.has_changed
+        if not has_own_dirty_check:
+            self._owes_dirty_check = True
+            self._possible_read = None if is_recorded else call.id
+            self._threads.poll(call)
+        if call.id is not None and (is_recorded or not has_own_dirty_check):
+            recorded = self.unsent.endings[call.id] = call.final_record(ending, self.codec)
+            recorded.was_raised = ending.failure is not None
+            self._result_bytes += len(recorded.data or b"")
+            if ending.failure is None and (recorded.data is None or len(recorded.data) > RESULT_BYTES_MAX):
+                self._methods_with_large_results.add(method.name)
+        call.measured.answers_early()
+        return ANSWER_NOW
+
+    def may_send_uncommitted(self, stream: ActorCall, *, is_stale: bool) -> bool:
+        waits = stream.has_changed or stream.needs_commit or (not is_stale and self.must_check_owner())
+        return not waits and self._admit_answer()
+
+    def _admit_answer(self) -> bool:
+        """Returns whether an answer may leave now, and if so makes sure that a commit follows."""
+        if self.is_discarded or self._must_calls_wait() or self._result_bytes > UNSENT_RESULT_BYTES_MAX:
+            return False
+        if not self._is_timer_set or (self._timer_loop is not None and self._timer_loop.is_closed()):
+            self._timer_loop = cpython.running_loop() if self.is_async else None
+            try:
+                self.timers.run_later(self._timer_loop, max(self._delay_s, self._paced_delay_s), self._commit_on_time)
+            except RuntimeError:  # the process can start no thread
+                return False
+            self._is_timer_set = True
+        return self.committer.admit_answer(self.age_s_max)
+
+    # -- committing ---------------------------------------------------------------------------------------------------
+
+    def _has_call_run(self) -> bool:
+        return self._owes_dirty_check or super()._has_call_run()
+
+    def _authors(self, earlier: Collection[ActorCall] = ()) -> set[ActorCall]:
+        authors = super()._authors(earlier)
+        return authors | {self._answered_calls} if self._owes_dirty_check else authors
+
+    def try_find_changes(self) -> bool:
+        has_changes = super().try_find_changes()
+        if self._possible_read is not None and not has_changes:
+            self.unsent.endings.pop(self._possible_read, None)
+        self._owes_dirty_check, self._possible_read = False, None
+        return has_changes
+
+    def checkpoint(self, waiting: ActorCall, *, is_stale: bool = False) -> StateCheckpoint:
+        if self._owes_dirty_check:
+            # A call that has run its body takes a snapshot before its checkpoint. So if `_author` is set here, it is a
+            # repeat that was answered from its record, and has changed nothing.
+            self._author = None
+            self.find_changes(waiting)
+        self._result_bytes = 0
+        return super().checkpoint(waiting, is_stale=is_stale)
+
+    def queue_deferred(self) -> None:
+        """Queues a checkpoint for the answered calls, if there are any, and starts its commit."""
+        if self.committer.answered_s is not None:
+            # Other code may have added records or items to the checkpoint, so its changes must be included too.
+            if self._author is not None or self._unscheduled:
+                self.find_changes(self._answered_calls)
+            self.checkpoint(self._answered_calls)
+            self.committer.commit_in_background()
+
+    async def _commit_on_time(self, waiter: CallWaiter) -> None:
+        """The timer's job. It first waits for the commit in flight, so that checkpoints do not pile up in an outage."""
+        if (left_s := self._paced_until_s - time.monotonic()) > 0:
+            await waiter.wait(Latch(), left_s)  # a sleep: nothing opens this latch
+        await self.committer.drain(waiter)
+        async with self._between_steps(waiter):
+            self._is_timer_set, began_s = False, time.monotonic()
+            self.queue_deferred()
+            self._paced_delay_s = _paced_delay_s(began_s)
+
+    async def commit_answered(self, waiter: CallWaiter, *, compares: bool = False) -> bool:
+        """Commits the calls that have been answered, and returns False if any may be lost. Call without the mutex.
+        `compares`: whether to check the head even if nothing is unsaved, since a restore may have undone a commit."""
+        if compares or self.committer.answered_s is not None:
+            async with self._between_steps(waiter):
+                if compares:
+                    # Count this request as an answered call, however old the unsaved answers are, so that
+                    # `queue_deferred` queues a checkpoint.
+                    self.committer.admit_answer(math.inf)
+                self.queue_deferred()
+        await self.committer.drain(waiter)
+        return not (self.committer.is_closed or self.is_discarded)
+
+    @contextlib.asynccontextmanager
+    async def _between_steps(self, waiter: CallWaiter) -> AsyncIterator[None]:
+        await self.scheduler.mutex.acquire(waiter, "the snapshot for write-behind")
+        try:
+            with self.scheduler.as_holder():
+                yield
+        finally:
+            self.scheduler.mutex.release()

@@ -1,0 +1,62 @@
+"""Translates the names in a stored pickle, if a later release has moved the function or class that a name means.
+
+For example, release 1.0.0 pickled a `kv.Table` as a call of `pickling._table`, which is now `stored_names.load_table`.
+Rows are only ever added here, because stored data stays readable.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+_KV: Final = "raft_actors.kv."
+_DURABLE: Final = "raft_actors.kv.durable_actors."
+_STORED_NAMES: Final = {
+    (_DURABLE + "pickling", "_the_actor"): "load_actor",
+    (_DURABLE + "pickling", "_table"): "load_table",
+    (_DURABLE + "pickling", "_reference"): "load_reference",
+    (_DURABLE + "pickling", "_handle"): "load_handle",
+    (_DURABLE + "primitives", "_blank"): "new_primitive",
+}
+"""The functions that are now in durable_actors/stored_names.py: the new name for the old module and name."""
+_MOVED: Final = {
+    (_DURABLE + "wrappers", "target_of"): _DURABLE + "calls.methods",
+    ("raft_actors.cluster.caller.group", "MemberStatus"): "raft_actors.cluster.caller.status",
+    **{(_KV + "admin", name): _KV + "lifecycle" for name in ("Status", "membership", "shutdown", "start", "status")},
+}
+"""The new module of each name that has left its old module on its own."""
+_RENAMED: Final = {("raft_actors.errors", "UnknownGroup"): "UnknownStore"}
+"""The names that have changed within their module."""
+_PICKLING: Final = ("class_builder", "classes", "library_types", "pickles", "stored_names", "subclasses", "type_rules")
+_MODULES: Final = {
+    _KV + "archives": _KV + "admin.archives",
+    _KV + "backup": _KV + "admin.backup",
+    # `kv.durable` wraps a class's methods with code from these modules, so a pickle of the class itself names them.
+    _DURABLE + "instance": _DURABLE + "calls.instance",
+    _DURABLE + "nested": _DURABLE + "calls.nested",
+    _DURABLE + "wrappers": _DURABLE + "wrapping.wrappers",
+    _DURABLE + "calls.wrappers": _DURABLE + "wrapping.wrappers",
+    _DURABLE + "calls.ray_methods": _DURABLE + "wrapping.ray_methods",
+    _DURABLE + "hosts.creation": _DURABLE + "process.creation",
+    _DURABLE + "confirmation": _DURABLE + "write_behind.confirmation",
+    **{_DURABLE + name: f"{_DURABLE}admin.{name}" for name in ("copying", "inspection", "listing")},
+    **{f"{_KV}protocol.{name}": f"{_KV}pickling.{name}" for name in _PICKLING},
+    _DURABLE + "waiting": _DURABLE + "scheduling.waiting",
+    "raft_actors.cluster.caller.recovery": "raft_actors.cluster.caller.disaster_recovery",
+    "raft_actors.cpython": "raft_actors.kv.cpython",
+    # `raft_actors.faults` exports classes of these modules, and a user may have stored their objects.
+    "raft_actors.network.fault_plan": "raft_actors.faults.model.plan",
+    "raft_actors.network.fault_rules": "raft_actors.faults.model.rules",
+    "raft_actors.network.transit": "raft_actors.faults.model.transit",
+}
+"""The modules that have moved as a whole."""
+
+
+def current_module(module: str) -> str:
+    return _MODULES.get(module, module)
+
+
+def current_name(module: str, name: str) -> tuple[str, str]:
+    """Returns the module and the name under which this release has the function or class."""
+    if (module, name) in _STORED_NAMES:
+        return _DURABLE + "stored_names", _STORED_NAMES[module, name]
+    return _MOVED.get((module, name)) or current_module(module), _RENAMED.get((module, name), name)
