@@ -89,13 +89,13 @@ def _versions_seen(ops: pd.DataFrame) -> Iterator[tuple[str, bool, int, int, int
 
 
 def loads(run: Run, seen: Accesses) -> pd.DataFrame:
-    """Returns a row for each start of a durable actor, and each waking of an entity, that follows a recorded commit.
+    """Returns a row for each start of a durable actor, or activation of an entity, that follows a recorded commit.
 
     `is_found` says whether the first read since the load's beginning saw that commit or a later one.
     """
     starts = run.events[run.events["kind"].isin(["actor_start", "actor_restart"])]
-    wakings = run.calls[run.calls["method"] == ACTIVATION]
-    keys, times = [*detail(starts, "key"), *wakings["key"]], [*starts["t_event"], *wakings["t_start"]]
+    activations = run.calls[run.calls["method"] == ACTIVATION]
+    keys, times = [*detail(starts, "key"), *activations["key"]], [*starts["t_event"], *activations["t_start"]]
     begun = pd.DataFrame({"key": [HEADS + key for key in keys], "t": times}).astype({"key": "string", "t": "int64"})
     after_commit = _paired(begun.sort_values("t"), seen.writes, "backward").query("version > 0")
     return read_back(after_commit, seen.reads.assign(t=seen.reads["t_invoke"]))

@@ -180,7 +180,7 @@ def durable(
     return decorate(store) if is_bare else decorate
 
 
-# -- marks of a method ------------------------------------------------------------------------------------------------
+# -- decorators of a method -------------------------------------------------------------------------------------------
 
 
 def once(*, by: str) -> Callable[[F], F]:
@@ -199,7 +199,7 @@ def once(*, by: str) -> Callable[[F], F]:
             independently.
 
     Raises:
-        ConfigError: The method has no such argument, is a generator, or already has a mark such as `stale`.
+        ConfigError: The method has no such argument, is a generator, or already has a decorator such as `stale`.
     """
 
     def mark(method: F) -> F:
@@ -222,14 +222,14 @@ def stale(method: F) -> F:
 
     The method's result shows only committed changes, unless the class has `write_behind_s`. However, if another
     instance has taken over the actor's state, the replaced instance may still answer with outdated values. If the
-    method changes something after all, that is committed as in any call. A generator with this mark runs again after
-    a crash, like a `resumable` generator, so a second run must yield the same items.
+    method changes something after all, that is committed as in any call. A generator with this decorator runs again
+    after a crash, like a `resumable` generator, so a second run must yield the same items.
 
     Args:
         method: A method of a `durable` class.
 
     Raises:
-        ConfigError: The method already has a mark such as `once`.
+        ConfigError: The method already has a decorator such as `once`.
     """
     return _mark(method, is_stale=True)
 
@@ -245,7 +245,7 @@ def exclusive(method: F) -> F:
         method: A method of a `durable` class.
 
     Raises:
-        ConfigError: The method is a generator, or already has a mark such as `once`.
+        ConfigError: The method is a generator, or already has a decorator such as `once`.
     """
     _require_no_generator(method, "exclusive")
     return _mark(method, is_exclusive=True)
@@ -261,15 +261,15 @@ def resumable(method: F) -> F:
     In a sync method, the outermost `with kv.atomic(self):` block commits at its end. If the actor has `max_concurrency`
     and no async method, waiting calls run there, unless one of the actor's `threading` locks is held.
 
-    On a generator, the mark promises that a second run yields the same items. After a crash the generator then runs
-    again, and Ray leaves out the items that the caller already has. A generator that has committed a change still
+    On a generator, the decorator promises that a second run yields the same items. After a crash the generator then
+    runs again, and Ray leaves out the items that the caller already has. A generator that has committed a change still
     raises `Interrupted`.
 
     Args:
-        method: A method of a `durable` class. The mark has no effect when another method invokes this one.
+        method: A method of a `durable` class. The decorator has no effect when another method invokes this one.
 
     Raises:
-        ConfigError: The method already has a mark such as `once` or `exclusive`.
+        ConfigError: The method already has a decorator such as `once` or `exclusive`.
 
     Example:
         @kv.resumable

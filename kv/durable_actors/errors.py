@@ -30,7 +30,7 @@ class Interrupted(DurableActorError):
     that had done so or may have sent an item. Or the call was repeated when its result was no longer stored.
 
     What to do: Read the actor's state to see what the call did. To let an async method start again instead, mark it
-    with `@kv.resumable`, and repair in `__setstate__` what an unfinished call leaves behind. The same mark lets a
+    with `@kv.resumable`, and repair in `__setstate__` what an unfinished call leaves behind. The same decorator lets a
     generator continue if it changes nothing, and a second run yields the same items.
     """
 

@@ -1,4 +1,4 @@
-"""The keys under which a durable actor is stored, and the encoding of their values.
+"""Defines the keys under which a durable actor is stored, and the encoding of their values.
 
 For example, the actor "jobs/counter" has these keys. docs/internals/formats.md#durable-actors has the exact formats.
 
@@ -7,7 +7,7 @@ For example, the actor "jobs/counter" has these keys. docs/internals/formats.md#
       heads/jobs/counter        the *head*: names the one process (*instance*) that may write the state
       data/jobs%2Fcounter/
         notes                   the actor's warnings, for the command line
-        guard                   exists while a copy writes new generations (copying.py)
+        guard                   exists while a copy writes new generations (admin/copying.py)
         5f0c1d2e3a4b/           the attributes' generation
           index                   the names and the order of the attributes
           a/count                 the pickle of `self.count`
@@ -83,7 +83,8 @@ ALIASES: Final = "__table_aliases__"
 """The name of a pseudo-attribute, which is pickled last. It lists the entries of tables that attributes refer to, as
 after `self.current = self.tasks[key]`."""
 CANCELLED: Final = "__cancelled__"
-"""The name of a pseudo-attribute that lists the cancelled tasks and timers of `__init__` (init_tasks.py)."""
+"""The name of a pseudo-attribute that lists the cancelled tasks and timers of `__init__`
+(state/objects/init_tasks.py)."""
 TABLES: Final = "t/"
 CONTAINERS: Final = "d/"
 """The prefix of the large containers that are saved as diffs. The index names an attribute for each container."""
@@ -163,8 +164,8 @@ class ActorHead(NamedTuple):
     serial: int
     """Counts the instance's writes of the head, modulo `SERIALS`."""
     committed_s: int = 0
-    """The time of the last commit, in seconds since 1970; 0: unknown. An entity's horizon depends on it
-    (entities/expiring_calls.py)."""
+    """The time of the last commit, in seconds since 1970; 0: unknown. Records that expire depend on this time, as in
+    entities/expiring_calls.py."""
 
     @property
     def is_of_this_release(self) -> bool:

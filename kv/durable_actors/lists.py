@@ -5,9 +5,10 @@ takes the next higher number and `appendleft` the next lower one, so the numbers
 
     ["a", "b"]  then appendleft("z"), pop()    is stored as    {-1: "z", 0: "a"}
 
-Only `insert`, `sort` and the like break that order. The next snapshot then writes one further entry, `ORDER`, with all
-numbers. Later changes at the ends, and all removals, leave that entry as it is: a load puts the lower numbers before
-the listed ones and the higher numbers after them, and skips the numbers that are gone.
+Only `insert`, `sort` and the like break that order. The next *dirty check*, which finds the changes to commit, then
+adds one further entry, `ORDER`, with all numbers. Later changes at the ends, and all removals, leave that entry as it
+is: a load puts the lower numbers before the listed ones and the higher numbers after them, and skips the numbers that
+are gone.
 """
 
 from __future__ import annotations

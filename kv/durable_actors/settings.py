@@ -1,7 +1,8 @@
-"""What the decorators of a durable class have declared, as two frozen records that every call consults.
+"""Holds what the decorators of a durable class have declared, in two frozen dataclasses that every call consults.
 
-`DurableSettings` holds and validates the arguments of `@kv.durable`. `Method` describes one method and its *marks*: the
-decorators `kv.once`, `kv.stale`, `kv.exclusive` and `kv.resumable`. decorator.py documents both for users.
+`DurableSettings` holds and validates the arguments of `@kv.durable`. `Method` describes one method, and which of the
+decorators `kv.once`, `kv.stale`, `kv.exclusive` and `kv.resumable` the method has. decorator.py documents both for
+users.
 """
 
 from __future__ import annotations
@@ -90,7 +91,8 @@ def checked_names(transient: Any) -> frozenset[str]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Method:
-    """A method of a durable class, with its marks. Add fields last: a stored class holds them by position."""
+    """A method of a durable class, with the options of its decorators. Add fields last: a stored class holds them by
+    position."""
 
     name: str
     function: Callable[..., Any]
@@ -123,7 +125,7 @@ class Method:
 
     @property
     def is_all_or_nothing(self) -> bool:
-        """Whether a mark demands that no commit holds a part of a call."""
+        """Whether a decorator demands that no commit holds a part of a call."""
         return self.is_exclusive or self.once_by is not None
 
     @property

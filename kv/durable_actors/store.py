@@ -1,7 +1,8 @@
-"""What durable actors need from the store beyond its public calls. No other file here uses a client's private members.
+"""Gives durable actors what they need from the store beyond its public calls.
 
-For example, a commit in a full store may have to use the overdraft, and `Client.commit` has no argument for that. If
-the client's internals change, only this file has to follow. A rule in tests/repository/rules.py keeps it so.
+For example, a commit in a full store may have to use the overdraft, and `Client.commit` has no argument for that. No
+other file of this package uses a client's private members. So if the client's internals change, only this file has to
+follow. A rule in tests/repository/rules.py keeps it so.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ class LoadContext:
     table_of: Callable[[int], Any]
     """Returns the table with this number."""
     is_trial: bool
-    """A trial only checks that the pickle loads, so a trial makes no request to Ray."""
+    """Whether the load only checks that the pickle loads, and so makes no request to Ray."""
     reference_to: Callable[[bytes, Any], Any]
     """Returns the `ObjectRef` for a token and an outcome."""
     resolve: Callable[[str, Any], Any] | None

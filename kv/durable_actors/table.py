@@ -1,7 +1,8 @@
 """`kv.Table`, a mapping in a durable actor whose entries are saved one by one.
 
-A table notes which entries the code uses, so that a call need not pickle the whole table to find its changes
-(state/changes/entries.py).
+For example, a call runs `self.tasks["a"].done = True`. The table notes in its `TableUses` that "a" was taken. So the
+*dirty check*, which pickles the state to find its changes, pickles only that entry (state/changes/entries.py). After a
+restart, each entry is unpickled at its first use (`UnreadEntry`).
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ V = TypeVar("V")
 
 @dataclass(slots=True)
 class TableUses:
-    """What has happened to a table since the last snapshot."""
+    """What has happened to a table since the last dirty check."""
 
     touched: dict[Any, None] = field(default_factory=dict)
     """The keys that were assigned, or whose values were taken. New keys are in the order of the table."""

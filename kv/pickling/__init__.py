@@ -1,1 +1,12 @@
-"""TODO."""
+"""Pickles the values of the store and of durable actors, so that another job or a later release can load them.
+
+Start with pickles.py. kv/protocol/values.py and kv/durable_actors call its `dumps` and `loads`.
+
+- pickles.py: the pickler and the unpickler, which store a class of the user's script by its name and its definition.
+- classes.py: finds the reader's class for a stored name. class_builder.py: loads a stored class definition.
+- type_rules.py: the table of the types that need a rule of their own, and `kv.TypeRule`, with which users add rows.
+- subclasses.py: the rules for subclasses of standard types. library_types.py: the rules for other libraries' objects.
+- stored_names.py: the functions that stored pickles call, which must never be renamed or moved.
+- renamed.py: translates the stored names of functions and classes that have moved.
+- new_fields.py: gives a loaded object the defaults of the fields that its class has gained.
+"""

@@ -3,7 +3,7 @@
 cloudpickle writes a class of the user's script into the pickle, and every load builds that class or overwrites it.
 Here the pickle calls `_load_class` with the class's name, and with its *definition*: cloudpickle's pickle of the class.
 classes.py finds the reader's class for the name. Only a reader without such a class opens the definition, and builds a
-*stand-in* class from it (class_builder.py). values.py and durable actors call `dumps` and `loads`.
+*stand-in* class from it (class_builder.py). kv/protocol/values.py and durable actors call `dumps` and `loads`.
 
 - Writing. Enums, exceptions and methods get *reductions* of ours, which is what `__reduce__` returns. So do the classes
   in type_rules.py, by the functions in subclasses.py and library_types.py. Their pickles call stored_names.py.
@@ -300,9 +300,9 @@ def load_each(
 
     The load starts again from the beginning in two cases:
 
-    - A stored class was matched to the wrong class of this process. The next round knows the class's full name.
+    - A stored class was matched to the wrong class of this process. The next attempt knows the class's full name.
     - A `__hash__` or `__setstate__` has read a field that the class has gained since. New fields normally get their
-      defaults at the end of the load. The next round uses a slow unpickler, which sets them object by object.
+      defaults at the end of the load. The next attempt uses a slow unpickler, which sets them object by object.
 
     `is_trial`: the writer checks that a new process could load the data.
     `defined`: the name of the class, if the data is a class's definition.
@@ -311,7 +311,7 @@ def load_each(
     needs_defaults_early = False
     while True:
         values.clear()
-        memo = initial_memo()  # anew, because a `__setstate__` of the last round may have changed the objects
+        memo = initial_memo()  # anew, because a `__setstate__` of the last attempt may have changed the objects
         load, file = _Load(ClassBuilder(names), find, is_trial), io.BytesIO(_MEMOIZE_NEXT * len(memo) + data)
         unpickler: Any = cpython.ObservedUnpickler(file, load.on_state) if needs_defaults_early else _Unpickler(file)
         unpickler.find_class = load.find_class

@@ -17,7 +17,7 @@ _STORED_NAMES: Final = {
     (_DURABLE + "pickling", "_handle"): "load_handle",
     (_DURABLE + "primitives", "_blank"): "new_primitive",
 }
-"""The functions that are now in durable_actors/stored_names.py: the new name for the old module and name."""
+"""The functions that are in kv/durable_actors/stored_names.py: the new name for the old module and name."""
 _MOVED: Final = {
     (_DURABLE + "wrappers", "target_of"): _DURABLE + "calls.methods",
     ("raft_actors.cluster.caller.group", "MemberStatus"): "raft_actors.cluster.caller.status",

@@ -7,5 +7,6 @@ that result.
 - commands.py and results.py: requests on keys, and their results. conditions.py: the conditions of a commit.
 - leases.py, queues.py, rate_limits.py, names.py, transactions.py, watch.py: the requests of the other features.
 - values.py: from Python values to bytes. encoded.py: the formats of those bytes, and of all other fields.
-- pickles.py: the values that need a pickle. It uses the remaining files, and its head names them.
+
+A value that needs a pickle is passed on to kv/pickling.
 """

@@ -245,8 +245,11 @@ def unbounded_head_calls(sources: Sources) -> Iterator[str]:
 
 
 def _starts_actor_or_task(call: ast.Call) -> bool:
-    """`name.remote()` and `x.options().remote()` do; `handle.method.remote()` and the decorator `ray.remote` do not."""
+    """`name.remote()` and `x.options().remote()` do; `handle.method.remote()` and the decorator `ray.remote` do not,
+    and neither does `getattr(handle, method).options().remote()`."""
     match call.func:
+        case ast.Attribute(value=ast.Call(func=ast.Attribute(value=ast.Call(func=ast.Name(id="getattr"))))):
+            return False
         case ast.Attribute(attr="remote", value=ast.Name(id=name)):
             return name != "ray"
         case ast.Attribute(attr="remote", value=ast.Call(func=ast.Attribute(attr="options" | "remote"))):

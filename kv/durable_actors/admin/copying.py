@@ -1,18 +1,23 @@
 """`kv.admin.copy_durable`: replaces one durable actor's stored state by the bytes of another.
 
-The *manifest* is the key that names a state's two key prefixes, or *generations*. The *head* is the key without which
-no process of the actor can commit (layout.py). A copy reads the source at one moment, and then takes these steps:
+For example, an operator copies "jobs/counter" from a restored backup over the state of the running actor. That actor
+must see either its old state or the whole copy, although a large copy takes many commits.
 
-1. Write the target's *guard* key, and remove what an earlier copy has left.
-2. Write the source's keys under two new generations, in steps. The target's actor keeps running on the old ones.
-3. Mark the head, and wait for the actor's lease (commit/outside.py). In one commit, the *switch*, write a manifest that
-   names the new generations, release the head, and replace the messages that the target has sent to itself by the
-   source's. The copy has now taken effect, and a running actor loads it, because its next comparison of the head fails.
-4. Remove the old generations, and the guard.
+A *generation* is a key prefix, and the *manifest* is the key that names a state's two generations. The *head* is the
+key without which no process of the actor can commit (layout.py). A copy reads the source at one moment, and then takes
+these steps:
 
-Every commit after the first compares the guard and the manifest, and from the mark on also the head.
-A start or a deletion that removes keys of the target removes the guard too. docs/internals/design/durable-actors.md has
-the safety argument.
+1. Write the target's key `guard`, which says that a copy is under way, and remove what an earlier copy has left.
+2. Write the source's keys under two new generations, in several commits. The target's actor keeps running on the old
+   generations.
+3. Mark the head, and wait for the actor's lease (commit/outside.py). In one commit, write a manifest that names the new
+   generations, release the head, and replace the messages that the target has sent to itself by the source's. The copy
+   has now taken effect, and a running actor loads the copy, because the actor's next comparison of the head fails.
+4. Remove the old generations, and the key `guard`.
+
+Every commit after the first compares `guard` and the manifest, and from the mark on also the head. A start or a
+deletion that removes keys of the target removes `guard` too. docs/internals/design/durable-actors.md has the safety
+argument.
 """
 
 from __future__ import annotations
@@ -57,9 +62,9 @@ from raft_actors.kv.protocol.conditions import MISSING
 ATTEMPTS: Final = 5
 """An actor that is still loading the previous copy can interrupt two attempts."""
 SWITCH_ATTEMPTS: Final = 10
-"""How often the switch is tried while the target's messages keep changing."""
+"""How often the commit of step 3 is tried while the target's messages keep changing."""
 _FINAL_REJECTIONS: Final = (StoreFull, NotFound, DurableActorError, SizeLimitExceeded, InvalidArgument)
-"""The errors after which the switch has not happened, and no attempt follows. The last two mean that the messages do
+"""The errors after which the copy has not taken effect, and no attempt follows. The last two mean that the messages do
 not fit into one commit."""
 
 

@@ -64,7 +64,7 @@ def read_with_sizes(store: Client, key: str) -> tuple[dict[str, Any], dict[str, 
 
 
 def _read(store: Client, key: str) -> tuple[dict[str, Any], ChangeTracker, dict[str, Any]]:
-    """Returns the attributes, the snapshot that has loaded them, and its stored keys by path."""
+    """Returns the attributes, the `ChangeTracker` that has loaded them, and the stored keys by path."""
     (manifest, stored, _), allow_pickle = read_state(store, key), allows_pickle(store)
     tracker = ChangeTracker(manifest.class_name, StateCodec(None, allow_pickle=allow_pickle, timeout_s=0), stored)
     return readable_attributes(tracker, allow_pickle=allow_pickle), tracker, stored

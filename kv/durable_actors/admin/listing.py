@@ -6,7 +6,7 @@ warnings. `describe_actors` then asks the store for the sizes, and Ray's head fo
 Both work in pages of `ACTORS_AT_ONCE` actors.
 
 A collection of entities is one row, whatever its size. `listed_collections` reads its *plan*, which names its hosts,
-and the status that each host has written (collection_keys.py).
+and the status that each host has written (entities/collection_keys.py).
 """
 
 from __future__ import annotations

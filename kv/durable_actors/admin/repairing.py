@@ -1,8 +1,11 @@
 """`kv.admin.list_messages`, `repeat_message` and `remove_message`: what an operator does with stored messages.
 
-All three work on the store's keys (layout.py), and need neither the target nor its class. Each change is one commit, on
-the condition that the message's key is unchanged. A delivery's commit has the same condition (messages/delivery.py), so
-a message either takes effect or is returned by a removal, and never both.
+For example, the method of a message to Bob keeps raising. The operator lists the message with its last error, and then
+removes the message, or deploys a fix and repeats it.
+
+All three work on the store's keys (messages/stored.py), and need neither the target nor its class. Each change is one
+commit, on the condition that the message's key is unchanged. A delivery's commit has the same condition
+(messages/delivery.py), so a message either takes effect or is returned by a removal, and never both.
 """
 
 from __future__ import annotations

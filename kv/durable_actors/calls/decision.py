@@ -3,11 +3,11 @@
 Ray repeats a call after a crash, so a call that arrives may have run before:
 
     the call's record                           decision
-    none                                        `Run`
-    none, but one may have expired              `Reject`, with `Interrupted`
-    partial, and the method is resumable        `Run`, on the part that is saved
-    an exception that this process has raised   `Run`, because the repeat is Ray's `retry_exceptions`
-    any other                                   `Replay`
+    none                                        `RunMethod`
+    none, but one may have expired              `RejectCall`, with `Interrupted`
+    partial, and the method is resumable        `RunMethod`, on the changes that are saved
+    an exception that this process has raised   `RunMethod`, because the repeat is Ray's `retry_exceptions`
+    any other                                   `ReplayRecord`
 
 A call that was undone in this process, and cannot run again, is rejected too. instance.py carries the decision out.
 """
@@ -23,22 +23,22 @@ from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyE
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class RunMethod:
     """Run the user's method."""
 
     resumes: bool
-    """Whether the state holds a part of this call."""
+    """Whether the state holds some changes of this call."""
 
 
 @dataclass(frozen=True, slots=True)
-class Replay:
+class ReplayRecord:
     """Answer from the record."""
 
     record: RecordedEnding
 
 
 @dataclass(frozen=True, slots=True)
-class Reject:
+class RejectCall:
     """Raise the error, without running the method."""
 
     error: Exception
@@ -46,25 +46,25 @@ class Reject:
     """Whether the error depends on the stored state, and so may leave only if this process still owns the state."""
 
 
-_RUN: Final = Run(resumes=False)
+_RUN: Final = RunMethod(resumes=False)
 
 
 def decide(
     call: ActorCall, record: RecordedEnding | None, *, has_arguments: bool, is_older_than_records: bool
-) -> Run | Replay | Reject:
+) -> RunMethod | ReplayRecord | RejectCall:
     """`has_arguments`: False if an undone run may have changed the arguments, and there is no copy of them.
     `is_older_than_records`: whether the call was sent so long ago that its record may have expired."""
     has_task_id = call.id is not None and call.arguments is None
     if record is None and has_task_id and is_older_than_records:
-        return Reject(_too_late(call.name), checks_owner=True)
+        return RejectCall(_too_late(call.name), checks_owner=True)
     resumes = record is not None and record.kind == "partial" and call.is_resumable
     # Only the process that has raised an exception knows that a repeat is a retry, and does not follow a lost answer.
     if record is not None and not (resumes or (record.was_raised and has_task_id and not call.is_duplicate)):
-        return Replay(record)
-    # Without an id, no record could tell whether an undone run has left a part in the store.
+        return ReplayRecord(record)
+    # Without an id, no record could tell whether an undone run has left changes in the store.
     if not has_arguments or (call.id is None and call.earlier_runs.may_have_part):
-        return Reject(call.error(), checks_owner=False)
-    return Run(resumes=True) if resumes else _RUN
+        return RejectCall(call.error(), checks_owner=False)
+    return RunMethod(resumes=True) if resumes else _RUN
 
 
 def needs_record(call: ActorCall, earlier: RecordedEnding | None, ending: BodyEnding) -> bool:

@@ -1,7 +1,9 @@
-"""Tells the author of a durable class when `max_concurrency` would make it faster, or `kv.send` safer.
+"""Tells the user when `max_concurrency` would make a durable actor faster, or `kv.send` safer.
 
 An actor that takes one call at a time is idle during each call's commit, whereas overlapping calls could share a
-commit. `ConcurrencyHint` adds up these waits, and logs a warning once if they fill more than half of 10 s.
+commit. `ConcurrencyHint` adds up these waits, and logs a warning once if the waits fill more than half of 10 s.
+
+A crash loses a timer of the event loop, so `warn_of_loop_timers` warns of each method that sets such a timer.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ WINDOW_S: Final = 10.0
 """Seconds over which the waits are added up. A short burst of calls is not worth a line in the log."""
 
 _CHECKED: Final = weakref.WeakSet[type]()
-"""The classes that `warn_of_loop_timers` has seen. An entity's class comes there at each waking."""
+"""The classes that `warn_of_loop_timers` has seen. A process may create thousands of objects of one class."""
 
 
 def warn_of_loop_timers(cls: type) -> None:

@@ -1,17 +1,17 @@
-"""The path of a durable actor's call: run the method, queue its changes as a *checkpoint*, and answer after the commit.
+"""Serves a durable actor's call: runs the method, queues its changes as a *checkpoint*, and answers after the commit.
 
-An *instance* is one durable actor in one process. The *body* is the user's method, and a call's *ending* is its result
-or exception. methods.py sends each call here, where it passes through these methods:
+An *instance* is one durable actor in one process. A call's *ending* is its result or exception. For example, methods.py
+sends `counter.add.remote(1)` here, and the call passes through these methods:
 
 1. `_admit` gives the call its id. A repeat of a call that is still open waits for that call.
 2. `_attempt` acquires the actor's mutex, and asks decision.py. If the id has a *record*, the stored ending of an
-   earlier run, the call gets that ending. Otherwise the body runs, and a *snapshot* pickles the state to find the
-   changes. Either way, a checkpoint is queued, and the mutex is released.
+   earlier run, the call gets that ending. Otherwise the body of `add` runs, and a *dirty check* pickles the attributes
+   to find the changes. Either way, a checkpoint is queued, and the mutex is released.
 3. `_commit` waits until the checkpoint is committed, and then the ending leaves.
 
 If a checkpoint cannot be committed, the instance discards the user's object, and builds a new one from the store
-(lifecycle.py). `_call` then repeats steps 2 and 3 for each call that was not at fault. An async call may have a *part*
-of its changes in an earlier commit, with a *partial* record, and then runs again only if it is `kv.resumable`.
+(lifecycle.py). `_call` then repeats steps 2 and 3 for each call that was not at fault. An async call may have some of
+its changes in an earlier commit, with a *partial* record, and then runs again only if it is `kv.resumable`.
 
 The safety argument is in docs/internals/design/durable-actors.md.
 """
@@ -26,7 +26,13 @@ from types import AsyncGeneratorType, GeneratorType
 from typing import Any, Final
 
 from raft_actors.kv.calls import discard_coroutine
-from raft_actors.kv.durable_actors.calls.decision import Reject, Replay, decide, may_skip_owner_check, needs_record
+from raft_actors.kv.durable_actors.calls.decision import (
+    RejectCall,
+    ReplayRecord,
+    decide,
+    may_skip_owner_check,
+    needs_record,
+)
 from raft_actors.kv.durable_actors.calls.hints import ConcurrencyHint, warn_of_loop_timers
 from raft_actors.kv.durable_actors.calls.lifecycle import NO_STORE, ObjectLifecycle
 from raft_actors.kv.durable_actors.calls.progress import ObjectDiscarded
@@ -209,11 +215,11 @@ class DurableInstance(ObjectLifecycle):
                     self._before_new_call(call, method)
                 is_old = (sent_s := self.process.sent_s()) is not None and live.committer.may_have_forgotten(sent_s)
                 decision = decide(call, record, has_arguments=arguments is not None, is_older_than_records=is_old)
-                if isinstance(decision, Reject):
+                if isinstance(decision, RejectCall):
                     return _rejected(live, call, decision)
-                if is_committed and (isinstance(decision, Replay) or decision.resumes):
+                if is_committed and (isinstance(decision, ReplayRecord) or decision.resumes):
                     call.note_committed()
-                if isinstance(decision, Replay):
+                if isinstance(decision, ReplayRecord):
                     call.measured.replayed()
                     ending = replay(
                         decision.record, live.codec, call.name, call.arguments, is_stream=method.is_generator
@@ -299,7 +305,7 @@ async def _begin_first_step(waiter: CallWaiter, live: LiveObject, call: ActorCal
     live.scheduler.begin_step()
 
 
-def _rejected(live: LiveObject, call: ActorCall, rejection: Reject) -> tuple[BodyEnding, StateCheckpoint]:
+def _rejected(live: LiveObject, call: ActorCall, rejection: RejectCall) -> tuple[BodyEnding, StateCheckpoint]:
     if not rejection.checks_owner:
         call.log_final_error(rejection.error)
         raise rejection.error

@@ -1,8 +1,9 @@
 """Makes sure that a durable actor's calls run on an object that matches the store, and rebuilds the object if not.
 
-For example, a full store rejects a commit. The object in memory now has changes that the store lacks, so it is
-*discarded*. The next call asks `ObjectLifecycle.ready`, which builds a new object: it runs `__init__`, and loads the
-stored state (start/starting.py). The actor's first object is built in the same way.
+For example, a full store rejects a commit. The object in memory then has changes that the store lacks, so the object is
+*discarded*: no further call runs on it. The next call asks `ObjectLifecycle.ready`, which builds a new object: the
+build runs `__init__`, and loads the stored state (start/starting.py). The actor's first object is built in the same
+way.
 
 Most builds that fail are tried again by the next call. If the store is missing, a timer tries too, so background work
 needs no call. An object that has left threads or child actors behind is replaced in a new process, because a second

@@ -1,7 +1,7 @@
 """Builds the wrapper that `@kv.durable` puts in place of each method of the user's class.
 
-Ray holds a *facade*, an object that shares its attributes with the inner object on which the methods run (wrappers.py).
-Each wrapper asks `target_of` on which object it was invoked:
+Ray holds a *facade*, an object that shares its attributes with the inner object on which the methods run
+(wrapping/wrappers.py). Each wrapper asks `target_of` on which object it was invoked:
 
 - On the facade, as by `counter.add.remote(1)`: a new call begins, which ends with a commit (instance.py).
 - On the inner object, as by `self.add(1)`: the method is part of the running call (nested.py).
@@ -31,7 +31,7 @@ from raft_actors.kv.durable_actors.settings import Method
 WRAPPED: Final = "_kv_durable_method"
 """The attribute of a wrapper that holds its `Method`."""
 MARKS: Final = "_kv_durable_marks"
-"""The attribute in which a decorator such as `kv.once` leaves its *mark* on a function: a dict of fields of
+"""The attribute in which a decorator such as `kv.once` leaves its options on a function: a dict of fields of
 `Method`."""
 
 INSTANCES: Final[dict[int, DurableInstance]] = {}

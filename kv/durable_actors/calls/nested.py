@@ -1,8 +1,8 @@
 """Runs what a durable actor's own code invokes: its other methods, `kv.atomic` blocks, `kv.enqueue` and `kv.send`.
 
 For example, `transfer` invokes `self.withdraw(5)`. That is no new call and has no commit of its own: the changes are
-committed with those of `transfer`. The decorators of `withdraw` still apply. With `@kv.exclusive` it keeps the actor's
-mutex until it returns (a *hold*), and with `@kv.once` a repeated id returns the recorded result.
+committed with those of `transfer`. The decorators of `withdraw` still apply. With `@kv.exclusive`, `withdraw` keeps the
+actor's mutex until it returns (a *hold*), and with `@kv.once` a repeated id returns the recorded result.
 
 *Background work* is code that belongs to no open call, such as a task that outlives one. It commits with `kv.atomic`:
 `AtomicBlock` takes the mutex, and commits when the block ends.
@@ -100,7 +100,7 @@ async def _run_once(
         if (recorded := live.find(call_id)[0]) is not None:
             live.require_commit()  # the first run may not be committed yet
             return replay(recorded, live.codec, method.name, arguments)
-        has_changed(live)  # takes a snapshot, so that the next one shows only this method's changes
+        has_changed(live)  # a dirty check, so that the next one shows only this method's changes
         scope, unsent = live.scheduler.scope, live.unsent
         count_before = len(unsent.items) + len(unsent.endings)
         live.running_once[call_id] = ended = asyncio.Event()
@@ -118,7 +118,7 @@ async def _run_once(
 
 
 def has_changed(live: LiveObject) -> bool:
-    """Takes a snapshot, and returns whether the state has changed. Nothing is committed before the hold ends.
+    """Runs a dirty check, and returns whether the state has changed. Nothing is committed before the hold ends.
 
     In the middle of a method, an attribute may hold what cannot be saved. The result is then True, the safe answer."""
     try:
@@ -128,7 +128,8 @@ def has_changed(live: LiveObject) -> bool:
 
 
 async def enqueue(live: LiveObject, build: Callable[[], Outgoing], name: str) -> None:
-    """Adds a queue item or a message to the running code's changes. `name`: the public function that it has called.
+    """Adds an outgoing write, such as a queue item, to the running code's changes. `name`: the public function that the
+    code has called.
 
     Suppose that a transfer subtracts 10, and then cannot send the credit. The debit alone must not be committed, so an
     error that is raised here, and that ends the call, undoes the call's changes (`LiveObject.undo`)."""
@@ -198,8 +199,8 @@ class AtomicBlock:
                 if (call := self._live.scheduler.call).is_background:
                     self._live.undo(call, failure)
                 return
-            # A snapshot can see the open `async with` blocks of a task only while the task is suspended. So another
-            # task takes the snapshot.
+            # A dirty check can see the open `async with` blocks of a task only while the task is suspended. So another
+            # task runs the dirty check.
             if isinstance(self._waiter, Suspending):
                 checkpoint = await asyncio.create_task(self._checkpoint(block))
             else:

@@ -41,7 +41,7 @@ async def commit_block(live: LiveObject, call: ActorCall) -> None:
 
 @contextlib.asynccontextmanager
 async def letting_others_run(live: LiveObject, waiter: CallWaiter, call: ActorCall) -> AsyncIterator[None]:
-    """Releases the actor's mutex during the `with` block. Call this directly after the call's changes were pickled.
+    """Releases the actor's mutex during the `with` block. Call this directly after a dirty check.
 
     Sync code keeps the mutex if one of the actor's `threading` locks is held. Otherwise another call could take the
     mutex, wait for that lock, and never give the mutex back."""

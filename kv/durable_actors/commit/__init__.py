@@ -1,15 +1,14 @@
-"""From the changed bytes of a durable object to the store.
+"""Takes the changes of a durable object to the store.
 
 A *checkpoint* is all that must be committed before a call may answer. An *instance* is one process of the actor.
 
 - live.py: collects the object's changes, and the calls that made them, into checkpoints.
-- write_behind.py: calls answer before their commit.
 - committer.py: the queue of checkpoints, and their commits. gathering.py: a commit waits for further callers.
 - remembered_calls.py: the results of recent calls, so that a repeated call does not run twice.
-- expiring_calls.py: the same for an entity, whose records expire.
 - large_calls.py: the calls that Ray may repeat much later, to rebuild a lost result.
 - staging.py: changes that are too large for one commit.
 - owner.py: the head key, which names the current instance and keeps older instances from writing.
-- lease.py: for how long an instance answers reads alone. outside.py: how a deletion or a copy waits for that.
-- group_commit.py: the entities of a host share their commits. shared_parts.py: what else they share.
+- lease.py: for how long an instance answers reads alone. outside.py: how a deletion or a copy waits for that lease.
+- connection.py: the clients through which an instance reaches its store.
+- reading.py: reads a state's keys at one moment, while an instance may be writing.
 """

@@ -1,9 +1,9 @@
-"""Commits a durable actor's changes to the store, in order, and many calls at a time (group commit).
+"""Commits a durable actor's changes to the store, in order, and many calls at a time.
 
 A call that ends adds a *checkpoint* to the `Committer`'s queue: the changes, call records and queue items that must be
 committed before the call may answer. Suppose that calls B and C end while A's commit is in flight. The next commit then
 carries both their checkpoints. If the store rejects that commit, the first half is tried again, and so on, until one
-checkpoint is left. That checkpoint's calls (its *authors*) get the error.
+checkpoint is left. Each call whose changes that checkpoint holds (each *author*) gets the error.
 
 A commit carries a prefix of the queue, so the store always holds a state that the object has really had. The next call
 does not wait for a commit, so each checkpoint builds on those before it. If a checkpoint with changes leaves the queue
@@ -66,11 +66,11 @@ class StateCheckpoint:
     decided: Latch = field(default_factory=Latch)
     """Opens when the checkpoint has left the queue."""
     answered_s: float | None = None
-    """With write-behind: when the first of its calls was answered, by the monotonic clock."""
+    """When the first of its calls was answered before the commit, as with write-behind, by the monotonic clock."""
     number: int = 0
     """Counts the checkpoints of this process, so that a recorded call finds its commit."""
     cost: DirtyCheckCost | None = None
-    """In a recorded run: the time and the bytes of this checkpoint's snapshots."""
+    """In a recorded run: the time and the bytes of this checkpoint's dirty checks."""
 
     @property
     def writes(self) -> bool:
@@ -78,8 +78,8 @@ class StateCheckpoint:
 
     @property
     def is_awaited_read(self) -> bool:
-        """Whether nothing is lost if this checkpoint is not committed: it writes nothing, and write-behind has answered
-        none of its calls."""
+        """Whether nothing is lost if this checkpoint is not committed: it writes nothing, and none of its calls has
+        been answered."""
         return not self.writes and self.answered_s is None
 
     def changes_key(self, key: str) -> bool:
@@ -88,7 +88,7 @@ class StateCheckpoint:
     def blame(self, failure: Exception) -> None:
         """Gives the error to the calls that have caused it. If only background work has, the waiting call gets it.
 
-        Calls that have shared a snapshot get no error. Each runs again alone, which shows the cause."""
+        Calls that have shared a dirty check get no error. Each runs again alone, which shows the cause."""
         calls = [author for author in self.authors if not author.is_background]
         if len(calls) < len(self.authors):
             log_error("the changes of a durable actor's background work were undone: %s", failure)
@@ -127,8 +127,7 @@ class Committer:
         self.on_loss: Callable[[Exception | None], None] = lambda _: None
         """Called with the cause, before `on_close`, if calls that were answered cannot be committed."""
         self.answered_s: float | None = None
-        """With write-behind: when the oldest call was answered whose checkpoint is not queued yet. None: no such
-        call."""
+        """When the oldest call was answered whose checkpoint is not queued yet. None: no such call."""
         self._is_store_full = False
         """Whether the store had no space for the last records, so that the calls' results were not kept
         (remembered_calls.py)."""
@@ -193,7 +192,7 @@ class Committer:
             return any(checkpoint.changes_key(key) for checkpoint in self._queue)
 
     def admit_answer(self, age_s_max: float) -> bool:
-        """For write-behind: returns whether a call may answer before its commit, and if so counts the call as part of
+        """Returns whether a call may answer before its commit, and if so counts the call as part of
         the next checkpoint. A call may not if an earlier answer has waited for its commit for more than `age_s_max`."""
         now_s = time.monotonic()
         with self._lock:
@@ -221,13 +220,13 @@ class Committer:
                 self._gathering.note_arrival()
 
     def close(self, cause: Exception | None = None, *, with_queue: bool = False) -> None:
-        """Accepts no further checkpoint, and reports the loss of any calls that write-behind has answered.
+        """Accepts no further checkpoint, and reports the loss of any calls that were answered before their commit.
 
         The queued checkpoints are still committed, unless `with_queue` says that the caller is about to drop them.
         `cause`: None if a method or a commit was abandoned half-way, as at Ctrl-C."""
         with self._lock:
             was_closed, self.is_closed = self.is_closed, True
-            # Answered calls lose nothing if their snapshots have found no change.
+            # Answered calls lose nothing if their dirty checks have found no change.
             drops_changes = with_queue and self.has_queued_changes and self._oldest_answer_s() is not None
             has_loss, self.answered_s = drops_changes or self.answered_s is not None, None
         if has_loss:

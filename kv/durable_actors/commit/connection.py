@@ -1,4 +1,8 @@
-"""`StoreConnection`: the clients through which a durable object reaches its store, and its way to commit."""
+"""Holds the clients through which a durable object reaches its store, and sends the object's commits.
+
+A durable actor sends each commit by itself. A subclass can be handed in (start/dependencies.py), for example to join
+the commits of many entities into a group commit.
+"""
 
 from __future__ import annotations
 

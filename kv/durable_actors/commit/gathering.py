@@ -1,8 +1,9 @@
 """Delays a commit briefly, so that concurrent callers share it.
 
 A commit costs ten times what Ray spends on a call. Without this wait, 16 callers would fall into a commit for the
-quickest caller and one for the other 15. The calls of one actor gather (committer.py), and so do the entities of one
-host (group_commit.py). The wait decides only speed.
+quickest caller and one for the other 15. So the owner of a queue of callers, such as committer.py, calls
+`Gathering.wait` before a commit. The wait ends when as many callers have arrived as the last commit has seen, or when
+no further caller comes. The wait decides only speed.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Remembers the calls whose results may be in Ray's object store, long after their records are gone.
 
 When a node dies, Ray rebuilds each result that was stored there by running its call again, even days after the call was
-answered. Such a call must not change the state twice. The hashes of the ids are stored in numbered *pages*, so a commit
-writes only the last page.
+answered. Such a call must not change the state twice. So a hash of the call's id is stored. The hashes are split into
+numbered pages of `PAGE_CALLS`, each with its own key, so that a commit need not write the older hashes again.
 """
 
 from __future__ import annotations

@@ -1,16 +1,17 @@
-"""The object on which a durable class's methods run, and the bookkeeping of which call has changed that object.
+"""Holds the object on which a durable class's methods run, and tracks which call has changed that object.
 
-Suppose that call A changes an attribute and awaits, and call B wants to run. `before_step` first takes a *snapshot*: it
-pickles the attributes, and notes A as the *author* of what has changed. When B ends, `end_call` takes another snapshot,
-and hands a *checkpoint* to the committer: all changes since the last checkpoint, with a *record* of each author. B's
-record holds B's result. A is still open, so A's record is *partial*: it says only that A has changed something. So no
-commit holds a change without the record that keeps its call from running twice.
+Suppose that call A changes an attribute and awaits, and call B wants to run. `before_step` first runs a *dirty check*:
+it pickles the attributes, and compares the bytes with those of the last dirty check. A is noted as the *author* of the
+changes. When B ends, `end_call` runs another dirty check, and hands a *checkpoint* to the committer: all changes since
+the last checkpoint, with a *record* of each author. B's record holds B's result. A is still open, so A's record is
+*partial*: it says only that A has changed something. So no commit holds a change without the record that keeps its call
+from running twice.
 
 A *step* is the code between two suspensions of a call, and runs under the actor's mutex (scheduling/scheduler.py). Two
 kinds of code need more than the rule above:
 
 - *Unscheduled* code runs without the mutex, for example in a thread. It may change the state at any moment, so the
-  calls for which it runs are authors of every snapshot that it overlaps (`unscheduled`).
+  calls for which that code runs are authors in every dirty check that the code overlaps (`unscheduled`).
 - *Background work* belongs to no open call, like a task that has outlived its call. One `ActorCall` is the author of
   all such work, and a timer commits its changes (`_autosave`).
 
@@ -107,7 +108,7 @@ class LiveObject:
         self._deferred_changes: Changes = {}
         """Changes that the start could not write into a full store (see `open`). They join the next real change."""
         self._author: ActorCall | None = None
-        """The call whose steps have run since the last snapshot."""
+        """The call whose steps have run since the last dirty check."""
         self._in_threads: list[ActorCall] = []
         """The calls for which a method is running in a thread, without the mutex."""
         self._threads = ActorThreads(self.actor)
@@ -120,15 +121,15 @@ class LiveObject:
         self._pool_starters: dict[int, ActorCall] = {}
         """For the same threads: `_last_call` when the method began, as the best guess for a warning (`starters`)."""
         self._unscheduled: set[ActorCall] = set()
-        """The calls for which code has run without the mutex since the last snapshot."""
+        """The calls for which code has run without the mutex since the last dirty check."""
         self._is_autosave_scheduled = False
         self._is_poll_due = False
-        """Whether the next snapshot asks Ray about every unfinished `ObjectRef` of the state, and not only about those
-        that it pickles."""
+        """Whether the next dirty check asks Ray about every unfinished `ObjectRef` of the state, and not only about
+        those that it pickles."""
         _BY_ID[id(self.actor)] = self
 
     def attributes(self) -> dict[str, Any]:
-        """Returns the attributes to save, by name, for a snapshot that begins now."""
+        """Returns the attributes to save, by name, for a dirty check that begins now."""
         self._primitives.begin_dirty_check()
         attributes = saved_attributes(self.actor, self._settings.transient)
         if self.made_again.names:
@@ -139,8 +140,8 @@ class LiveObject:
         """Ends the start, so that calls can run.
 
         `deferred`: changes that the start could not write because the store was full, as when a loaded attribute now
-        pickles to other bytes. The next snapshot compares with the new bytes, so they are committed with the first real
-        change."""
+        pickles to other bytes. The next dirty check compares with the new bytes, so they are committed with the first
+        real change."""
         self._tracker, self.committer, self._deferred_changes = tracker, committer, deferred
         self._class_containers = ClassContainers(type(self.actor))
         self.unsent, self._author = StateCheckpoint(), None
@@ -157,7 +158,7 @@ class LiveObject:
 
     @property
     def saved_names(self) -> list[str]:
-        """The attributes in the last snapshot. Any thread may ask."""
+        """The attributes that the last dirty check has pickled. Any thread may ask."""
         return self._tracker.names
 
     @property
@@ -197,13 +198,13 @@ class LiveObject:
         return {*self.scheduler.task_starters(), *self._threads.starters(), *pooled}
 
     def has_held_lock(self) -> bool:
-        """Whether a `threading` lock is held: one that the last snapshot has met, or a transient attribute."""
+        """Whether a `threading` lock is held: one that the last dirty check has met, or a transient attribute."""
         return self._primitives.has_met_held_lock or any(map(is_held, all_attributes(self.actor).values()))
 
     # -- who has changed what -----------------------------------------------------------------------------------------
 
     def before_step(self, call: ActorCall) -> None:
-        """Takes a snapshot if other code has run since the last one, so that each change has its author."""
+        """Runs a dirty check if other code has run since the last one, so that each change has its author."""
         if call is not self._author:
             if self._author is not None or self._unscheduled:
                 self.find_changes(call)
@@ -246,8 +247,8 @@ class LiveObject:
             self._schedule_autosave()
 
     def find_changes(self, waiting: ActorCall) -> bool:
-        """Adds what has changed since the last snapshot to the next checkpoint, and returns whether anything has. If a
-        value cannot be saved, the object is discarded, and the authors get the error, or else the `waiting` call."""
+        """Adds what has changed since the last dirty check to the next checkpoint, and returns whether anything has. If
+        a value cannot be saved, the object is discarded, and the authors get the error, or else the `waiting` call."""
         try:
             return self.try_find_changes()
         except Exception as failure:  # `__getstate__` may raise anything
@@ -260,8 +261,8 @@ class LiveObject:
         If a value cannot be saved, raises the error and discards nothing."""
         if self.is_discarded or self.constructor.is_open:
             return False
-        # Start the set for the next snapshot before pickling. A thread that still runs may change `self.x` just after
-        # `self.x` was pickled, so the thread's call is an author of both snapshots.
+        # Start the set for the next dirty check before pickling. A thread that still runs may change `self.x` just
+        # after `self.x` was pickled, so the thread's call is an author in both dirty checks.
         unscheduled_so_far, self._unscheduled = self._unscheduled, set()
         self._unscheduled.update(self._in_threads)
         authors, had_threads = self._authors(unscheduled_so_far), bool(self._in_threads)
@@ -289,8 +290,8 @@ class LiveObject:
         return bool(changes)
 
     def take_measured(self, tracker: ChangeTracker, authors: set[ActorCall]) -> Changes:
-        """Returns the changes since the last snapshot, and adds their growth to the next checkpoint. In a recorded run,
-        charges their cost to the authors."""
+        """Returns the changes since the last dirty check, and adds their growth to the next checkpoint. In a recorded
+        run, charges their cost to the authors."""
         began_s = time.perf_counter()
         changes = tracker.take(self.made_again.tasks.with_cancellations(self.attributes()), authors)
         self.unsent.growth_bytes += tracker.growth_bytes
@@ -310,10 +311,10 @@ class LiveObject:
         return changes
 
     def _save_ready_references(self) -> None:
-        """Saves the values of the state's `ObjectRef`s that have become ready, in a second snapshot.
+        """Saves the values of the state's `ObjectRef`s that have become ready, in a second dirty check.
 
-        Such a value is a change by background work. In the first snapshot, a call that merely waits would have become
-        its author."""
+        Such a value is a change by background work. In the first dirty check, a call that merely waits would have
+        become its author."""
         everywhere, self._is_poll_due = self._is_poll_due, False
         if self.codec.references.poll(everywhere=everywhere):
             for entries in self._tracker.tables():
@@ -327,7 +328,7 @@ class LiveObject:
         self._release_references()
 
     def _release_references(self) -> None:
-        """Ends the snapshot for the `ObjectRef`s, and sets the timer if one is pending or background work is
+        """Ends the dirty check for the `ObjectRef`s, and sets the timer if one is pending or background work is
         unsaved."""
         self.codec.references.end_dirty_check()
         if self.codec.references.pending or self.scheduler.background in self.unsent.authors:
@@ -340,16 +341,17 @@ class LiveObject:
         return all(path.removeprefix(ATTRIBUTES) in signals for path in changes)
 
     def _call_that_ran(self) -> ActorCall | None:
-        """Returns the call that has run since the last snapshot, for the saving of locks (state/objects/primitives.py).
-        The start does not count: a lock that the start has loaded as acquired is part of the state."""
+        """Returns the call that has run since the last dirty check, for the saving of locks
+        (state/objects/primitives.py). The start does not count: a lock that the start has loaded as acquired is part of
+        the state."""
         return None if self.constructor.is_open else self._author
 
     def _has_call_run(self) -> bool:
-        """Whether any step has run since the last snapshot."""
+        """Whether any step has run since the last dirty check."""
         return self._author is not None
 
     def _authors(self, earlier: Collection[ActorCall] = ()) -> set[ActorCall]:
-        """Returns the calls that may have changed the state since the last snapshot. `earlier`: further calls with
+        """Returns the calls that may have changed the state since the last dirty check. `earlier`: further calls with
         unscheduled code. Unscheduled code of a call that has ended counts as background work."""
         if not (earlier or self._unscheduled):
             return set() if self._author is None else {self._author}
@@ -373,13 +375,14 @@ class LiveObject:
             )
 
     def _note_own_change(self) -> None:
-        """Notes a change by the running code that no snapshot shows: a queue item, a message, or a nested `once`
-        method's record."""
+        """Notes a change by the running code that no dirty check shows: an outgoing write such as a queue item, or a
+        nested `once` method's record."""
         for call in self.require_commit():
             self._note_change(call)
 
     def require_commit(self) -> list[ActorCall]:
-        """Makes the calls of the running code wait for their commit even with write-behind, and returns them."""
+        """Makes the calls of the running code wait for their commit, even if other calls answer early. Returns these
+        calls."""
         calls = [x for x in (self.scheduler.call, *self._possible_callers.get(threading.get_ident(), ())) if x.is_open]
         for call in calls:
             call.needs_commit = True
@@ -387,7 +390,7 @@ class LiveObject:
 
     def _warn_of_threads(self) -> None:
         warn_once(
-            "a thread of %s has changed a saved attribute outside any call, so a snapshot may catch half of such a "
+            "a thread of %s has changed a saved attribute outside any call, so a commit may hold half of such a "
             "change: make the change inside `with kv.atomic(self):`. That block waits for any running sync method, so "
             "a method that waits for the thread must be `async def`, and wait in asyncio.to_thread. A crash loses the "
             "thread's local variables, so keep any item that it has taken in an attribute. For delayed or periodic "
@@ -432,8 +435,8 @@ class LiveObject:
         return self.unsent.changes_key(key) or self.committer.changes_key(key)
 
     def end_call(self, call: ActorCall, ending: BodyEnding, *, is_recorded: bool, is_stale: bool) -> StateCheckpoint:
-        """Takes the call's last snapshot, records its result or exception (`ending`), and queues a checkpoint. Returns
-        that checkpoint, whose commit the answer must wait for.
+        """Runs the call's last dirty check, records its result or exception (`ending`), and queues a checkpoint.
+        Returns that checkpoint, whose commit the answer must wait for.
 
         `is_recorded`: record the ending even if the call has changed nothing. `is_stale`: the call need not check that
         this process still owns the state."""
@@ -444,14 +447,14 @@ class LiveObject:
     def _queue_ending(
         self, call: ActorCall, ending: BodyEnding, *, is_recorded: bool, is_stale: bool
     ) -> StateCheckpoint:
-        """The part of `end_call` that follows the snapshot."""
+        """The part of `end_call` that follows the dirty check."""
         if call.id is not None and (call.has_changed or is_recorded):
             self.unsent.authors.add(call)
             self.unsent.endings[call.id] = call.final_record(ending, self.codec)
         return self.checkpoint(call, is_stale=is_stale)
 
     def may_send_uncommitted(self, stream: ActorCall, *, is_stale: bool) -> bool:
-        """Whether the stream's next item needs no checkpoint. Asked directly after a snapshot. `is_stale`: as in
+        """Whether the stream's next item needs no checkpoint. Asked directly after a dirty check. `is_stale`: as in
         `end_call`."""
         return False
 
@@ -463,7 +466,7 @@ class LiveObject:
             self._author = None
 
     def checkpoint(self, waiting: ActorCall, *, is_stale: bool = False) -> StateCheckpoint:
-        """Puts all changes up to the last snapshot into the committer's queue."""
+        """Puts all changes up to the last dirty check into the committer's queue."""
         checkpoint, self.unsent = self.unsent, StateCheckpoint()
         checkpoint.call = waiting
         checkpoint.number = self.current.meter.next_checkpoint

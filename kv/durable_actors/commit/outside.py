@@ -1,11 +1,12 @@
 """Lets a deletion, a copy or a clean-up replace a state whose actor may be answering reads under its lease (lease.py).
 
-Such a writer is *outside* the actor: it must stop the running process (*instance*) for a moment, but not end it.
+For example, `kv.delete_durable` removes a state while the actor's process (its *instance*) is running. The instance
+must not answer a read from the old state afterwards. So the writer stops the instance for a moment, without ending it:
 
-1. It *marks* the head. The instance can now neither commit nor renew its lease. The marked head still names the
-   instance, which has therefore not lost.
-2. It waits until that lease has ended.
-3. It commits its change, on the condition that the head still has the mark. Its last commit removes the mark.
+1. The writer adds a mark to the *head*, the key that names the instance (owner.py). The instance can now neither commit
+   nor renew its lease. The marked head still names the instance, which has therefore not lost.
+2. The writer waits until that lease has ended.
+3. The writer commits its change, on the condition that the head still has the mark. Its last commit removes the mark.
 
 A start or another writer that finds a mark waits until the mark is gone. If the mark's writer has died, the mark is
 overwritten after at most `ABANDONED_S`. Safety does not depend on that patience: step 3 then fails, and the process

@@ -2,7 +2,7 @@
 
 An *instance* is one process of the actor. Two keys are involved (layout.py). The *head* names the current instance, and
 is unrelated to Ray's head node. The *manifest* says what the stored state is and where, and is missing until a state is
-stored. A key's *version* comes from one counter of the store, which rises with each key written, even within a commit.
+stored. The store takes each key's version from one counter, which rises with each key written, even within a commit.
 
 Every write of the state goes through `CurrentInstance`, which has two halves.
 
@@ -167,8 +167,8 @@ class CurrentInstance:
         """Whether `require_latest` has found that a restore or a deletion has undone this instance's last applied
         write. Only a warning depends on this (calls/lifecycle.py)."""
         self.has_unsaved_answers: Callable[[], object] = bool
-        """Returns a true value if giving up in an outage would lose calls that write-behind has answered. The default,
-        `bool`, returns False."""
+        """Returns a true value if giving up in an outage would lose calls that have been answered, as with
+        write-behind. The default, `bool`, returns False."""
         self._first_attempt_version = 0
         """Stands in for `began` if this instance has tried to take the head, and failed (`note_attempt`). 0: no such
         failure."""

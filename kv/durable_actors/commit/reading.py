@@ -1,7 +1,8 @@
 """Reads a state's keys as they were at one moment, while its actor may be writing.
 
-A start reads them to try its class on the state, before it replaces the running actor. An operator reads them to look
-at the state, or to copy it.
+For example, a new actor reads the keys to try its class on the state, before it replaces the running actor. An operator
+reads the keys to look at the state, or to copy it. If the read meets a change that is half written (staging.py), the
+reader completes or drops that change in its own copy of the keys.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ For example, the actor commits `add(1)` and crashes before it answers. Ray repea
 returns the call's *ending*: its result or exception. A call that was still open at a commit has a *partial* ending.
 `prepare` lists the keys that a commit adds and removes, and `apply` updates the memory once the commit has succeeded.
 
-A call is remembered in up to three places of the key prefix that is called the *records' generation* (layout.py):
+A call is remembered in up to three places, all under one key prefix, the records' *generation* (layout.py):
 
 - A *record* is a key with the endings of calls that were committed together, in the same commit as their changes. A
   result above 256 bytes has separate keys, so that it can be dropped before its record (`keep_bytes`).
@@ -16,7 +16,7 @@ Each commit removes old records, as long as `keep_calls` calls remain. But a rec
 `keep_after_start_s` after the first start that has loaded it, because Ray's repeats may still be on their way.
 
 Calls are remembered by id and never by a highest number, because Ray repeats them in any order. Time here is the
-actor's *age*: for how long its processes (*instances*) have run, each up to its last record. So no wall clock is
+actor's *age*: for how long the actor's processes have run, each *instance* up to its last record. So no wall clock is
 compared, and time in which the actor was down does not count.
 """
 

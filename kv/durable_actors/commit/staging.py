@@ -1,9 +1,11 @@
 """Writes a durable actor's changes atomically, even if they are too large for one commit.
 
-`write_atomically` first tries a single commit. A change that does not fit, such as a new model of 100 MB, is *staged*:
+`write_atomically` first tries a single commit. A change that does not fit, such as a new model of 100 MB, is written in
+three steps:
 
-1. The new values are written under a staging prefix, in steps. So are lists of the keys to remove.
-2. One commit writes a marker, with the queue items and messages. From here on the change has taken effect.
+1. The new values are written under a staging prefix, in several commits. So are lists of the keys to remove.
+2. One commit writes a marker, with the writes outside the state, such as queue items. From here on the change has taken
+   effect.
 3. Each value moves to its place, the listed keys are removed, and the marker is removed last. None of this grows the
    store, so a full store cannot reject it.
 
@@ -11,7 +13,8 @@ A start that finds the marker does step 3 before anything else, and otherwise re
 from outside does the same to its own copy of the keys.
 
 The *head* is the key that names the one process which may write the state; `HeadChanged` makes this process load the
-state again. The *manifest* is the key that names the state's class and its key prefixes, or *generations* (layout.py).
+state again. The *manifest* is the key that names the state's class and each of its key prefixes (a *generation*, see
+layout.py).
 """
 
 from __future__ import annotations
@@ -149,7 +152,7 @@ def _commit_staged(
     removals = [key for key, value in changes.items() if value is MISSING]
     # The results of calls need no staging: nobody reads a result until the record of its call is committed.
     results = {key: x for key, x in changes.items() if type(x) is Expiring and _is_result(current.keys, key)}
-    # The manifest and an entity's expiring records are not staged either. They are written in the same commit as the
+    # The manifest and records that expire are not staged either. They are written in the same commit as the
     # marker: after a crash, an earlier record would answer the retry of a call whose changes are lost.
     direct = {key: x for key, x in changes.items() if key == current.keys.manifest or type(x) is Expiring}
     values = {key: x for key, x in changes.items() if x is not MISSING and key not in direct}

@@ -1,7 +1,9 @@
-"""The entities in one host's memory: loads them, runs their calls and messages, and drops them again. Needs no Ray.
+"""Activates the entities of one host, runs their calls and messages, and deactivates them again. Needs no Ray.
 
 For example, the first call of `sessions["ann"]` creates a `DurableInstance`, as the constructor of a durable actor
 does, and that instance loads the state. From there the call takes the path of any durable call (calls/instance.py).
+The entity in memory is an *activation*. `evict` deactivates the idle activations, the least recently used first, once
+they have been unused for `idle_s`, or while the host has more than `live_max`.
 
 An async class runs on the host's event loop. A sync class runs in pool threads, so that an entity can wait for its
 neighbour. A mutex for each entity lets its calls run one at a time, in the order in which they have arrived here.
@@ -81,12 +83,12 @@ class _Activation:
 
 
 class Activations:
-    """The live entities of one host. Only the host's event loop uses it."""
+    """The activations of one host. Only the host's event loop uses this object."""
 
     def __init__(
         self, cls: Any, name: str, plan: CollectionPlan, process: Process, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        """`process`: the `Process` of the whole process. `clock`: measures for how many seconds an entity is idle."""
+        """`process`: the `Process` of the host itself. `clock`: measures for how many seconds an entity is idle."""
         self.settings: Final[DurableSettings] = getattr(cls, SETTINGS)
         self.shared: Final = SharedParts(self.settings)
         self.suspects: Final = EntitySuspects(process)
@@ -136,7 +138,7 @@ class Activations:
 
     async def _deliver(self, message: DueMessage) -> bool:
         entity_id = target_of_message(message.key).removeprefix(self._prefix)
-        if entity_id not in self._activations:  # a message that is gone must not wake its entity, or create it
+        if entity_id not in self._activations:  # a message that is gone must not activate its entity, or create it
             waits = self.shared.pool.submit(lambda: is_waiting(self.shared.connection().store, message))
             if not await asyncio.wrap_future(waits):
                 return True
@@ -158,7 +160,7 @@ class Activations:
     async def _using(
         self, entity_id: str, identity: CallIdentity
     ) -> AsyncIterator[tuple[DurableInstance, EntityContext]]:
-        """Gives the block the entity's instance, and for a sync class its mutex. Meanwhile the entity stays live."""
+        """Gives the block the entity's instance, and for a sync class its mutex. Meanwhile no eviction takes it."""
         if (barred := self.suspects.objection(entity_id)) is not None:
             raise barred
         PRESENT_CALL.set(identity)
@@ -230,7 +232,7 @@ class Activations:
     # -- eviction -----------------------------------------------------------------------------------------------------
 
     def evict(self, *, idle_s: float | None = None, examined_max: int = sys.maxsize) -> None:
-        """Drops the entities that have been idle for `idle_s`, by default the plan's, and those beyond `live_max`."""
+        """Deactivates the entities that were idle for `idle_s` (default: the plan's), and those beyond `live_max`."""
         unused_since_s = self._clock() - (self._plan.idle_s if idle_s is None else idle_s)
         for _ in range(min(examined_max, len(self._activations))):
             entity_id, activation = next(iter(self._activations.items()))
@@ -246,7 +248,7 @@ class Activations:
         self._activations.move_to_end(entity_id)
 
     def close(self) -> None:
-        """Ends all entities, busy or not, and lets the threads end."""
+        """Deactivates all entities, busy or not, and lets the threads end."""
         for activation in self._activations.values():
             activation.unload()
         self._method_pool.stop_lingering()

@@ -1,10 +1,10 @@
-"""The keys that describe a *collection* of entities (entities/), and the encoding of their values.
+"""Names the keys that describe a *collection* of entities, and encodes their values.
 
 For example, the collection "chat" with two hosts has these keys, beside the ordinary state of each entity (layout.py):
 
     .durable/
       collections/chat          the *plan*: names the present hosts, and describes their class
-      hosts/chat/0              the *status* of each host, for listings
+      hosts/chat/0              what each host reports about itself, for listings (`HostStatus`)
       hosts/chat/1
 
 A reader ignores what it does not know. docs/internals/formats.md#durable-actors has the exact formats.

@@ -1,4 +1,9 @@
-"""`EntityContext`: answers an entity's questions about the process that it shares (process/interface.py)."""
+"""Tells an entity about its process and its present call: the `Process` (process/interface.py) of an entity.
+
+Suppose that a replaced host forwards a call of `sessions["ann"]` to a new host. Ray gives the forwarded task a new id,
+but the entity must recognise a repeat by the first id. So the host puts the call's id and time into `PRESENT_CALL`, and
+`EntityContext` answers from there.
+"""
 
 from __future__ import annotations
 

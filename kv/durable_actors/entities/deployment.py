@@ -38,9 +38,9 @@ def entities(
 ) -> Entities:
     """Returns a collection of entities: durable objects that are loaded by their id, and share a few processes.
 
-    The entity `collection[id]` is `durable_class(id)`. Its first call creates it, and a call or a message wakes it. The
-    entities run in detached Ray actors, the *hosts*, which this function starts unless they are running. Inside an
-    entity, this function only returns the collection, which is how a class reaches its neighbours.
+    The entity `collection[id]` is `durable_class(id)`. Its first call creates it, and a call or a message activates
+    it. Each entity runs in a *host*, a detached Ray actor. This function starts the hosts unless they are running.
+    Inside an entity, this function only returns the collection, which is how a class reaches its neighbours.
 
     Unlike in a durable actor, sync methods run in changing threads, one call at a time for each entity.
 
@@ -48,7 +48,7 @@ def entities(
         durable_class: A class with `@kv.durable`, and without `@ray.remote`.
         name: The collection's name in the class's store. It has no "/".
         hosts: The number of hosts.
-        idle_s: Seconds without a call after which an entity is dropped from memory.
+        idle_s: Seconds without a call after which an entity is deactivated: it leaves memory, and stays stored.
         live_max: The most entities in each host's memory. Entities with a call, a task or a thread may exceed it.
         replace: Whether to deploy this class and these settings in place of running hosts. Calls continue meanwhile.
             Without it, running hosts keep their class and settings, and a difference is logged.

@@ -1,8 +1,8 @@
-"""Remembers an entity's calls, in records that need no clean-up by the entity, which may sleep for years.
+"""Remembers an entity's calls, in records that need no clean-up by the entity, which may be inactive for years.
 
 The store removes the record of a task id after `RECORD_TTL_S`. So a missing record no longer proves that a call is new.
 Instead each call carries the time at which it was sent, and the entity knows its *horizon*: a time of day after which
-no record is missing. For example, an entity wakes at 12:00:
+no record is missing. For example, an entity is activated at 12:00:
 
     its last commit      its horizon     because
     11:58                11:50           the load has found every record that was committed in the last ten minutes
@@ -11,8 +11,9 @@ no record is missing. For example, an entity wakes at 12:00:
 A call is committed after it is sent. So a call without a record that was sent after the horizon has never taken
 effect. Any other call without a record may have, and must not run (`may_have_forgotten`).
 
-Two kinds of record do not expire. The ids of `kv.once` are kept as in any durable actor (remembered_calls.py). And a
-resumable call may be retried after hours, so its partial ending has a record of its own, until the call's next ending.
+Two kinds of record do not expire. The ids of `kv.once` are kept as in any durable actor (commit/remembered_calls.py).
+And a resumable call may be retried after hours, so its partial ending has a record of its own, until the call's next
+ending.
 """
 
 from __future__ import annotations

@@ -1,18 +1,19 @@
 """Lets the entities of one host share their commits, so that 50 calls of 50 entities do not cost 50 store commits.
 
 Suppose that Bob's and Eve's commits are ready while Ann's is in flight. They wait, and then leave as one store commit,
-a *round*, with the conditions and the changes of both. Before it leaves, a round waits briefly for as many
-commits as the host had at the end of the last round (gathering.py). So a lone caller never waits.
+a *group commit*, with the conditions and the changes of both. Before it leaves, a group commit waits briefly for as
+many commits as the host had at the end of the last one (commit/gathering.py). So a lone caller never waits.
 
-A round applies whole or not at all, and still compares and rewrites each entity's head key (owner.py). So each entity
-learns what it would have learned alone:
+A group commit applies whole or not at all, and still compares and rewrites each entity's head key (commit/owner.py). So
+each entity learns what it would have learned alone:
 
-    the round                              each of its commits
+    the group commit                       each entity's commit
     is applied                             is applied
     fails a condition, or is rejected      was not applied, and is sent alone, so only the one at fault fails
     meets an outage, or gets no answer     raises a copy of that error, and its entity settles the outcome
 
-No thread belongs to the rounds. The thread of a round's first commit sends the round, and then wakes the next sender.
+Group commits have no thread of their own. The thread of the first waiting commit sends the group commit, and then wakes
+the next sender.
 """
 
 from __future__ import annotations
@@ -43,28 +44,28 @@ GROUP_BYTES_MAX: Final = 1024 * 1024
 class _Waiter:
     commit: EncodedCommit
     woken: threading.Event = field(default_factory=threading.Event)
-    """Set when the waiter's round has ended, or the waiter has to send the next round."""
+    """Set when the waiter's group commit has ended, or the waiter has to send the next group commit."""
     has_left: bool = False
-    """Whether the commit has become part of a round."""
+    """Whether the commit has become part of a group commit."""
     outcome: Committed | BaseException | None = None
-    """None after the round: the commit was not applied, and has to be sent alone."""
+    """None after the group commit: the commit was not applied, and has to be sent alone."""
     op_id: str | None = None
-    """The round's operation in a recorded run."""
+    """The group commit's operation in a recorded run."""
 
 
 class GroupCommitter:
-    """Sends commits in rounds, one round at a time. Thread-safe."""
+    """Joins commits into group commits, and sends one at a time. Thread-safe."""
 
     def __init__(self, store: Client) -> None:
         self._store = store
         self._lock = threading.Lock()
         self._waiters: deque[_Waiter] = deque()
-        """The commits of the round in flight, and those after them. The first waiter is the sender."""
+        """The commits of the group commit in flight, and those after them. The first waiter is the sender."""
         self._gathering = Gathering(self._waiters, self._lock)
 
     def commit(self, commit: EncodedCommit) -> Committed:
-        """Does what `commit.send` does, after a wait of at most the client's timeout for the earlier rounds. The result
-        may have the versions of further keys."""
+        """Does what `commit.send` does, after a wait of at most the client's timeout for the earlier group commits. The
+        result may have the versions of further keys."""
         if commit.size_bytes > SHARED_BYTES_MAX:
             return commit.send(self._store)
         waiter = _Waiter(commit)
@@ -85,7 +86,7 @@ class GroupCommitter:
 
     def _wait(self, waiter: _Waiter) -> None:
         """Returns when the waiter is woken. Raises `Timeout` if its commit has not left in time: in an outage each
-        round takes a whole timeout, and any number of rounds may be ahead."""
+        group commit takes a whole timeout, and any number of group commits may be ahead."""
         if waiter.woken.wait(finite_s(timeout_s := timeout_of(self._store))):
             return
         with self._lock:
@@ -132,7 +133,7 @@ def _fit_together(first: EncodedCommit, second: EncodedCommit) -> bool:
 
 
 def _distribute(outcome: Committed | BaseException, members: Sequence[_Waiter]) -> None:
-    """Gives each member of a round its own outcome, by the table at the head of this file."""
+    """Gives each member of a group commit its own outcome, by the table at the head of this file."""
     if isinstance(outcome, Committed):
         is_rejected = not outcome.held
     else:

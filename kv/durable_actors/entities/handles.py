@@ -110,7 +110,7 @@ class Entities:
         return Entity(self, _checked_id(entity_id))
 
     def ids(self, *, start_after: str | None = None, limit: int = 1000) -> list[str]:
-        """Returns a page of the ids of the stored entities, live or sleeping, in ascending order.
+        """Returns a page of the ids of the stored entities, in memory or not, in ascending order.
 
         Args:
             start_after: The last id of the previous page. By default, the page begins with the first id.

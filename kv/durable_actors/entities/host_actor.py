@@ -1,9 +1,11 @@
-"""The Ray actor that holds a part of a collection's entities.
+"""The *host*: a Ray actor that serves the calls of a part of a collection's entities.
 
-A host serves calls and delivers messages while the *plan* names its generation (collection_keys.py). After a
-deployment it is *retired*: it forwards each call to the new hosts with the call's id and time, and ends when no call
-has come for a minute. Which host runs a call decides only speed. If two hosts load one entity, the head key lets one of
-them commit (commit/owner.py), and the records answer the other one's repeats.
+A host serves calls and delivers messages while the *plan* names its generation (collection_keys.py). Suppose that
+`kv.entities(..., replace=True)` writes a new plan, and a caller still sends a call to an old host. The replaced host
+forwards the call to a new host, with the call's id and time. A replaced host ends when no call has come for a minute.
+
+Which host runs a call decides only speed. If two hosts activate one entity, the head key lets one of them commit
+(commit/owner.py), and the records answer the other host's repeats.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ TICK_S: Final = 1.0
 """Seconds between two reads of the plan, and between two evictions of idle entities."""
 PLAN_TIMEOUT_S: Final = 2.0
 FORWARD_S: Final = 60.0
-"""Seconds without an open call after which a retired host ends."""
+"""Seconds without an open call after which a replaced host ends."""
 UNNAMED_S: Final = 600.0
 """Seconds after which a host ends that no plan has named. Its creator may still be waiting for the other hosts."""
 

@@ -1,4 +1,9 @@
-"""What a host tells its operator: its status in the store, its metrics, and the events of a recorded run."""
+"""Reports on a host to its operator: a status key in the store, metrics, and the events of a recorded run.
+
+For example, host 1 of the collection "chat" has 40 activations. Every few seconds the host compares its counts and
+warnings with its status key (collection_keys.py), and rewrites the key if they differ. `raft-kv actors` adds up those
+keys. Host 0 also counts the collection's entities that are only in the store.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +60,7 @@ class HostReporter:
         key, stored = f"{status_prefix(self._name)}{self._index}", store.scan(status_prefix(self._name))
         if self._index == 0:
             self._report_collection(store, map(HostStatus.decode, (stored | {key: status.encode()}).values()))
-        # The condition keeps a retired host from overwriting the status of its successor.
+        # The condition keeps a replaced host from overwriting the status of its successor.
         if HostStatus.decode(stored.get(key)) != status:
             store.commit(compare=value_of(PLANS + self._name) == self._plan.encode(), then={key: status.encode()})
 

@@ -1,7 +1,11 @@
-"""A *route* is one process's way to the plan and the hosts of a collection: see ray_route.py and in_memory.py.
+"""Finds the plan and the hosts of a collection, for the handles of one process.
 
-A route keeps a copy of the plan, so that a call needs no read of the store. An old copy is safe: a replaced host
-forwards its calls for a minute, and the route reads the plan again well before that.
+For example, `sessions["ann"].say.remote()` asks the collection's `CollectionRoute` for the plan, and then submits the
+call to the host that the plan names for "ann". The subclasses reach the hosts on Ray (ray_route.py) and in a test
+(in_memory.py).
+
+A `CollectionRoute` caches the plan, so that a call needs no read of the store. An outdated plan is safe: a replaced
+host forwards its calls for a minute, and the plan is read again well before that.
 """
 
 from __future__ import annotations

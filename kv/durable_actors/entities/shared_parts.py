@@ -1,4 +1,7 @@
-"""What the entities of one host share, and how that makes an entity differ from a durable actor.
+"""Holds what the entities of one host share, and builds each entity's `Dependencies` (start/dependencies.py).
+
+A host with 10,000 activations has one connection to the store, and one pool of threads for loads and commits. An entity
+runs the same code as a durable actor, and its `Dependencies` make these differences:
 
 an entity                                  because
 takes no lease                             each activation would have to wait for the last (commit/lease.py)
@@ -22,7 +25,7 @@ from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.start.crashes import CrashHistory
 from raft_actors.kv.durable_actors.start.dependencies import Dependencies
-from raft_actors.kv.durable_actors.start.succession import Succession
+from raft_actors.kv.durable_actors.start.succession import StateSuccession
 from raft_actors.kv.durable_actors.store import EncodedCommit
 from raft_actors.kv.protocol.results import Committed
 from raft_actors.recording.schema import ACTIVATION
@@ -40,7 +43,7 @@ class SharedConnection(StoreConnection):
 
 
 class EntityRecording(ActorRecording):
-    """Records an entity. A waking is routine, so it is a row of `calls` instead of two events, and never waits."""
+    """Records an entity. An activation is routine, so it is a row of `calls` instead of two events, and never waits."""
 
     def _record_start(self) -> None:
         self._waits_left = 0
@@ -76,7 +79,7 @@ class SharedParts:
         return Dependencies(
             process=context,
             history=CrashHistory(context, class_name, is_async=is_async),
-            succession=Succession(context),
+            succession=StateSuccession(context),
             connect=lambda _: self.connection(),
             records=ExpiringCalls,
             pool=self.pool,

@@ -10,7 +10,7 @@ running at a death are the next process's *suspects*, and run one at a time:
     process 4    runs Eve                                    dies: Eve has 3 deaths
     process 5    Eve's calls raise for ten minutes
 
-The notes may be lost. They can only replace a run by an error, so no state depends on them.
+Ray's head may lose this history. The history can only replace a run by an error, so no state depends on it.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class EntitySuspects:
             process.write_history(self._history())
 
     def begin_countdown(self) -> None:
-        """Call this once the host has read its messages. Until then, a deadly call may be waiting for the store."""
+        """Call this once the host has read its messages. Until then, a poison call may be waiting for the store."""
         self._careful_until_s = min(self._careful_until_s, time.monotonic() + CAREFUL_S)
 
     def objection(self, entity_id: str) -> DurableActorError | None:
@@ -84,7 +84,7 @@ class EntitySuspects:
                 self._running[entity_id] -= 1
                 if not self._running[entity_id]:
                     del self._running[entity_id]
-                    # Any sooner, the entity's deadly call may still be to come.
+                    # Any sooner, the entity's poison call may still be to come.
                     if time.monotonic() > self._careful_until_s:
                         self._deaths.pop(entity_id, None)
                 await self._save()
@@ -98,7 +98,7 @@ class EntitySuspects:
             yield
 
     async def _save(self) -> None:
-        """Returns when Ray's head has the present notes. The calls that arrive during one write share the next."""
+        """Returns when Ray's head has the present history. The calls that arrive during one write share the next."""
         self._is_saved = False
         await asyncio.shield(self._save_if_changed())
 

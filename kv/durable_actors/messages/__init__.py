@@ -1,10 +1,30 @@
-"""The messages of `kv.send`: when each one is due, and who is asked to apply it.
+"""Stores the messages of `kv.send`, and delivers each one to its target when it is due.
 
+For example, `kv.send(self.remind, delay_s=60)` adds a key to the sender's commit. A minute later a dispatcher asks the
+object to run `remind`, and one commit saves the method's changes and deletes the key. The design and its safety
+argument are in docs/internals/design/entities.md.
+
+- stored.py: the keys and the values of the stored messages.
+
+Sending:
+
+- sending.py: checks the arguments of `kv.send` and `kv.cancel_timer`, and builds the change of the key.
 - addresses.py: what `kv.send` needs to know of an entity's method.
-- schedule.py: the order of deliveries, and the pauses after failures. It has no threads and no clock.
-- dispatcher.py: the threads that watch the stored messages, and start the deliveries.
-- backlog.py: waits until no message is due.
-- repairing.py: lists the stored messages for an operator, and repeats or removes one.
+- init_messages.py: which messages of `__init__` are sent for a state that exists already.
 
-Nothing here decides whether a message takes effect: messages/delivery.py does. See docs/internals/design/entities.md.
+Deciding when a message runs:
+
+- schedule.py: the order of deliveries, and the back-off after failures: `Schedule.put` decides it for a message whose
+  method has raised, and `Schedule.note_target_failed` for a target that cannot take a call. No threads and no clock.
+- dispatcher.py: the threads that watch the stored messages, and start the deliveries.
+- own_messages.py: the dispatcher of a durable actor or object that sends messages to itself.
+
+Deciding whether a message takes effect:
+
+- delivery.py: runs the method and deletes the key in one commit, or stores the failed attempt.
+- lock_waits.py: cancels a message's method that would wait for ever for an `asyncio.Lock`.
+
+For callers:
+
+- backlog.py: waits until no message is due. An operator's tools are in the folder admin/.
 """

@@ -1,6 +1,7 @@
-"""Applies a message of `kv.send` to its target, as one call that runs alone: a *delivery*.
+"""Delivers a message of `kv.send`: applies the message to its target, as one call that runs alone.
 
-A delivery has no call id. The message's key takes that role, in these steps under the target's mutex:
+Suppose that the dispatcher asks twice for the message `credit(10)` to Bob, who must be credited once. A delivery has no
+call id by which to recognise the repeat. The message's key takes that role, in these steps under the target's mutex:
 
 1. If an uncommitted checkpoint changes the key, do nothing, and begin once more after that checkpoint's commit. The
    checkpoint may be the one that has created the message. Any later one has applied, replaced or cancelled it.
@@ -14,7 +15,7 @@ No caller gets the method's exception, so the store keeps it:
 
     the method                                   its changes    the message
     returns, or ends its Ray actor               stay           is deleted
-    raises after a change                        stay           is kept as *failed*, in the same commit
+    raises after a change                        stay           is kept as failed, in the same commit
     raises without a change                      -              gets one more attempt, and runs again after a pause
     has changes that cannot be committed         are undone     the same
     is cancelled at a lock, without a change     -              keeps its place (lock_waits.py)

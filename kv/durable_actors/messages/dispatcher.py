@@ -4,7 +4,7 @@ One thread reads a watch into a `Schedule`, and another starts the deliveries. S
 stall an event loop.
 
 The dispatcher decides only when a message runs. It may ask too often, because the target reads the message's key under
-its own mutex, and deletes the key with the effect (messages/delivery.py). It never asks too rarely, because it forgets
+its own mutex, and deletes the key with the effect (delivery.py). It never asks too rarely, because it forgets
 a message only when the watch reports the key's removal.
 """
 
@@ -44,7 +44,7 @@ _RUNNING: Final[set[Dispatcher]] = set()
 
 
 def is_waiting(store: Client, message: DueMessage) -> bool:
-    """Whether a message is still stored, and so is worth waking its target for. Blocks.
+    """Whether a message is still stored, and so is worth activating its target for. Blocks.
 
     An interrupted deletion may have left a timer without a state. This function removes such a timer, whose delivery
     would create the state again."""

@@ -4,7 +4,7 @@ Suppose that the call `say` holds `self.lock` across an `await`, and the timer `
 alone, so `say` could never continue, and the object would hang. `LockWaits` finds that wait, and cancels `remind`.
 
 A lock does not know its holder, so a timer of the event loop inspects the suspended coroutines. If it misses a wait,
-the watchdog still names the message (watchdog.py).
+the watchdog still names the message (calls/watchdog.py).
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Decides which message is delivered next. A message's *target* is the state whose method it calls.
+"""Decides which message is delivered next, and how long to back off after a failure.
 
-A target's due messages run one at a time, by their due times and then by their commits. A message without a delay is
-due when it was sent. Senders' clocks differ, so such messages never wait for a time, and keep the order of their
-commits among themselves. Each target therefore has two queues, and the earlier of their first messages is next.
+A message's *target* is the state whose method the message calls. A target's due messages run one at a time, by their
+due times and then by their commits. A message without a delay is due when it was sent. Senders' clocks differ, so such
+messages never wait for a time, and keep the order of their commits among themselves. Each target therefore has two
+queues, and the earlier of their first messages is next.
 
 Suppose that message 1 for Bob is being delivered, and message 2 is due too. The ending decides what follows:
 
@@ -39,7 +40,7 @@ FIRST_PAUSE_MS: Final = 1_000
 MESSAGE_PAUSE_MS_MAX: Final = 3_600_000
 TARGET_PAUSE_MS_MAX: Final = 30_000
 OVERDUE_MS: Final = 60_000
-"""A message is *overdue* if it has been due for longer than this."""
+"""Listings and metrics count the messages that have been due for longer than this."""
 
 
 class DueMessage(NamedTuple):

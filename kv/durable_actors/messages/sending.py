@@ -1,7 +1,8 @@
 """Checks the arguments of `kv.send` and `kv.cancel_timer`, and builds the change of a key that each one stands for.
 
-The change then travels in the sender's checkpoint like a queue item, so a message exists only together with the
-sender's other changes.
+For example, `kv.send(self.remind, timer="idle")` becomes a write of that timer's key (stored.py), and
+`kv.cancel_timer("idle")` a removal of the key. The change then travels in the sender's checkpoint like a queue item, so
+a message exists only together with the sender's other changes.
 """
 
 from __future__ import annotations
@@ -84,7 +85,7 @@ def _entity_method(live: LiveObject, method: Addressed) -> tuple[str, str]:
 
 
 def _own_method(live: LiveObject, method: Any, arguments: Arguments) -> tuple[str, str]:
-    """Returns the sender's key and the method's name. A mistake in the arguments is reported now, to its author."""
+    """Returns the sender's key and the method's name. A mistake in the arguments is reported now, to the sender."""
     is_own = inspect.ismethod(method) and method.__self__ is live.actor
     described = getattr(method, WRAPPED, None) if is_own else None
     if described is None or getattr(live.actor, described.name) != method:

@@ -1,10 +1,11 @@
 """Measures the calls, commits and loads of a durable actor, for a recorded run and for metrics.
 
-The call path only reports events, such as `body_ended` (`CallEvents`). `CallMeasurement` turns them into times and an
-outcome, which `ActorMeter` hands to its *observers*. Without an observer nothing is measured. No commit and no answer
-depends on a measurement.
+For example, a call waits 2 ms for the mutex, runs for 5 ms, and then waits for its commit. The call path only reports
+events, such as `body_ended` (`CallEvents`). `CallMeasurement` turns the events into times and an outcome, which
+`ActorMeter` hands to each `ActorObserver` (metrics.py, recording.py). Without an observer nothing is measured. No
+commit and no answer depends on a measurement.
 
-A *snapshot* pickles the actor's state to find what has changed. A *checkpoint* holds such changes until their commit.
+A *dirty check* pickles the actor's state to find the changes. A *checkpoint* holds such changes until their commit.
 """
 
 from __future__ import annotations
@@ -41,10 +42,10 @@ class CallEvents:
         """The body begins, or goes into or out of a wait."""
 
     def body_ended(self) -> None:
-        """The body has returned or raised, and the snapshot follows."""
+        """The body has returned or raised, and the dirty check follows."""
 
     def note_dirty_check(self, took_s: float, written: Mapping[str, int], author_count: int) -> None:
-        """A snapshot has covered this call, as one of `author_count` calls. Called in the snapshot's thread."""
+        """A dirty check has covered this call, as one of `author_count` calls. Called in the dirty check's thread."""
 
     def answers_early(self) -> None:
         """With write-behind: the call does not wait for its commit."""
@@ -84,7 +85,7 @@ class CallMeasurement(CallEvents):
     checkpoint: int | None = None
     """The number of the last checkpoint that may hold a change of the call."""
     written: dict[str, int] | None = None
-    """Bytes by attribute. None: no snapshot was taken for the call, or `ActorMeter.is_recording` is false."""
+    """Bytes by attribute. None: no dirty check has covered the call, or `ActorMeter.is_recording` is false."""
 
     def __init__(self, method: str, meter: ActorMeter) -> None:
         self.method = method
@@ -103,7 +104,7 @@ class CallMeasurement(CallEvents):
 
     def enter(self, phase: int) -> None:
         now_s = perf_counter()
-        if now_s > self._since_s:  # another thread's snapshot may have covered this time
+        if now_s > self._since_s:  # another thread's dirty check may have covered this time
             self.seconds[self._phase] += now_s - self._since_s
             self._since_s = now_s
         self._phase = phase
@@ -113,7 +114,7 @@ class CallMeasurement(CallEvents):
         self.outcome, self.checkpoint = "returned", self._meter.next_checkpoint
 
     def note_dirty_check(self, took_s: float, written: Mapping[str, int], author_count: int) -> None:
-        """Moves the snapshot's time out of the present phase, and adds this call's share of the bytes."""
+        """Moves the dirty check's time out of the present phase, and adds this call's share of the bytes."""
         self.seconds[PICKLE] += took_s
         self._since_s += took_s
         own = self.written = dict(self.written or ())  # a copy, because the call may be ending in another thread
@@ -152,7 +153,7 @@ class CallMeasurement(CallEvents):
 
 @dataclass(slots=True)
 class DirtyCheckCost:
-    """What the snapshots of one checkpoint have cost."""
+    """What the dirty checks of one checkpoint have cost."""
 
     took_s: float
     written: dict[str, int]
@@ -181,7 +182,7 @@ class CommitMeasurement:
 
 
 def stored_bytes(values: Iterable[Any]) -> int:
-    """Returns the size of these values of a snapshot: pickles, chunks, lists of chunks' names, and removals."""
+    """Returns the size of these changed values: pickles, chunks, lists of chunks' names, and removals."""
     size_bytes = 0
     for value in values:
         if type(value) is bytes or type(value) is str:
@@ -222,7 +223,7 @@ class ActorMeter:
     def __init__(self) -> None:
         self.observers: Final[list[ActorObserver]] = []
         self.is_recording = False
-        """Whether snapshots are measured too. Otherwise only the snapshot at a call's end counts as pickling."""
+        """Whether dirty checks are measured too. Otherwise only the dirty check at a call's end counts as pickling."""
         self.next_checkpoint = 1
         """The number that the next checkpoint gets. The numbers link a recorded call to its commit."""
         self._recording: RecordingObserver | None = None

@@ -43,7 +43,7 @@ class ActorMonitor:
     def __init__(
         self, settings: DurableSettings, process: Process, class_name: str, key: str | None, meter: ActorMeter
     ) -> None:
-        """`key`: None is the host's default."""
+        """`key`: None stands for `Process.default_key`."""
         self._key = key
         self._report: StartReport | None = None
         self._settings = settings

@@ -1,4 +1,4 @@
-"""An actor's *notes*: its warnings, and the names of its unsaved attributes, in one key of the store.
+"""Writes an actor's *notes*: its warnings, and the names of its unsaved attributes, in one key of the store.
 
 `raft-kv doctor` and `raft-kv actor` read the notes, also when the actor is busy or dead. A restart keeps the notes, and
 the start of a new Ray actor deletes them (start/loading.py), so the warnings about a corrected class go away.

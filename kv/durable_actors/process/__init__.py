@@ -1,8 +1,13 @@
-"""What a durable object needs from the process that it runs in.
+"""What a durable object needs from the process that it runs in, and from Ray.
 
-- host.py: the interface, and its implementation for an object outside Ray.
-- ray_process.py: the implementation for a Ray actor.
-- creation.py: what `Actor.remote(...)` adds for a durable class, with kept_arguments.py and package_files.py.
+- interface.py: the `Process` interface, and `LocalProcess`, its implementation for an object outside Ray.
+- ray_process.py: `RayProcess`, the implementation for a Ray actor.
+- creation.py: what `Actor.remote(...)` adds for a durable class, so that Ray can restart the actor.
+- kept_arguments.py: keeps large constructor arguments in Ray's object store, for the restarts.
+- package_files.py: lets a process without raft-actors load a durable class.
+- placement_groups.py: removes the placement groups of the previous run of `__init__`.
 - ray_objects.py: fetches and rebuilds `ObjectRef`s and actor handles.
 - libraries.py: rejects an object without a key in a task or actor, and a deployment actor of Ray Serve.
+- advice.py: logs warnings and errors, and remembers them for `raft-kv doctor`.
+- probing.py: the hook through which a crash test kills the process around a commit.
 """

@@ -4,7 +4,7 @@ For example, a method keeps all other calls waiting for 10 s. `warn_once` logs w
 process however often the method runs. `log_error` and `warn_of_event` log something that has happened, such as lost
 work, each time. All three add the text to `LOGGED`, which a thread writes to the store (monitoring/notes.py).
 
-What the doctor sees by itself, such as an outage, is logged directly.
+A problem that `raft-kv doctor` can detect by itself, such as an outage, does not go through this file.
 """
 
 from __future__ import annotations

@@ -17,7 +17,8 @@ from raft_actors.network import ray_internals
 LOG: Final = logging.getLogger("raft_actors.kv")
 
 DEFAULT_RETRIES: Final = 2_000_000_057
-"""Shows every holder of the handle that the user has not chosen the retries. A call replaces this number by -1 or 0."""
+"""A value of `max_task_retries` that means that the user has chosen none. It travels with every copy of the handle.
+Each call replaces it by -1 or 0 (`hook_default_retries`)."""
 DEFAULT_OPTIONS: Final = {"max_restarts": -1, "max_task_retries": DEFAULT_RETRIES}
 
 

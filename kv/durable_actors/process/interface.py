@@ -1,8 +1,17 @@
 """`Process`: the interface through which a durable object learns about its process, and restarts or ends that process.
 
-For example, each call asks `call_id` for an id by which a repeat can be recognised. In a Ray actor that is the task's
-id (ray_process.py). An object that a test creates outside Ray has a `LocalProcess`, whose calls are never repeated, and
-whose process is never restarted.
+For example, a Ray actor commits a call, and crashes before it answers. Ray restarts the actor in a new process, and
+sends the call again. The durable object asks `call_id` for the call's id, finds the result that is stored under that
+id, and returns the result without running the method again.
+
+There are three implementations:
+
+- `RayProcess` (ray_process.py), for a Ray actor. One actor has several processes in turn, one for each restart.
+- `LocalProcess` (below), for an ordinary object, as in a test. Nothing retries its calls or restarts its process.
+- `EntityContext` (entities/context.py), for an entity, which shares the process of its host with other entities.
+
+In this file, a key is the name under which an actor's state is stored, such as "jobs/counter". Ray's head is the node
+that keeps Ray's table of actors. A method that raises `HeadUnreachable` does so when that node does not answer.
 """
 
 from __future__ import annotations
@@ -15,86 +24,115 @@ from raft_actors.kv.durable_actors.process.ray_process import current_job, is_ru
 
 
 class Process(Protocol):
-    """The process in which an instance runs."""
+    """The process in which a durable object runs. "This actor" is the actor to which the process belongs."""
 
     actor_id: str
-    """32 hex digits, the same in all processes of one Ray actor."""
+    """The id of this actor: 32 hex digits, which stay the same when Ray restarts the actor."""
     is_named: bool
-    """False for a Ray actor without a name."""
+    """False for a Ray actor that was created without `name=`. A later job could not find its state by a name."""
     private_key: str
-    """A key that no other actor has, and whose state is deleted after this actor's end."""
+    """A key that is made from `actor_id`, so that no other actor has it. An actor without a name uses this key, and so
+    does one with `across_jobs=False`. The state under it is deleted after the actor's end (start/cleanup.py)."""
     former_key: str | None
-    """A key under which releases before 1.0.0 may have stored this actor's state; None: it is the default key. Those
-    releases left a namespace out of the key if it was a UUID, even one that the user had chosen."""
+    """The key that releases before 1.0.0 gave this actor, if it differs from the default key; else None.
+
+    Those releases left every namespace that is a UUID out of the key, even one that the user had chosen. A start looks
+    under this key, so that the actor does not begin with an empty state beside its old one. `default_key` sets it."""
     cluster: str | None
-    """The name of the actor's Ray cluster, which no other cluster has."""
+    """A unique name of the actor's Ray cluster. None: the object is no Ray actor."""
     has_own_process: bool
-    """Whether the process exists for this object, and may exit to be restarted."""
+    """True for a Ray actor: the process exists only for this object, so the object may exit it to get a restart. False
+    for an ordinary object and for an entity, whose process also runs other code."""
     has_neighbours: bool
-    """Whether many durable objects share the process and its event loop."""
+    """True for an entity: other entities share the process and its event loop."""
     retries_exceptions: bool
-    """Whether a call may be repeated because it has raised, as with Ray's `retry_exceptions`."""
+    """Whether a call that has raised an exception may be sent again with the same id, as Ray does for a method with
+    `retry_exceptions`."""
 
     def default_key(self) -> str:
-        """Returns the key of an actor whose class gives none. Raises `DurableActorError` and `HeadUnreachable`."""
+        """Returns the key to use if `@kv.durable` has no `key=`, such as "jobs/counter" for the actor "counter" in the
+        namespace "jobs". Raises `DurableActorError` and `HeadUnreachable`."""
 
     def job(self) -> str:
-        """Returns 16 hex digits that identify the Ray job, also among the jobs of other clusters."""
+        """Returns 16 hex digits that identify the Ray job, also among the jobs of other clusters. A start uses them to
+        notice that the stored state was left by another job (start/succession.py)."""
 
     def is_detached_in_namespace(self) -> bool:
-        """Whether the actor is detached, in a namespace that its user has chosen. Call `default_key` first. Raises
-        `HeadUnreachable`."""
+        """Whether this actor has `lifetime="detached"`, and a namespace that its user has chosen. Such an actor is
+        meant to outlive its job, so it may continue from another job's state without `across_jobs=`.
+
+        Call `default_key` first, which finds the namespace. Raises `HeadUnreachable`."""
 
     def is_restarted(self) -> bool:
-        """Whether an earlier process of this actor may have run the calls that arrive."""
+        """Whether this actor may have had an earlier process. If so, a call that arrives may have run there already.
+        True if the answer is unknown."""
 
     def will_restart(self) -> bool:
-        """False only if it is known that this actor ends with its process."""
+        """Whether Ray would restart this actor if the process exited: False once `max_restarts` is used up. True if the
+        answer is unknown."""
 
     def is_dead(self, actor_id: str) -> bool:
-        """True only if Ray reports that this actor is dead."""
+        """Whether Ray reports the actor with this id as permanently dead. False if Ray does not know that actor or does
+        not answer, because the caller may delete or take over the state of a dead actor."""
 
     def is_running(self, actor_id: str) -> bool:
-        """Whether Ray knows this actor, and has not ended it. Raises `HeadUnreachable`."""
+        """Whether Ray knows the actor with this id, and does not report it as dead. An actor that is being restarted
+        counts as running. Raises `HeadUnreachable`."""
 
     def is_unknown(self, actor_id: str) -> bool:
-        """True only if Ray's head answers that it has no such actor."""
+        """Whether Ray answers that it has no actor with this id, as for an actor of an earlier cluster. False if Ray
+        does not answer."""
 
     def is_other_tenant(self, actor_id: str) -> bool:
-        """Whether that actor is alive in another namespace, and has this actor's default key only because the key
-        leaves out an anonymous namespace. Raises `HeadUnreachable`."""
+        """Whether the actor with this id, which uses this actor's key, is an unrelated actor that is still alive.
+
+        For example, two jobs without a namespace run at once, and each creates an actor "counter". Ray gives each job a
+        random namespace, which the default key leaves out, so both actors get the key "counter". The second actor must
+        not take the first one's state. Raises `HeadUnreachable`."""
 
     def call_id(self, method: str) -> str | None:
-        """Returns the id that a repeat of the present call would have too; None: it cannot be repeated."""
+        """Returns the id of the call that is running. A retry of the call has the same id. `method`: the name of the
+        called method. None: the call has no id, so a retry could not be recognised."""
 
     def sent_s(self) -> float | None:
-        """Returns when the present call was first sent, in seconds since 1970. None: that is not known."""
+        """Returns when the running call was first sent, in seconds since 1970, or None if that is unknown. Only an
+        entity knows. The time shows whether the call's record may have expired since an earlier attempt."""
 
     def is_retry(self) -> bool:
-        """Whether Ray has sent the present call before. Only a sync actor knows."""
+        """Whether the running call is a retry by Ray, and not the first attempt. Ray tells this only to a sync
+        actor."""
 
     def read_history(self) -> str | None:
-        """Returns what a process of this actor has last passed to `write_history`; None if that is lost."""
+        """Returns the text that this or an earlier process of this actor has last passed to `write_history`. None:
+        there is no such text, or it is lost."""
 
     def write_history(self, text: str) -> None:
-        """Keeps the crash history for the actor's next process, if possible. It needs no store."""
+        """Leaves a text for this actor's next process, such as the list of calls that were running (start/crashes.py).
+        The text is kept outside the store, so this works during an outage of the store. It may be lost without an
+        error."""
 
     def takes_one_call_at_a_time(self) -> bool:
-        """Whether the next call cannot begin before the present one has returned. Asked during a call."""
+        """Whether the next call cannot begin before the running call has returned, as in a sync Ray actor with
+        `max_concurrency=1`. Call this in the thread of a running call."""
 
     def failed_stream(self, failure: Exception) -> BaseException:
-        """Returns what a *stream*, the call of a generator method, raises so that the caller gets this error after any
-        number of items from an earlier run."""
+        """Returns the exception that a generator method must raise so that its caller gets `failure`.
+
+        For example, the caller has received five items, the actor crashes, and the retry fails at once. Ray drops the
+        first five results of a retry, even an error, so after a plain `raise failure` the caller would see a normal
+        end."""
 
     def restart(self) -> None:
-        """Ends the process at once, without any answer, so that the open calls are repeated in the next one."""
+        """Exits the process at once, without answering the open calls. Ray then starts a new process, and retries those
+        calls there. Does nothing for an object without a process of its own."""
 
     def end(self) -> None:
-        """Ends the actor permanently, when its open calls have had time to answer."""
+        """Ends this actor permanently, as when a later actor has taken over its state. Returns at once, and leaves the
+        open calls time to answer with their error."""
 
 
 class LocalProcess:
-    """The host of an ordinary object, as in a test. Each object is treated as a separate actor."""
+    """The `Process` of an ordinary object, as in a test. Each object counts as a separate actor with a random id."""
 
     is_named = True
     former_key: str | None = None
@@ -104,7 +142,7 @@ class LocalProcess:
     retries_exceptions = True
 
     def __init__(self, key: str | None) -> None:
-        """`key`: the default key. None: one that no other object has."""
+        """`key`: what `default_key` returns. None: it returns `private_key`."""
         self.actor_id = os.urandom(16).hex()
         self.private_key = UNNAMED_OBJECTS + self.actor_id
         self._key = key or self.private_key

@@ -112,7 +112,8 @@ def _identify(actor_id: str, *, is_new: bool) -> KnownActor:
 
 @lru_cache(1)
 def _own_processes(worker_id: str) -> Collection[bytes]:
-    """Includes the earlier processes, because a caller may give a child back that it has borrowed before a crash."""
+    """Returns the worker ids of this process, and of this actor's earlier processes. The earlier ones count
+    because a caller may return a child actor that it borrowed before a crash."""
     actor_id = runtime_context().get_actor_id() if ray_internals.is_worker_process() else None
     row = None if actor_id is None else ray_internals.actor_row(actor_id)
     return {bytes.fromhex(worker_id), *(row.ended_worker_ids if row else ())}

@@ -1,8 +1,24 @@
-"""`RayProcess`: answers a durable actor's questions about its Ray actor, and restarts or ends it (interface.py).
+"""`RayProcess`: the `Process` of a Ray actor. interface.py says what each method means, and this file how Ray is asked.
 
-For example, the actor "counter" in the namespace "jobs" keeps its state under the key "jobs/counter", and a call's id
-is Ray's task id, which a retry has too. The answers come from Ray's runtime context and from Ray's head. If the head
-is silent, most methods give the cautious answer: for example, another actor does not count as dead.
+The answers come from two sources:
+
+- Ray's runtime context, in this process, has the ids of the actor, of its job and of the running task. For example, a
+  call's id is Ray's task id, because a retry has the same task id.
+- Ray's head node has a table with a row for each actor: its namespace, its restarts, and whether it is dead. A request
+  to the head can time out. A method then raises `HeadUnreachable`, or returns the answer that can do no harm. For
+  example, `is_dead` returns False, so that no state is deleted.
+
+`default_key` chooses the key under which the actor's state is stored:
+
+    an actor without a name                          a key made from the actor's id
+    the actor "counter" in the namespace "jobs"      "jobs/counter"
+    the actor "counter" of a job with no namespace   "counter"
+
+In the last case Ray gives the job an anonymous namespace, which is a random UUID. The next job gets another UUID and
+must still find the state, so the key leaves that namespace out.
+
+The functions before the class are helpers that need no `RayProcess`. Other files use them too, for example to look up
+an actor by name.
 """
 
 from __future__ import annotations
@@ -28,57 +44,63 @@ from raft_actors.network.actors import connection, head_timeout, runtime_context
 from raft_actors.network.head import ask_head
 
 ANONYMOUS_NAMESPACE: Final = re.compile("[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}")
-"""Ray gives a job without a namespace a random UUID."""
+"""Matches the random UUID that Ray uses as the namespace of a job that has chosen none."""
 FREE_NAME_S: Final = 2.0
-"""Seconds for which a creation waits for Ray's head, which `get_if_exists` does not always need."""
+"""Seconds for which `free_name` waits for Ray's head. The wait is short, because `get_if_exists` may be able to return
+an existing actor without the head."""
 HANDLE_ATTRIBUTES: Final = dir(ActorHandle)
-"""These names of a handle hide the actor's methods of the same name."""
+"""The attributes of Ray's actor handle. An actor's method with one of these names cannot be called through a handle."""
 END_AFTER_S: Final = 5.0
-"""Seconds for which a replaced actor still answers its calls with `ActorReplaced`. Ray does not say when an answer has
-left, and on a busy node that takes a while."""
+"""Seconds from `RayProcess.end` until the actor is killed. In that time its calls answer with an error such as
+`ActorReplaced`. The delay is fixed, because Ray does not say when an answer has been sent, and a busy node is slow."""
 
 
 def is_actor_factory(cls: type) -> bool:
-    """Whether this is the class of what `ray.remote` returns. Ray derives it from the user's class."""
+    """Whether `cls` is the class of the object that `ray.remote(UserClass)` returns. Ray makes `cls` a subclass of the
+    user's class, so it can be mistaken for a subclass that the user has written."""
     return issubclass(cls, ActorClass)
 
 
 def find_actor(name: str, namespace: str | None) -> Any:
-    """Raises `ValueError` if there is no such actor, and `HeadUnreachable`."""
+    """Returns the handle of the actor with this name. Raises `ValueError` if there is none, and `HeadUnreachable`."""
     with head_timeout():
         return ask_head(lambda: ray.get_actor(name, namespace))
 
 
 def call_own_actor(method: str, argument: object) -> Future[Any]:
-    """Calls the actor of this process through Ray, from any thread. Such a handle does not keep the actor alive.
+    """Calls a method of this process's own actor through Ray, as an outside caller would. Works in any thread. The
+    handle that it uses does not keep the actor alive.
 
-    The call has no retries. A process that exits waits for its own calls, so after `exit_actor` it would wait for ever
-    for the retry of this one."""
-    own_method = getattr(runtime_context().current_actor, method).options(max_task_retries=0)
-    future: Future[Any] = own_method.remote(argument).future()
+    The call has no retries. After `exit_actor`, a process waits for the calls that it has made before it exits. It
+    would wait for ever for a retry, because the actor that should run the retry is the one that is exiting."""
+    own_actor = runtime_context().current_actor
+    future: Future[Any] = getattr(own_actor, method).options(max_task_retries=0).remote(argument).future()
     return future
 
 
 def current_job() -> str:
-    """See `Process.job`. Every cluster counts its job ids from 1."""
+    """Implements `Process.job`. Every cluster counts its job ids from 1, so the hash includes the cluster's name."""
     job = "" if connection() is None else f"{runtime_context().get_session_name()} {runtime_context().get_job_id()}"
     return hashlib.sha256(job.encode()).hexdigest()[:16]
 
 
 def _actor_row(actor_id: str) -> ray_internals.ActorTableRow | None:
-    """Raises `HeadUnreachable`."""
+    """Returns the actor's row in the table of Ray's head, or None if there is none. Raises `HeadUnreachable`."""
     with head_timeout():
         return ray_internals.actor_row(actor_id)
 
 
 def is_running(actor_id: str) -> bool:
-    """Whether Ray knows this actor, and has not ended it. Raises `HeadUnreachable`."""
+    """Implements `Process.is_running`. False if this process is not connected to Ray. Raises `HeadUnreachable`."""
     return connection() is not None and (row := _actor_row(actor_id)) is not None and row.state != "DEAD"
 
 
 def free_name(name: str, namespace: str | None) -> None:
-    """Frees the name if a dead actor has it, such as an older class whose constructor has raised. Unless that actor is
-    detached or killed, Ray keeps its name while its creator has a handle, and `get_if_exists` would return it."""
+    """Frees an actor's name if a dead actor still has it. creation.py calls this before it creates a named actor.
+
+    For example, the constructor of the actor "counter" raises, and the user creates "counter" again from a fixed class.
+    Ray keeps the name of the dead actor while its creator has a handle, unless that actor is detached or was killed. So
+    `get_if_exists` would return the dead actor. `ray.kill` makes Ray release the name."""
     with contextlib.suppress(ValueError, HeadUnreachable), head_timeout(FREE_NAME_S):
         row = None if connection() is None else ray_internals.find_actor_row(found := find_actor(name, namespace))
         if row is not None and row.state == "DEAD":
@@ -86,14 +108,18 @@ def free_name(name: str, namespace: str | None) -> None:
 
 
 class StreamFailed(BaseException):
-    """Ray turns a generator's `Exception` into the next item, which it may drop in a retry. Any other exception fails
-    the whole task, and reaches the caller after the last item. This one is unpickled as the error that it wraps."""
+    """Carries an error out of a generator method, so that Ray cannot drop the error (`Process.failed_stream`).
+
+    If a generator raises an `Exception`, Ray sends it as the next item. In a retry, Ray drops as many items as the
+    caller has already received, and the error may be among them. A `BaseException` such as this one fails the whole
+    task instead, and reaches the caller after the last item. The caller never sees this class: it is unpickled as the
+    error inside it."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return operator.getitem, (self.args, 0)
 
 
-# -- the host ---------------------------------------------------------------------------------------------------------
+# -- the process ------------------------------------------------------------------------------------------------------
 
 
 class RayProcess:
@@ -111,10 +137,13 @@ class RayProcess:
         self.cluster: str | None = self._context.get_session_name()
         self.has_own_process = True
         self._history_key = f"durable-crashes-{self.actor_id[:5]}"
-        """The key of the crash history on Ray's head. No process could delete the key after the actor's end, so all
-        actors whose ids begin with the same five digits share one key. The value names the actor that wrote it."""
+        """Where `write_history` puts its text, in the key-value store of Ray's head.
+
+        No process is left to delete this entry after the actor's end, so one entry for each actor would pile up without
+        limit. Instead, all actors whose ids begin with the same five digits share an entry, and may overwrite each
+        other's text. The value begins with the writer's full id, so that no actor reads another actor's text."""
         self._omitted_namespace: str | None = None
-        """The actor's namespace, if the default key leaves it out."""
+        """The job's anonymous namespace, if `default_key` has left it out of the key; else None."""
 
     def default_key(self) -> str:
         name: str = self._context.get_actor_name()
@@ -122,17 +151,19 @@ class RayProcess:
             return self.private_key
         with head_timeout():
             namespace = self._find_namespace(name)
-        # The next job gets another anonymous namespace, and must find the state. So the key leaves that namespace out,
-        # unless the user has chosen it for this actor.
         if ANONYMOUS_NAMESPACE.fullmatch(namespace):
-            if namespace == self._context.namespace:
+            if namespace == self._context.namespace:  # the job's own namespace, which the next job will not have
                 self._omitted_namespace = namespace
                 return name
+            # The UUID is not the job's, so the user has chosen it for this actor, and it stays in the key.
             self.former_key = name
         return f"{namespace}/{name}"
 
     def _find_namespace(self, name: str) -> str:
-        """The runtime context has only the job's namespace, and not the one of `.options(namespace=...)`."""
+        """Returns this actor's namespace, by searching the actors of this name in all namespaces for this one.
+
+        The runtime context has only the job's namespace, and `.options(namespace=...)` may have given the actor
+        another."""
         rows = ask_head(lambda: ray.util.list_named_actors(all_namespaces=True))
         for namespace in (row["namespace"] for row in rows if row["name"] == name):
             with contextlib.suppress(ValueError):  # an actor of that name has just ended
@@ -145,7 +176,7 @@ class RayProcess:
 
     def is_detached_in_namespace(self) -> bool:
         row = _actor_row(self.actor_id) if self._omitted_namespace is None else None
-        return row is not None and row.owner_worker_id is None
+        return row is not None and row.owner_worker_id is None  # only a detached actor has no owner
 
     def is_restarted(self) -> bool:
         try:
@@ -170,7 +201,8 @@ class RayProcess:
         return is_running(actor_id)
 
     def is_unknown(self, actor_id: str) -> bool:
-        with contextlib.suppress(HeadUnreachable):  # a head that does not know this actor either cannot be trusted
+        # If the head has no row even for this process's own actor, then a missing row proves nothing.
+        with contextlib.suppress(HeadUnreachable):
             return _actor_row(actor_id) is None and _actor_row(self.actor_id) is not None
         return False
 
@@ -180,9 +212,10 @@ class RayProcess:
         return bool(row.state != "DEAD" and row.namespace != self._omitted_namespace)
 
     def call_id(self, method: str) -> str | None:
-        # Only the method that Ray has invoked gets the task's id. `__ray_call__` may run several methods in one task.
+        # One Ray task can run several methods, as `handle.__ray_call__.remote(function)` does. With one id for all, the
+        # second method would look like a retry of the first. So only the method that Ray has invoked gets the id.
         is_invoked = self._context.get_task_function_name().rpartition(".")[2] == method
-        return self._context.get_task_id() if is_invoked else None  # `__ray_call__` may call several under one id
+        return self._context.get_task_id() if is_invoked else None
 
     def sent_s(self) -> float | None:
         return None
@@ -201,11 +234,13 @@ class RayProcess:
             ray_internals.write_to_head(self._history_key, f"{self.actor_id} {text}")
 
     def takes_one_call_at_a_time(self) -> bool:
-        # Ray does not tell an actor its `max_concurrency`, but runs the calls of any other actor in further threads.
+        # Ray does not tell an actor its `max_concurrency`, but the thread shows it. Only an actor that takes one call
+        # at a time runs its calls in the main thread. A threaded or async actor runs them in other threads.
         return threading.current_thread() is threading.main_thread()
 
     def failed_stream(self, failure: Exception) -> BaseException:
-        # Ray too passes on the cause of another task's error, so that the caller can catch the cause's class.
+        # A `RayTaskError` wraps the exception of another task that the method has waited for. Pass on that exception,
+        # as Ray does, so that the caller can catch it by its class.
         failed = StreamFailed(failure.cause if isinstance(failure, RayTaskError) else failure)
         failed.__cause__ = failure  # for the traceback that Ray shows to the caller
         return failed
@@ -214,7 +249,8 @@ class RayProcess:
         os._exit(1)
 
     def end(self) -> None:
-        # `exit_actor` works only in a call's own thread, and replaces the error that says why.
+        # Use `ray.kill`, and not `ray.actor.exit_actor`. That function works only in the thread of a call, and the
+        # caller would get Ray's error instead of ours, which says why the actor has ended.
         timer = threading.Timer(END_AFTER_S, ray.kill, [self._context.current_actor], {"no_restart": True})
         timer.daemon = True
         timer.start()

@@ -1,16 +1,15 @@
-"""A call of a durable actor (`ActorCall`), and its *ending*: the result or exception of the method's body.
+"""Tracks one call of a durable actor (`ActorCall`), and its *ending*: the result or exception of the method's body.
 
-A *snapshot* pickles the actor's state to find what has changed; it is unrelated to Raft's snapshots. A call goes
-through these steps, whose states are in call_states.py:
+A call such as `counter.add.remote(1)` goes through these steps, whose states are in call_states.py:
 
 1. The call arrives, and its body begins (`stage`).
-2. A snapshot finds changes that the call has made (`has_changed`).
+2. A *dirty check* pickles the attributes, and finds changes that the call has made (`has_changed`).
 3. Their commit succeeds or has an unknown outcome (`commit`), or is rejected (`failure`).
 4. After a failed commit, the user's object is rebuilt from the store. A call that was not at fault starts over on the
    new object (`next_run`, `earlier_runs`).
 
-An async or resumable call can pass through steps 2 and 3 several times, so a commit may hold only a *part* of its
-changes. So can a *stream*, which is a call of a generator.
+An async or resumable call can pass through steps 2 and 3 several times, so a commit may hold only some of its changes.
+So can a *stream*, which is a call of a generator.
 
 An ending is copied before other calls run, because a result may refer to the actor's state. An ending is also stored
 with the call's changes, so that `replay` can answer when Ray repeats the call after a crash.
@@ -96,10 +95,11 @@ class ActorCall:
     is_duplicate: bool = False
     """Whether the call arrived while a call with its id was open."""
     has_changed: bool = False
-    """Whether the call has changed the state, as a snapshot has found, or has added a queue item or a nested record."""
+    """Whether the call has changed the state, as a dirty check has found, or has added a queue item or a nested
+    record."""
     needs_commit: bool = False
-    """Whether the call has used `kv.enqueue`, `kv.send` or a nested `once` method, or is one of our own. Neither
-    write-behind nor `kv.stale` then applies."""
+    """Whether the call has used `kv.enqueue`, `kv.send` or a nested `once` method, or is one of our own. The call then
+    never answers early, and `kv.stale` does not apply."""
     has_blocks: bool = False
     """Whether the call has entered a `kv.atomic` block."""
 
@@ -359,7 +359,7 @@ def pickled_copy(value: Any, new_file: type[io.BytesIO] = io.BytesIO) -> Any:
 
 
 def _reduce_without_rules(obj: Any) -> Any:
-    """Ray can send a result that a rule of type_rules.py rejects, so such a result needs a copy too."""
+    """Ray can send a result that a rule of kv/pickling/type_rules.py rejects, so such a result needs a copy too."""
     if (reduction := _reduce_shared(obj)) is NotImplemented and reducers_of(type(obj)):
         return obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
     return reduction

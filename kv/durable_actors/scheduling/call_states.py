@@ -1,4 +1,4 @@
-"""The states of a call of a durable actor (actor_call.py), as four small tables.
+"""Lists the states of a call of a durable actor (actor_call.py), as four small tables.
 
 Each table is an enum whose values are rows of booleans, which the enum's `__init__` names. For example,
 `Sharing.ALLOWED = True, False` means `is_allowed` and not `has_happened`. A table lists only the combinations that can
@@ -12,7 +12,7 @@ The tables are separate because different threads write them, and share no lock:
 - `Sharing`: the thread that runs the call, before it acquires the actor's mutex. Afterwards the holder of the mutex.
 - `EarlierRuns`: never changes. A call that runs again is a new `ActorCall`.
 
-Any thread may read them. A *snapshot* pickles the actor's state to find what has changed.
+Any thread may read the states. A *dirty check* pickles the actor's attributes to find what has changed.
 """
 
 from __future__ import annotations
@@ -58,14 +58,14 @@ class CommitState(Enum):
 
 
 class Sharing(Enum):
-    """Whether one snapshot covers the changes of both this call and other calls that were answered early."""
+    """Whether one dirty check covers the changes of both this call and other calls that were answered early."""
 
     # is_allowed, has_happened
     FORBIDDEN = False, False
-    """The state of every call that runs again, so that a snapshot of its own shows whether the call is at fault."""
+    """The state of every call that runs again, so that a dirty check of its own shows whether the call is at fault."""
     ALLOWED = True, False
     SHARED = True, True
-    """No snapshot divides the call's changes from those of another call."""
+    """No dirty check divides the call's changes from those of another call."""
 
     def __init__(self, is_allowed: bool, has_happened: bool) -> None:
         self.is_allowed, self.has_happened = is_allowed, has_happened

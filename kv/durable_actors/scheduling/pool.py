@@ -1,4 +1,4 @@
-"""Threads that are started on demand, and end when they have been idle for a while.
+"""Runs jobs, such as loads and commits, in threads that start on demand and end when they have been idle for a while.
 
 The threads are daemons: an executor's thread would keep the process from exiting while a job waits through an outage.
 """
@@ -35,9 +35,9 @@ def outside_pools(threads: list[threading.Thread]) -> list[threading.Thread]:
 class WorkerPool:
     """Runs jobs side by side. Thread-safe.
 
-    The number of threads has no limit, because a job may wait for a later one, as when an entity calls its neighbour.
-    But beyond `EAGER_THREADS`, a new thread begins only when no job has begun for `STALL_S`. So a burst of 10,000 short
-    jobs does not start 10,000 threads."""
+    The number of threads has no limit, because a job may wait for a later one, as when one object of the process calls
+    another. But beyond `EAGER_THREADS`, a new thread begins only when no job has begun for `STALL_S`. So a burst of
+    10,000 short jobs does not start 10,000 threads."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()

@@ -8,9 +8,9 @@ on the event loop gives the tasks that a method starts the same treatment.
 An ordinary async method gives the mutex up at each suspension, so calls overlap as in the plain class. A *hold* keeps
 the mutex across suspensions, for one call and the tasks that it starts meanwhile, as `@kv.exclusive` requires.
 
-A *scope* is a context variable that names the call and the hold to which the running code belongs, so tasks inherit
-both. A task that outlives its call is *background work*. A task is *foreign* if its coroutine does not refer to the
-actor, like the task of a client library. Foreign background work runs without the mutex.
+A context variable holds a `Scope`, which names the call and the hold to which the running code belongs, so tasks
+inherit both. A task that outlives its call is *background work*. Background work runs without the mutex if its
+coroutine does not refer to the actor (`is_foreign`), like the task of a client library.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 
 class StepObserver(Protocol):
-    """Learns whose code runs, so that it can tell whose changes a snapshot holds."""
+    """Learns whose code runs, so that it can tell whose changes a dirty check has found."""
 
     def before_step(self, call: ActorCall) -> None:
         """Called with the mutex held."""
@@ -76,7 +76,7 @@ class Scheduler:
         self._is_async = is_async
         self._actor = actor
         self._observer = observer
-        self._scope: ContextVar[Scope | None] = ContextVar("durable call", default=None)
+        self._present_scope: ContextVar[Scope | None] = ContextVar("durable call", default=None)
         self._no_call = Scope(self.background)
         self._thread_id: int | None = None
         """The thread that runs the present step."""
@@ -89,18 +89,18 @@ class Scheduler:
         self._cancelled: set[ActorCall] = set()
         """The calls whose bodies `cancel_all` has cancelled."""
         self._has_ended = False
-        """Whether `cancel_all` was called. Bodies and tasks that begin later are cancelled too, except foreign
-        tasks."""
+        """Whether `cancel_all` was called. Bodies and tasks that begin later are cancelled too, except tasks that do
+        not refer to the actor."""
 
     # -- what the running code is part of -----------------------------------------------------------------------------
 
     @property
     def scope(self) -> Scope:
-        return self._scope.get() or self._no_call
+        return self._present_scope.get() or self._no_call
 
     @property
     def has_scope(self) -> bool:
-        return self._scope.get() is not None
+        return self._present_scope.get() is not None
 
     @property
     def call(self) -> ActorCall:
@@ -173,7 +173,7 @@ class Scheduler:
 
     @contextlib.contextmanager
     def as_holder(self) -> Iterator[None]:
-        """Marks this thread as the holder of the mutex, which it has acquired, without beginning a step. A snapshot
+        """Marks this thread as the holder of the mutex, which it has acquired, without beginning a step. A dirty check
         needs that, because `__getstate__` may invoke the actor's methods."""
         self._thread_id = threading.get_ident()
         try:
@@ -270,8 +270,8 @@ class Scheduler:
                     thrown = cancelled
 
     def _needs_mutex(self, is_foreign: bool) -> bool:
-        """Whether the running code must acquire the mutex before its next step. Foreign background work need not,
-        because a method that keeps the mutex may be waiting for that work."""
+        """Whether the running code must acquire the mutex before its next step. Background work that does not refer to
+        the actor need not, because a method that keeps the mutex may be waiting for that work."""
         if self.holds_mutex():
             return False
         if is_foreign and self.call.is_background:
@@ -299,8 +299,9 @@ class Scheduler:
     def cancel_all(self, constructor: ActorCall, *, has_neighbours: bool) -> None:
         """Cancels the running bodies, and the tasks that belong to this object. Any thread may call this.
 
-        A foreign task belongs to the object if `__init__` or an open call has started it, unless the object
-        `has_neighbours`, as an entity does: that task may serve them all, like the task of a shared HTTP client."""
+        A task that does not refer to the actor belongs to the object if `__init__` or an open call has started it,
+        unless the object `has_neighbours`: that task may then serve all objects of the process, like the task of a
+        shared HTTP client."""
         self._has_ended = True
         for task, each in (*self._bodies.copy().items(), *self._children.copy().items()):
             has_own_starter = each.call is constructor or (each.call.is_open and not each.call.is_background)
@@ -347,13 +348,13 @@ class _Scoped:
 
     def __enter__(self) -> None:
         self._scope_token, self._scheduler_token = (
-            self._scheduler._scope.set(self._scope),
+            self._scheduler._present_scope.set(self._scope),
             _SCHEDULER.set(self._scheduler),
         )
 
     def __exit__(self, *_: object) -> None:
         try:
-            self._scheduler._scope.reset(self._scope_token)
+            self._scheduler._present_scope.reset(self._scope_token)
             _SCHEDULER.reset(self._scheduler_token)
         except ValueError:  # the garbage collector closes a coroutine in another context
             return

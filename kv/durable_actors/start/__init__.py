@@ -1,11 +1,12 @@
 """Builds a durable object from its `__init__` and its stored state.
 
 - starting.py: the steps of a start.
+- dependencies.py: what a start is handed that differs between a durable actor and an entity.
+- crashes.py: counts crashes, to stop a poison call and to slow down a crash loop.
 - loading.py: takes ownership of the stored state, and reads that state.
-- succession.py: whether a new actor may continue from the state of another job.
-- cleanup.py: deletes the states of unnamed actors and objects that have ended.
-- versions.py: makes a stored state fit the class.
-- init_messages.py: which timers of `__init__` an existing state gets.
+- succession.py: which actor may take a state over from another actor or job.
+- versions.py: adapts a stored state to a class that has changed.
 - installing.py: gives the object that state, or lets it keep what `__init__` has made.
 - holders.py: checks that nothing still uses an object that the load has replaced.
+- cleanup.py: deletes the states of unnamed actors and objects that have ended.
 """

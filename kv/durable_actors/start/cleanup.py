@@ -24,7 +24,7 @@ from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.protocol.conditions import MISSING
 
 ASKED_MAX: Final = 32
-"""The most actors about which one round of `delete_abandoned` asks Ray."""
+"""The most actors about which one pass of `delete_abandoned` asks Ray."""
 _to_delete_at_exit: Final[dict[str, Client]] = {}
 """The stores of the unnamed objects outside Ray, by key. The thread that pops a key deletes its state."""
 _deleting_threads: Final[set[threading.Thread]] = set()
@@ -38,7 +38,7 @@ def in_background(job: Callable[[], None]) -> None:
 def delete_abandoned(store: Client, process: Process) -> None:
     """Deletes the states of unnamed actors that are dead, or were on an earlier Ray cluster.
 
-    Each round asks Ray about the actors whose ids follow this actor's own random id, and the rounds stop when none of
+    Each pass asks Ray about the actors whose ids follow this actor's own random id, and the passes stop when none of
     those actors has ended. So many actors that start together do not all ask about each other."""
     prefix, has_deleted = MANIFESTS + UNNAMED, True
     with contextlib.suppress(RaftActorsError):  # the next unnamed actor tries again

@@ -1,4 +1,6 @@
-"""The *crash history*: what an actor's process tells its successor, so that crashes do not repeat without end.
+"""Stops a poison call, which kills every process that runs it, and slows down any other crash loop.
+
+For that, each process of an actor leaves a *crash history* for the next process.
 
 Suppose that `parse(bad_file)` runs out of memory. Ray restarts the actor and retries the call, which kills the next
 process too. So a retried call is noted as a *suspect* before its method begins, and the next process counts a death
@@ -13,14 +15,14 @@ An async actor differs in two ways. Ray does not say which of its calls are retr
 calls of its first minute, among which the retries are. And its calls overlap, so a death counts against every open
 call, and the limit is ten instead of three. Running each suspect alone would deadlock calls that wait for each other.
 
-Any other crash loop is only slowed down, because no call can be blamed for it. A *series* is a run of restarts in which
-no process has lived for a minute. From the fifth restart of a series on, each start pauses, for up to 30 s.
+Any other crash loop is only slowed down, because no call can be blamed for it. From the fifth consecutive restart
+on, each start pauses, for up to 30 s. A process that lives for a minute resets that count.
 
 With write-behind, the history also says why answered calls were lost, until a caller has been told. And it says
 whether the actor has ever loaded a state, because only its first load asks about another job (start/succession.py).
 It also names the placement groups that the next process has to remove (process/placement_groups.py).
 
-The host keeps the history outside the store, and may lose it. No state depends on it.
+`Process.write_history` keeps the history outside the store, and may lose it. No state depends on the history.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ QUICK_RESTARTS: Final = 4
 PAUSE_S_MIN: Final = 1.0
 PAUSE_S_MAX: Final = 30.0
 STABLE_AFTER_S: Final = 60.0
-"""A process that runs for this many seconds after its start ends the series of restarts."""
+"""A process that runs for this many seconds after its start resets the count of consecutive restarts."""
 
 
 class CrashHistory:
@@ -76,11 +78,11 @@ class CrashHistory:
         self.groups: list[str] = found.get("groups", [])
         """The ids of the placement groups that the latest `__init__` has made."""
         self._restarts_in_series: int = found.get("restarts", 0) + self.is_restarted
-        """The number of restarts in the present series, this one included."""
+        """The number of consecutive restarts, this one included."""
         self.restarts_s: Final = (
             [*found.get("restarts_s", ()), int(time.time())][-TIMES_MAX:] if self.is_restarted else []
         )
-        """When the actor has restarted, in any series, for `raft-kv doctor`."""
+        """When the actor has restarted, consecutively or not, for `raft-kv doctor`."""
         suspects = {} if self.was_planned else found.get("suspects", {})
         deaths = found.get("deaths", {}) | {task_id: count + 1 for task_id, count in suspects.items()}
         self._deaths: dict[str, int] = dict(list(deaths.items())[-COUNTED_CALLS_MAX:])
@@ -101,7 +103,7 @@ class CrashHistory:
         return 0.0 if doublings < 0 else min(PAUSE_S_MIN * 2.0**doublings, PAUSE_S_MAX)
 
     async def before_start(self, waiter: CallWaiter) -> None:
-        """Counts this restart, and pauses if the series is long."""
+        """Counts this restart, and pauses after many consecutive restarts."""
         if self.is_restarted:
             self._save()
         if self.pause_s:

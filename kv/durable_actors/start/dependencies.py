@@ -1,7 +1,10 @@
 """What the runtime is handed when a durable object is created, so that it need not know which kind of object it runs.
 
+For example, a durable actor has its own threads for loads and commits, whereas the entities of one host share theirs.
+The runtime just uses `Dependencies.pool`, and imports nothing from entities/.
+
 The defaults are those of a durable actor. wrapping/wrappers.py adds messages and write-behind, and
-entities/shared_parts.py gives an entity what it shares with its neighbours.
+entities/shared_parts.py gives an entity what it shares with the other entities of its host.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.start.crashes import CrashHistory
 from raft_actors.kv.durable_actors.start.loading import StoredState
-from raft_actors.kv.durable_actors.start.succession import Succession
+from raft_actors.kv.durable_actors.start.succession import StateSuccession
 
 StartHook: TypeAlias = Callable[[LiveObject, StoredState, Sequence[Outgoing], ActorManifest], ActorManifest]
 """Runs before the commit that ends a start, and may block. Gets the new object, the stored state, what `__init__` has
@@ -37,8 +40,8 @@ class Dependencies:
     process: Process
     """What the object may ask about its process and its present call."""
     history: CrashHistory
-    succession: Succession
-    """Who may take the state over."""
+    succession: StateSuccession
+    """Decides which instance may take the state over."""
     connect: Callable[[DurableSettings], StoreConnection] = StoreConnection
     """Returns the clients and the way to commit. Blocks."""
     records: type[RememberedCalls] = RememberedCalls

@@ -1,8 +1,8 @@
 """Checks that nothing still uses an object which the load of a durable actor's state has replaced.
 
-`__init__` creates a model, and gives its parameters to an optimizer that is not saved (`transient=`). Then the load
-replaces the model. The optimizer would continue to train the old one, without any error. The same happens to a list
-that `__init__` has handed to a task, a thread or a callback. Each of those is a *holder*. The first start replaces
+For example, `__init__` creates a model, and gives its parameters to an optimizer that is not saved (`transient=`). Then
+the load replaces the model. The optimizer would continue to train the old one, without any error. The same happens to a
+list that `__init__` has handed to a task, a thread or a callback. Each of those is a *holder*. The first start replaces
 nothing, and runs the check all the same, so that the user learns of a holder before the first crash.
 
 A *part* of an attribute is its value, or any object that is saved with that value. `HolderSearch.find` lists the parts
@@ -128,15 +128,15 @@ def _enclosed(cls: type) -> list[Any]:
 def _callbacks(actor: object, created: dict[str, Any], parts: Mapping[int, Any], arguments: list[Any]) -> list[Any]:
     """Returns the `parts` that a callback anywhere in the process holds. `created`: the attributes with those parts.
 
-    1. Find the *suspects*: the parts to which something outside the state refers. Usually there are none.
-    2. Search the whole process for callbacks that hold a suspect. That takes some milliseconds.
+    1. Find the parts to which something outside the state refers. Usually there are none.
+    2. Search the whole process for callbacks that hold such a part. That takes some milliseconds.
     3. Drop the harmless callbacks, by one rule for an attribute's value, and another for a part deeper inside."""
     attributes = set(map(id, created.values()))
-    suspects = _unexplained(actor, created, parts) - set(map(id, arguments))
+    referenced = _unexplained(actor, created, parts) - set(map(id, arguments))
     # An object inside an argument has references from outside anyway, so it counts only if it is itself an attribute.
-    if suspects - attributes:
-        suspects -= set(map(id, reachable(arguments, leaves=_CALLBACKS))) - attributes
-    if not suspects or not _find_callbacks(suspects, parts):
+    if referenced - attributes:
+        referenced -= set(map(id, reachable(arguments, leaves=_CALLBACKS))) - attributes
+    if not referenced or not _find_callbacks(referenced, parts):
         return []
     gc.collect()  # a function that `__init__` has only used may be waiting in a cycle
     # For a deeper part, any callback that the attributes reach is harmless, as inside a library's object. If the part
@@ -149,7 +149,7 @@ def _callbacks(actor: object, created: dict[str, Any], parts: Mapping[int, Any],
     owned = set(map(id, reachable(created.values(), actor, skipped=global_ids.union(map(id, arguments)))))
     return [
         parts[part]
-        for callback, part in _find_callbacks(suspects, parts)
+        for callback, part in _find_callbacks(referenced, parts)
         if (callback not in owned if part in attributes else callback not in reached and part not in global_ids)
     ]
 

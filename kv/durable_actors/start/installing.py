@@ -3,12 +3,12 @@
 For example, `__init__` sets `self.items = []`. At the first start, the object keeps that list (`keep_created`). At a
 restart, the saved list replaces it (`install_saved`), directly or through the class's `__setstate__`.
 
-If `__init__` has also given the list to a thread, the thread would go on using the old list. Such a thread is a
+If `__init__` has also given the list to a thread, the thread would continue to use the old list. Such a thread is a
 *holder*, and both methods raise an error if they find one (holders.py), so the mistake shows before the first crash.
 The queues, events and locks of threads are not replaced, but filled in place (state/objects/in_place.py).
 
-A *part* of an attribute is its value, or any object that is saved with that value. A *primitive* is a queue, event or
-lock of threads. The *originals* are the primitives that `__init__` has put directly into attributes.
+A *part* of an attribute is its value, or any object that is saved with that value. An *original* is a
+synchronization primitive (a queue, event or lock of threads) that `__init__` has put directly into an attribute.
 """
 
 from __future__ import annotations
@@ -123,8 +123,8 @@ class StateInstaller:
         return {name: revive(value, self.created.attributes.get(name)) for name, value in attributes.items()}
 
     def install_saved(self, attributes: dict[str, Any], tracker: ChangeTracker) -> None:
-        """`snapshots`: from which the attributes were loaded. Raises `DurableActorError`, and whatever `__setstate__`
-        raises."""
+        """Gives the object the saved attributes, which `tracker` has loaded. Raises `DurableActorError`, and whatever
+        `__setstate__` raises."""
         live, created = self._live, self.created.attributes
         live.made_again.tasks.restore_cancellations(attributes, tracker.cancelled)
         live.kept_alive = [

@@ -1,6 +1,9 @@
 """Makes a starting durable actor the only writer of its stored state, and reads that state.
 
-Two keys decide this (layout.py). The *manifest* names the state's class, version and key prefixes, or *generations*.
+For example, Ray restarts an actor whose old process is cut off, but still runs. The new process must stop the old one
+from committing before it reads the state, or it could miss a commit.
+
+Two keys decide this (layout.py). The *manifest* names the state's class, version and generations (key prefixes).
 The *head* names the one process which may write the state. `Loader.load` takes these steps:
 
 1. Wait while a deletion or a copy holds the head (commit/outside.py). Check that this actor may have the state: its
@@ -33,7 +36,7 @@ from raft_actors.kv.durable_actors.layout import (
     new_generation,
 )
 from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.start.succession import Succession
+from raft_actors.kv.durable_actors.start.succession import StateSuccession
 from raft_actors.kv.durable_actors.start.versions import require_compatible
 from raft_actors.kv.durable_actors.store import time_of_day_s
 from raft_actors.kv.protocol.conditions import MISSING
@@ -77,7 +80,7 @@ class Loader:
 
     current: CurrentInstance
     settings: DurableSettings
-    succession: Succession
+    succession: StateSuccession
     class_name: str
 
     def admit(self) -> _Admission:
@@ -164,6 +167,6 @@ class Loader:
             # Any other key is removed, except for notes that this Ray actor has written and that are not empty.
             elif key != keys.notes or not any(ActorNotes.of_actor(self.current.actor_id, value)):
                 leftovers.append((key, MISSING))
-        for step in in_steps(leftovers):  # they may be an unfinished copy, which must then fail (copying.py)
+        for step in in_steps(leftovers):  # they may be an unfinished copy, which must then fail (admin/copying.py)
             self.current.write(step | {keys.guard: MISSING})
         return state

@@ -1,6 +1,7 @@
 """Builds the object on which a durable actor's calls run: at a start, and again after a rejected commit.
 
-The steps, in `ObjectBuilder._give_state`:
+For example, a counter crashes at 7. In the new process, `__init__` sets `self.count = 0`, and the start then replaces
+that value by the saved 7. The steps, in `ObjectBuilder._give_state`:
 
 1. Run `__init__`.
 2. If the state has another owner or version, try whether it loads, so that a broken release replaces no running actor.
@@ -10,7 +11,8 @@ The steps, in `ObjectBuilder._give_state`:
    version.
 
 An *instance* is one process of the actor. The *manifest* is the key that names the state's class, version and key
-prefixes (layout.py). A *snapshot* pickles the attributes, to find what differs from the stored bytes.
+prefixes (layout.py). Step 5 commits the result of a dirty check, which pickles the attributes and compares them with
+the stored bytes.
 """
 
 from __future__ import annotations
@@ -154,10 +156,10 @@ class ObjectBuilder:
     async def _give_state(
         self, waiter: CallWaiter, live: LiveObject, on_close: Callable[[], None], *, waits: bool
     ) -> None:
-        """Takes the five steps at the head of this file, in three *holds* of the actor's mutex.
+        """Takes the five steps at the top of this file, in three `scheduler.hold()` blocks.
 
-        A hold admits only the tasks that were started inside it. So a task that `__init__` or `__setstate__` has
-        started does not run during the later steps."""
+        During such a block, the actor's mutex admits only the tasks that were started inside the block. So a task that
+        `__init__` or `__setstate__` has started does not run during the later steps."""
         began_s, is_first = time.monotonic(), not self._has_reported
         threads = set(threading.enumerate())
         with self._groups.replacing(), live.scheduler.hold(), _blaming_the_class():  # step 1
@@ -185,9 +187,8 @@ class ObjectBuilder:
             remembered = self._remembered_calls(stored)
 
             def commit_start() -> tuple[ActorManifest, Changes]:
-                if (
-                    stored.exists
-                ):  # what `__init__` has enqueued or recorded belongs to the start that created the state
+                # What `__init__` has enqueued or recorded belongs to the start that created the state.
+                if stored.exists:
                     live.unsent.items, live.unsent.endings = [], {}
                 manifest = self._dependencies.before_start_commit(
                     live, stored, sent, self._next_manifest(created, stored)
@@ -228,7 +229,7 @@ class ObjectBuilder:
     def _load_attributes(
         self, live: LiveObject, installer: StateInstaller, manifest: ActorManifest, stored: dict[str, Any]
     ) -> tuple[ChangeTracker, dict[str, Any]]:
-        """Returns the stored snapshot, and its attributes as they fit the class. Raises `MigrationFailed`."""
+        """Returns a tracker of the stored bytes, and the attributes, adapted to the class. Raises `MigrationFailed`."""
         allow_pickle, migrates = self._settings.allow_pickle, has_to_migrate(manifest, self._settings)
         tracker = ChangeTracker(self._class_name, live.codec, stored)
         saved: dict[str, Any] = {}

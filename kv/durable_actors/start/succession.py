@@ -1,6 +1,6 @@
-"""Decides who may take a state over from whom.
+"""Decides whether a starting instance may take over a stored state that another actor or job has used.
 
-In `Succession` itself, any instance may take the state, as an entity's does when it moves to another host. A state that
+In `StateSuccession` itself, any instance may take the state, as an entity's does when it moves to another host. A state that
 belongs to a Ray actor needs the further rules of `ActorSuccession`:
 
 - Ray restarts an idle actor that was replaced long ago, and that actor must not take the state back. So the manifest
@@ -49,7 +49,8 @@ CHOICES: Final = (
 def chosen_key(
     settings: DurableSettings, process: Process, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> str | None:
-    """Returns the key that the class's arguments give this actor; None: the host's default. Raises `ConfigError`."""
+    """Returns the key that the class's arguments give this actor; None: the process's default key. Raises
+    `ConfigError`."""
     if settings.across_jobs and settings.key is None and not process.is_named:
         raise ConfigError(
             "this actor has across_jobs=True, but no name by which the next job could find its state: create the actor "
@@ -60,7 +61,7 @@ def chosen_key(
     return settings.key(*args, **kwargs) if callable(settings.key) else settings.key
 
 
-class Succession:
+class StateSuccession:
     """The rules for a state that belongs to no Ray actor. One instance uses them."""
 
     actor_id: str = NO_RAY_ACTOR
@@ -104,7 +105,7 @@ class Succession:
         )
 
 
-class ActorSuccession(Succession):
+class ActorSuccession(StateSuccession):
     """The rules for a Ray actor. A durable object outside Ray counts as an actor of its own."""
 
     belongs_to_an_actor = True

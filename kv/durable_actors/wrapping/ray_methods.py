@@ -2,19 +2,20 @@
 
 Ray reaches an actor's code in two ways, which need different forms of one method:
 
-- For `actor.add.remote()`, Ray invokes the function that it has found in its subclass: the method's *entry*. In an
-  async actor every entry is async, so that a sync method can wait for the mutex and the commit.
+- For `actor.add.remote()`, Ray invokes the function that it has found in its subclass. In an async actor every function
+  of that subclass is async, so that a sync method can wait for the mutex and the commit.
 - A compiled graph, a function of `__ray_call__`, `len` and `repr` look the method up on the object, the *facade*
   (wrappers.py), and need the result at once. So the facade has a class of its own, with the forms that the user wrote.
 
 Four methods are added or wrapped, although the user may not have written them:
 
 - `__kv_committed__` answers the entry and the exit of a caller's `kv.committed` block.
-- `__kv_deliver__` applies a message that the actor has sent to itself (own_messages.py).
+- `__kv_deliver__` applies a message that the actor has sent to itself (messages/own_messages.py).
 - `__ray_call__`, with which Ray runs any function on the actor, commits what the function has changed.
 - `__ray_shutdown__` commits the calls that write-behind has already answered, and then runs the user's own hook.
 
-Ray pickles its subclass by value, so the entries reach this process's instances only through importable functions.
+Ray pickles its subclass by value, so the subclass's functions reach this process's instances only through importable
+functions.
 """
 
 from __future__ import annotations
@@ -53,7 +54,8 @@ def reachable_members(cls: type) -> dict[str, Any]:
 
 
 def adapt(cls: Any, *, is_async: bool) -> None:
-    """Gives Ray's subclass its entries, and makes it create objects of the facade's class."""
+    """Gives Ray's subclass the functions that Ray invokes, and makes the subclass create objects of the facade's
+    class."""
 
     def new(wanted: type, /, *args: Any, **kwargs: Any) -> Any:
         create, wanted = cls.__base__.__new__, facade_class(cls) if wanted is cls else wanted
@@ -135,8 +137,8 @@ def counting_deaths(name: str, is_stream: bool, *_: object) -> contextlib.Abstra
 
 
 async def confirm(facade: object, waiter: CallWaiter, object_id: str | None) -> str | None:
-    """Serves the entry or the exit of a `kv.committed` block (answering_early.py). Returns None for an object that is
-    not durable, as in the run of a crash test that uses the plain class."""
+    """Serves the entry or the exit of a `kv.committed` block (write_behind/answering_early.py). Returns None for an
+    object that is not durable, as in the run of a crash test that uses the plain class."""
     return await confirmation.confirm(INSTANCES.get(id(facade)), waiter, object_id)
 
 
@@ -156,7 +158,7 @@ def _committing(ray_call: Callable[..., Any], *, is_async: bool) -> Callable[...
 
     In general the function is no call, because a compiled graph sends a function that loops over calls for ever. In an
     async actor it runs beside the event loop, as in the plain class. There the user's function is one call, or another
-    call's snapshot could hold half of its changes."""
+    call's commit could hold half of its changes."""
     method = Method(name=ray_call.__name__, function=ray_call, is_async=False, is_stale=True)
     as_one_call = wrap(method, is_async=False)
 

@@ -1,18 +1,21 @@
-"""How the methods of a durable class become calls.
+"""Wraps the methods of a durable class, so that each use from outside becomes a call that ends with a commit.
 
-The object that Ray or a test creates is a *facade*. Its constructor builds an inner object of the same class, whose
-`__dict__` it shares, and methods always get the inner object as `self`. So a method that is invoked on the facade is a
-call (instance.py), and a method that is invoked on `self` is part of one (nested.py).
+For example, `counter.add.remote(1)` has to commit, whereas `self.add(1)` inside another method must not. Two objects
+tell these cases apart. The object that Ray or a test creates is a *facade*. Its constructor builds an inner object of
+the same class, whose `__dict__` it shares, and methods always get the inner object as `self`. So a method that is
+invoked on the facade is a call (calls/instance.py), and a method that is invoked on `self` is part of one
+(calls/nested.py).
 
 Ray pickles a class with its methods, and takes only real functions as methods. So each wrapper is a function with its
 method's signature, and refers to nothing but what can be imported.
 
 The file has two halves:
 
-- When the class is defined, `make_durable` replaces `__init__` and each method by a wrapper (methods.py). A hook does
-  the same for each subclass. `@ray.remote` also derives two classes from the user's class, and `_adapt_subclass` adapts
-  those.
+- When the class is defined, `make_durable` replaces `__init__` and each method by a wrapper (calls/methods.py). A hook
+  does the same for each subclass. `@ray.remote` also derives two classes from the user's class, and `_adapt_subclass`
+  adapts those.
 - When an object is created, the wrapper of `__init__` (`_constructor`) starts a `DurableInstance` for the facade.
+  `_new_instance` hands messages and write-behind to that instance.
 """
 
 from __future__ import annotations

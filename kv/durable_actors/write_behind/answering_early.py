@@ -1,7 +1,7 @@
-"""The path of a call (instance.py) in an actor with *write-behind*, whose calls answer before they are committed.
+"""Extends the path of a call (calls/instance.py) for *write-behind*: calls answer before they are committed.
 
 With `@kv.durable(write_behind_s=0.05)`, `add()` answers at once, and its change is committed up to 50 ms later
-(write_behind/deferring.py). `WriteBehindInstance` limits what can be lost in between, and reports a loss:
+(deferring.py). `WriteBehindInstance` limits what can be lost in between, and reports a loss:
 
 - If the store falls behind, new calls wait until the oldest unsaved answer is recent enough (`ready`).
 - If a commit fails, the loss is recorded for the next caller, and for a while calls wait for their commit (`_adopt`).
@@ -122,7 +122,7 @@ class WriteBehindInstance(DurableInstance):
         return object_id
 
     async def commit_answered(self, waiter: CallWaiter) -> None:
-        """Returns when no answered call awaits its snapshot or its commit."""
+        """Returns when no answered call awaits its dirty check or its commit."""
         if self.live is not None:
             await self.live.commit_answered(waiter)
 

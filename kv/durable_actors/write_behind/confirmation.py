@@ -4,8 +4,8 @@ An actor with `write_behind_s` answers a call before committing it. A single `fl
 commit: after a crash Ray would retry the flush in the new process, where nothing is unsaved, and it would succeed.
 
 So the block calls the actor twice. Its entry learns the id of the actor's present object, and its exit asks that same
-object to commit. If the object was replaced in between, the exit raises `ChangesLost`. write_behind/answering_early.py
-is the actor's side.
+object to commit. If the object was replaced in between, the exit raises `ChangesLost`. answering_early.py is the
+actor's side.
 """
 
 from __future__ import annotations

@@ -1,24 +1,24 @@
-"""The live object (live.py) of a class with `write_behind_s`, whose calls answer before their commit.
+"""Defers the dirty check and the commit of calls with write-behind, in a subclass of `LiveObject` (commit/live.py).
 
 Suppose that 200 calls end within 50 ms. Each adds its *record*, the id and result, to the next checkpoint, and answers.
-A timer then takes one *snapshot*, which pickles the state to find what has changed, and commits the checkpoint.
+A timer then runs one *dirty check*, which pickles the state to find what has changed, and commits the checkpoint.
 
-No checkpoint may hold a record without the call's changes, so `checkpoint` takes any snapshot that is still owed.
+No checkpoint may hold a record without the call's changes, so `checkpoint` runs any dirty check that is still owed.
 So a crash loses a call's record and its changes together, and no retry applies a call twice.
 
 A call takes one of three paths (`end_call`):
 
-- Usually it *shares* the timer's snapshot, and answers at once. It is not yet known if the call has changed anything,
-  so even a read gets a record.
-- A generator, or a method with large results, takes its own snapshot first, and needs no record if it has only read.
+- Usually the call answers at once, and leaves its changes to the timer's dirty check (`may_share`). It is not yet known
+  if the call has changed anything, so even a read gets a record.
+- A generator, or a method with large results, runs its own dirty check first, and needs no record if it has only read.
 - The call waits for its commit, as without write-behind, if it uses `kv.once` or `kv.enqueue`, if it is a generator
   that has changed something, or if answering early is too risky at present (`_admit_answer`).
 
 Suppose that an idle actor's state is replaced by a copy, and a read arrives. No commit is due that would notice the
-copy. So after the lease (lease.py), a call takes its own snapshot, and asks the store if that finds no change
-(`must_check_owner`).
+copy. So after the lease (commit/lease.py), a call runs its own dirty check, and asks the store if that check finds no
+change (`must_check_owner`).
 
-The *authors* of a snapshot are the calls whose changes it may hold. *Unscheduled* code runs without the actor's mutex.
+An *author* of a dirty check is a call whose changes the check may find.
 """
 
 from __future__ import annotations
@@ -48,16 +48,16 @@ GRACE_S: Final = 5.0
 """Calls wait once the oldest unsaved answer is older than `write_behind_s` plus this many seconds."""
 PACE_FACTOR: Final = 3
 PACED_DELAY_S_MAX: Final = 1.0
-"""No call runs during a snapshot. So that slow snapshots do not starve the calls, the timer waits at least
-`PACE_FACTOR` times as long as its last snapshot took, up to this many seconds."""
+"""No call runs during a dirty check. So that slow dirty checks do not starve the calls, the timer waits at least
+`PACE_FACTOR` times as long as its last dirty check took, up to this many seconds."""
 RESULT_BYTES_MAX: Final = 16 * 1024
-"""A larger result is worth a snapshot that shows whether the call has only read, and so needs no record."""
+"""A larger result is worth a dirty check that shows whether the call has only read, and so needs no record."""
 UNSENT_RESULT_BYTES_MAX: Final = 1024 * 1024
 """With more bytes of results in the next checkpoint, a call waits for its commit."""
 
 
 def _paced_delay_s(began_s: float) -> float:
-    """Returns for how long calls may run after a snapshot that has begun then, and has just ended."""
+    """Returns for how long calls may run after a dirty check that has begun then, and has just ended."""
     return min(PACE_FACTOR * (time.monotonic() - began_s), PACED_DELAY_S_MAX)
 
 
@@ -78,16 +78,17 @@ class WriteBehindObject(LiveObject):
         """Until then, by the monotonic clock, each call waits for its commit. Any thread may set this."""
         self._delay_s = settings.write_behind_s
         self._paced_delay_s = 0.0
-        """The timer's least delay, from the duration of its last snapshot (`PACE_FACTOR`)."""
+        """The timer's least delay, from the duration of its last dirty check (`PACE_FACTOR`)."""
         self._paced_until_s = 0.0
-        """The timer's earliest time, by the monotonic clock, from the duration of a snapshot for `must_check_owner`."""
+        """The timer's earliest time, by the monotonic clock, from the duration of a dirty check for
+        `must_check_owner`."""
         self._answered_calls = ActorCall(f"the answered calls of {cls.__name__}", stage=ENDED)
         """One placeholder call, which is the author of the changes of all answered calls. If those changes cannot be
         saved, the placeholder gets the error, and not a call that happens to be running."""
         self._owes_dirty_check = False
-        """Whether calls have been answered since the last snapshot."""
+        """Whether calls have been answered since the last dirty check."""
         self._possible_read: str | None = None
-        """The id of the only call since the last snapshot. Its record is dropped if nothing has changed."""
+        """The id of the only call since the last dirty check. Its record is dropped if nothing has changed."""
         self._result_bytes = 0
         """The size of the results in `unsent`."""
         self._method_needs_commit: dict[str, bool] = {}
@@ -108,10 +109,10 @@ class WriteBehindObject(LiveObject):
     # -- before a body ------------------------------------------------------------------------------------------------
 
     def may_share(self, method: Method) -> bool:
-        """Whether a call of this method may run without a snapshot before it. Any thread may ask.
+        """Whether a call of this method may share a dirty check with the answered calls before it. Any thread may ask.
 
-        A method that can let other calls run in its middle may not. Without that snapshot, a call that only waits would
-        count as an author of the earlier calls' changes, and a crash would interrupt it."""
+        A method that can let other calls run in its middle may not. Without a dirty check before it, a call that only
+        waits would count as an author of the earlier calls' changes, and a crash would interrupt it."""
         if method.may_commit_midway or (method.may_suspend and not method.is_exclusive):
             return False
         return not (
@@ -121,7 +122,7 @@ class WriteBehindObject(LiveObject):
     def must_check_owner(self) -> bool:
         """Whether the lease has run out, and no change is known to be unsaved. Any thread may ask.
 
-        Answered calls without a snapshot do not count as a change, or steady reads would never ask the store."""
+        Answered calls without a dirty check do not count as a change, or steady reads would never ask the store."""
         return not (self.current.has_lease or self.unsent.changes or self.committer.has_queued_changes)
 
     def _must_calls_wait(self) -> bool:
@@ -138,9 +139,10 @@ class WriteBehindObject(LiveObject):
         return known
 
     def before_step(self, call: ActorCall) -> None:
-        """Lets a call that may share run without a snapshot. Before any other call, takes the snapshot that is owed."""
+        """Runs the dirty check that is owed, unless the call may share that check with the answered calls."""
         unscheduled = self._unscheduled
-        # Since the last snapshot, only answered calls and unscheduled background work may have changed the state.
+        # Since the last dirty check, only answered calls, and background work that runs without the mutex, may have
+        # changed the state.
         has_no_author = self._author is None and (not unscheduled or unscheduled == {self.scheduler.background})
         if call.sharing.is_allowed and has_no_author:
             self._author = self._last_call = call
@@ -150,7 +152,7 @@ class WriteBehindObject(LiveObject):
         if call.method is not None and self._expects_commit(call.method):
             # The answered calls get a checkpoint of their own, so a full queue's rejection undoes only this call.
             self.queue_deferred()
-        elif self._owes_dirty_check and not unscheduled:  # with unscheduled code, the base class takes this snapshot
+        elif self._owes_dirty_check and not unscheduled:  # if code runs without the mutex, the base class checks
             self.find_changes(call)
         super().before_step(call)
 
@@ -162,8 +164,8 @@ class WriteBehindObject(LiveObject):
         method = call.method
         assert method is not None
         call.close()
-        # A call that has shared needs a record even if the bytes stay the same: one call may add an item that the next
-        # call removes.
+        # A call that has shared a dirty check needs a record even if the bytes stay the same: one call may add an item
+        # that the next call removes.
         is_recorded |= call.sharing.has_happened
         checks_owner = not is_stale and self.must_check_owner()
         has_own_dirty_check = checks_owner or (
@@ -184,8 +186,8 @@ class WriteBehindObject(LiveObject):
             if not has_own_dirty_check:
                 self.find_changes(call)
             return self._queue_ending(call, ending, is_recorded=is_recorded, is_stale=is_stale)
-        # The call answers now. Without a snapshot of its own it gets a record in any case, which the owed snapshot
-        # drops again if the call proves to be a lone read (`_possible_read`).
+        # The call answers now. Without a dirty check of its own it gets a record in any case, which the owed dirty
+        # check drops again if the call proves to be a lone read (`_possible_read`).
         is_recorded |= call.has_changed
         if not has_own_dirty_check:
             self._owes_dirty_check = True
@@ -235,7 +237,7 @@ class WriteBehindObject(LiveObject):
 
     def checkpoint(self, waiting: ActorCall, *, is_stale: bool = False) -> StateCheckpoint:
         if self._owes_dirty_check:
-            # A call that has run its body takes a snapshot before its checkpoint. So if `_author` is set here, it is a
+            # A call that has run its body has a dirty check before its checkpoint. So if `_author` is set here, it is a
             # repeat that was answered from its record, and has changed nothing.
             self._author = None
             self.find_changes(waiting)
@@ -276,7 +278,7 @@ class WriteBehindObject(LiveObject):
 
     @contextlib.asynccontextmanager
     async def _between_steps(self, waiter: CallWaiter) -> AsyncIterator[None]:
-        await self.scheduler.mutex.acquire(waiter, "the snapshot for write-behind")
+        await self.scheduler.mutex.acquire(waiter, "the dirty check for write-behind")
         try:
             with self.scheduler.as_holder():
                 yield

@@ -1,1 +1,14 @@
-"""TODO."""
+"""Finds what has changed in the state of a durable object, and turns the changes into writes of keys.
+
+Start with tracker.py, which runs the *dirty check*: it pickles the attributes and compares with the previous bytes.
+
+- attributes.py: takes the attributes to be saved out of the object, and puts loaded attributes back in.
+- tracker.py: what has changed in the attributes. entries.py: which entries of a `kv.Table` have changed.
+- items.py: the further checks for the items of a `kv.List`.
+- aliases.py: the objects that the entry of a table shares with an attribute, or with another entry.
+- diffs/: what has changed in a large dict, list, set or deque of immutable items.
+- pieces.py: holds a pickle as a list of byte strings, so that a large array is compared without a copy.
+- chunks.py: splits a large pickle over several keys. pages.py: joins small entries of a table in one key.
+- packing.py: takes small buffers out of a pickle, so that removing one buffer does not rewrite the others.
+- fingerprints.py: hashes a value by its content, to notice other arguments or another result of `__init__`.
+"""

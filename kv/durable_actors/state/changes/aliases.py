@@ -1,9 +1,10 @@
 """Finds the objects that the entries of tables share with the attributes, or with each other.
 
-Each entry is pickled alone, so a restart would turn a shared object into two. There are four cases:
+Each entry of a `kv.Table` is pickled alone, so a restart would turn a shared object into two. The *dirty check*
+(tracker.py), which pickles the state to find its changes, therefore looks for four cases:
 
-    self.current = self.jobs["a"]  # an *alias*: the snapshot records it, and a load makes the two one object again
-    self.tags = self.jobs["a"].tags  # a mutable part of an entry: the snapshot raises `TypeMismatch`
+    self.current = self.jobs["a"]  # an *alias*: it is recorded, and a load makes the two one object again
+    self.tags = self.jobs["a"].tags  # a mutable part of an entry: the dirty check raises `TypeMismatch`
     self.jobs["b"].after = self.jobs["a"]  # a whole entry in another one: the same, unless both are aliases
     self.jobs["b"].tags = self.jobs["a"].tags  # a part of two entries: a warning, because shared options are common
 
@@ -15,13 +16,11 @@ as an alias, and so are the other items and entries that are involved:
 The third case stays an error while a list holds the entry too. Otherwise the call that pops the item would fail.
 
 A restart must not fail on a state that was committed. So where `__setstate__` or a migration would cause the error, the
-entries are treated as aliases, which is correct but costs time at every snapshot. So are entries that share an object
-which may well be immutable, such as a `functools.partial`: no list of such classes would be complete.
+entries are treated as aliases, which is correct but costs time at every dirty check. So are entries that share an
+object which may well be immutable, such as a `functools.partial`: no list of such classes would be complete.
 
-Code has to use an entry in order to share anything with that entry. So only the entries that the snapshot compares
+Code has to use an entry in order to share anything with that entry. So only the entries that the dirty check compares
 anyway are examined, and no table is scanned.
-
-A *snapshot* pickles the actor's state to find what has changed; it is unrelated to Raft's snapshots.
 """
 
 from __future__ import annotations
@@ -54,8 +53,8 @@ ALIASES_WARNING: Final = 100
 """The actor logs a warning when the tables and lists of one attribute have this many aliases."""
 ALIASES_SLOW_S: Final = 0.01
 ALIASES_SLOW_COUNT: Final = 3
-"""It also does so when all aliases have taken `ALIASES_SLOW_S` seconds of CPU time in this many snapshots in a row.
-A single slow snapshot may be due to a garbage collection."""
+"""It also does so when all aliases have taken `ALIASES_SLOW_S` seconds of CPU time in this many dirty checks in a row.
+A single slow dirty check may be due to a garbage collection."""
 _SHARED_PART: Final = (
     "%s is saved entry by entry, so a restart gives %s and %s separate copies of a %s that they now share, and a later "
     "change reaches only one: keep what is shared in an attribute and let the entries hold its key, or give each entry "
@@ -65,7 +64,7 @@ _SHARED_PART: Final = (
 
 @dataclass(slots=True)
 class UsedEntry:
-    """An entry that the present snapshot compares."""
+    """An entry that the present dirty check compares."""
 
     entries: TableEntries
     key: Any
@@ -73,7 +72,7 @@ class UsedEntry:
     acts_as_alias: bool = False
     """Whether the entry is treated as an alias, although no attribute may hold the whole entry."""
     is_tolerated: bool = False
-    """Whether the entry shares what would normally be an error. The next snapshot then tolerates that too."""
+    """Whether the entry shares what would normally be an error. The next dirty check then tolerates that too."""
 
     def __str__(self) -> str:
         return self.entries.describe(self.key)
@@ -84,10 +83,10 @@ class AliasCost:
 
     def __init__(self) -> None:
         self._slow_count = 0
-        """In how many snapshots in a row the aliases were slow."""
+        """In how many dirty checks in a row the aliases were slow."""
 
     def check(self, aliases: list[UsedEntry], comparing_s: float, total_s: float) -> None:
-        """`comparing_s`: the snapshot's time for comparing entries. `total_s`: including the search for aliases."""
+        """`comparing_s`: the dirty check's time for comparing entries. `total_s`: including the search for aliases."""
         if not aliases:
             self._slow_count = 0
             return
@@ -138,8 +137,8 @@ def find_aliases(
 
     1. List the objects that are both in a used entry and in that pickle: `job` and `job.tags`.
     2. Those that are whole entries are aliases: `job`.
-    3. The other mutable objects are suspects: `job.tags`. Search the attributes again, without entering the aliases.
-       Only a suspect that is still found, as after `self.tags = job.tags`, is a shared part.
+    3. Search the attributes again for the other mutable objects, here `job.tags`, without entering the aliases.
+       Only an object that is still found, as after `self.tags = job.tags`, is a shared part.
 
     `pickled`: the dump of the attributes. `tables`: the tables in the attributes, by id. `repeated`: the result of
     `repeated_parts`. `is_restart`: whether the attributes have just been loaded from the store."""
@@ -153,9 +152,9 @@ def find_aliases(
         id(each): each for objects in objects_of_entries if common.intersection(map(id, objects)) for each in objects
     }
 
-    suspects = {key for key in common.difference(whole_entries) if _can_change(parts[key])}
+    candidates = {key for key in common.difference(whole_entries) if _can_change(parts[key])}
     among = partial(saved_among, skipped=[codec.actor, *whole_entries.values()], separate_tables=tables)
-    held_directly = suspects and among(suspects, list(attributes.values()))  # no search without a suspect
+    held_directly = candidates and among(candidates, list(attributes.values()))  # no search for an empty set
     shared = {key for key in held_directly if not codec.is_saved_by_name(parts[key])}
     overlaps = partial(overlapping_between, pickled.pickler, pickled.views.loose)  # such as a `memoryview` of an entry
     may_overlap = overlaps(list(parts.values()))
@@ -164,7 +163,7 @@ def find_aliases(
         if may_overlap and id(entry.value) not in whole_entries:  # `parts` has the bases of views, which are not saved
             shared_here += overlaps(cpython.written_by(codec.dump([entry.value]).pickler))
         if shared_here:
-            # Sharing is tolerated if a restart has caused it, or if the last snapshot has tolerated it already.
+            # Sharing is tolerated if a restart has caused it, or if the last dirty check has tolerated it already.
             if not (entry.entries.is_list or is_restart or entry.entries.aliased.get(entry.key)):
                 # Name a part that is no dict, if there is one: a dict may be merely an object's `__dict__`.
                 part = min(shared_here, key=lambda each: type(each) is dict)
@@ -244,7 +243,7 @@ def _used_entries(tables: Mapping[int, TableEntries]) -> list[UsedEntry]:
 
 def _without_repeated_constants(aliases: list[UsedEntry]) -> list[UsedEntry]:
     """Keeps only the first key of each constant value. One frozen record may be the value of a million keys, and every
-    snapshot compares every alias."""
+    dirty check compares every alias."""
     first = {id(entry.value): entry for entry in reversed(aliases)}
     return [entry for entry in aliases if first[id(entry.value)] is entry or not is_constant(entry.value)]
 

@@ -1,13 +1,14 @@
 """Stores a durable actor's pickles of any size in keys of a limited size, and rewrites only the parts that changed.
 
-Each pickle has a *path*: its key below the actor's prefix. A small pickle is stored there as bytes. A large one is cut
-into *chunks* that are named by their hash, and its path holds the list of these names. So if one cell of a 100 MB array
-changes, the commit writes one chunk and the list, and removes the old chunk.
+For example, one cell of a 100 MB array changes. The array's pickle is stored in *chunks* of at most 64 KiB, each in a
+key that is named by the chunk's hash. So the commit writes one chunk and the list of the chunks' names, and removes the
+old chunk. That list is stored at the pickle's *path*: its key below the actor's prefix. A small pickle has no chunks,
+and is stored at its path as bytes.
 
-The input is a pickle as a list of byte strings, its *pieces* (pieces.py). A piece holds either a *frame* of pickle
-opcodes, or the raw bytes of a large buffer. A large pickle with many small buffers is first *divided* into three parts
-(packing.py): the buffers, the *outline* around them, and the lengths that join both again. So a path has one of three
-values (docs/internals/formats.md#durable-actors):
+The input is a pickle as a list of byte strings, its *pieces* (pieces.py). A piece holds either a frame of the pickle
+protocol, or the raw bytes of a large buffer. packing.py first divides a large pickle with many small buffers into three
+parts: the buffers, the opcodes around them (the *outline*), and the lengths that join both again. So a path has one of
+three values (docs/internals/formats.md#durable-actors):
 
     b"..."                                                    a small pickle
     ["9f2c...", "07ab..."]                                    the names of a large pickle's chunks
@@ -39,7 +40,7 @@ PARTS: Final = ("outline", "lengths", "buffers")
 DIVIDED_BYTES_MIN: Final = 1024
 """A pickle stays divided down to this size. Uncompressed, a shorter pickle might not fit into a full store."""
 DIVIDED_MARGIN: Final = 1.25
-"""A divided pickle may miss the limits of packing.py by this factor, because a change of form writes all chunks."""
+"""A divided pickle may miss the limits of packing.py by this factor, because storing it undivided writes all chunks."""
 WRITES_BETWEEN_SEARCHES: Final = 32
 """Whether to divide a pickle is decided again after so many writes, or when its frames have doubled."""
 
@@ -56,7 +57,7 @@ def chunk_names(value: Any) -> list[str]:
 
 
 def sizes_by_path(stored: Mapping[str, Any]) -> dict[str, int]:
-    """Returns the bytes of each path with its chunks. `stored`: the stored keys by path, or a snapshot's changes."""
+    """Returns the bytes of each path with its chunks. `stored`: the stored keys by path, or a dirty check's changes."""
     sizes = {}
     for path, value in stored.items():
         if value is not MISSING and not path.startswith(CHUNKS):
@@ -123,7 +124,7 @@ class _LargeValue:
         self._size_bytes = 0
         """The size of the stored pickle when it is joined."""
         self._frame_bytes_at_decision = self._writes_since_decision = 0
-        """The size of the frames when `_divide` last decided on the form, and the writes since then."""
+        """The size of the frames when `_divide` last decided whether to divide, and the writes since then."""
 
     def read(self, stored: Mapping[str, Any]) -> Pieces:
         """Returns the stored pickle, and notes its chunks so that the next `put` can keep them."""
@@ -165,12 +166,13 @@ class _LargeValue:
     def _divide(self, pieces: Pieces, growth_bytes: int) -> DividedPickle | None:
         """Returns the divided pickle, or None if the value is better stored as it is.
 
-        A write keeps the present *form*, divided or not, unless a new decision is due. That needs both of these:
+        A divided value stays divided, and an undivided value undivided, unless a new decision is due. That needs both
+        of these:
 
         - The frames have doubled since the last decision, or `WRITES_BETWEEN_SEARCHES` writes have passed.
-        - This write may change the form. A divided value must have grown. An undivided value must not have shrunk,
-          and must have more than a chunk of frames. After a write that shrinks the value, the other form might not
-          fit into a full store."""
+        - This write may switch between the two. A divided value must have grown. An undivided value must not have
+          shrunk, and must have more than a chunk of frames. After a write that shrinks the value, a switched value
+          might not fit into a full store."""
         frame_bytes = sum(len(x) for x in pieces if len(x) != CHUNK_BYTES and frame_start(x) is not None)
         self._writes_since_decision += 1
         is_due = (

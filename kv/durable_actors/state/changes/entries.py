@@ -1,22 +1,23 @@
-"""Which entries of a table have changed since the last snapshot.
+"""Finds which entries of a `kv.Table` have changed, without scanning the table.
 
-A *snapshot* pickles the actor's state to find what has changed; it is unrelated to Raft's snapshots.
+For example, a call runs `self.jobs["a"].done = True` on a table of a million jobs. The table notes that "a" was taken.
+The next *dirty check* (tracker.py) pickles that one entry, and compares the pickle with the entry's previous bytes.
 
-No call may scan a table, so a snapshot compares only the entries that code can have changed:
+Code can also change an entry that it has taken earlier. So a dirty check compares all of these entries:
 
-    `_uses.touched`   Code has taken the entry from the table, or assigned it, since the last snapshot.
+    `_uses.touched`   Code has taken the entry from the table, or assigned it, since the last dirty check.
     `_takers`         A call has taken the entry, and is still open: it may change the entry after an `await`.
     `_in_background`  *Background work*, a task or thread of no open call, has recently taken the entry.
     `_shared`         Something outside the table refers to the entry, such as a variable of a thread.
                       For a `kv.List`, whose items are the entries of a table, a reference to a part counts (items.py).
     `aliased`         An attribute or a list holds the entry, as after `self.current = self.jobs["a"]` (aliases.py).
 
-A snapshot calls four methods of `TableEntries`, in this order:
+A dirty check calls four methods of `TableEntries`, in this order:
 
-1. `collect_uses` fetches the table's *uses*: its notes of the keys that code has assigned, taken and removed.
+1. `collect_uses` fetches from the table the keys that code has assigned, taken and removed (`TableUses`).
 2. `compare` pickles the entries in the list above. It may raise, so it changes no saved entry.
 3. `apply` makes the new pickles the saved ones, and adds the writes.
-4. `watch` updates the list for the next snapshot.
+4. `watch` updates the list for the next dirty check.
 
 An entry is stored under a number that counts insertions (pages.py). So the numbers give the table's order, and a key
 may have any length. The stored bytes are the key as JSON, a newline, and the encoded value.
@@ -54,7 +55,7 @@ from raft_actors.kv.errors import PickleForbidden, ValueUnreadable
 from raft_actors.kv.protocol.encoded import Encoded
 
 SHARED_ENTRIES_WARNING: Final = 1000
-"""The actor logs a warning when something unsaved makes every snapshot compare this many entries of one table. The
+"""The actor logs a warning when something unsaved makes every dirty check compare this many entries of one table. The
 limit is high, because a call's result or variable may hold a whole history."""
 BACKGROUND_ENTRIES_MAX: Final = 100
 """How many of the entries that background work has taken last are still compared, in case the work holds a part of one.
@@ -77,7 +78,7 @@ class _SavedEntry:
 
 @dataclass(slots=True)
 class Comparison:
-    """What one snapshot has found in a table."""
+    """What one dirty check has found in a table."""
 
     changed: dict[Any, Pieces]
     """The encoded values that are new or have changed, by key."""
@@ -92,7 +93,7 @@ class Comparison:
 
 
 class TableEntries:
-    """One table, and its entries as of the last snapshot."""
+    """One table, and its entries as of the last dirty check."""
 
     def __init__(self, table: Table[Any, Any], number: int, codec: StateCodec, chunks: ChunkedValues) -> None:
         """The table's present entries count as new."""
@@ -107,25 +108,26 @@ class TableEntries:
         self._next_number = 0
         """The number for the next new entry."""
         self._uses = TableUses(dict.fromkeys(table))
-        """The uses that the next snapshot saves."""
+        """The keys that code has assigned, taken and removed, for the next dirty check to save."""
         self._new_uses = TableUses()
-        """Where the table notes further uses."""
+        """Where the table notes further such keys."""
         self._takers: dict[Any, set[Author]] = {}
         """The open calls that have taken each entry, and may change it after an await."""
         self._shared: set[Any] = set()
         """The entries to which a task, an attribute or a variable still refers."""
         self.aliased: dict[Any, bool] = {}
-        """The aliases of the last snapshot, each with its `UsedEntry.is_tolerated` (aliases.py)."""
+        """The aliases of the last dirty check, each with its `UsedEntry.is_tolerated` (aliases.py)."""
         self.aliases_s = 0.0
         """The CPU time that the last `compare` has spent on the aliases."""
         self._in_background: dict[Any, None] = {}
         """The last entries that background work has taken, oldest first."""
         self._items = ListItems(codec)
         self._examined: dict[Any, None] | None = None
-        """For a list, from `compare` to `watch`: the items that this snapshot examines in full."""
+        """For a list, from `compare` to `watch`: the items that this dirty check examines in full."""
         self._loss_check = LossCheck()
         self._references: dict[Any, list[SavedReference]] = {}
-        """The `ObjectRef`s in each entry that has any. This keeps their outcomes alive (references.py)."""
+        """The `ObjectRef`s in each entry that has any. This keeps their outcomes alive
+        (state/objects/references.py)."""
         self._pending: dict[Any, list[SavedReference]] = {}
         """For each entry, the references that were not ready when the entry was last pickled."""
         table._uses = self._new_uses
@@ -194,8 +196,8 @@ class TableEntries:
         return value
 
     def collect_uses(self) -> bool:
-        """Takes over what the table has noted, so that what a thread does during a snapshot is left for the next one.
-        Returns whether any entry has to be compared or removed."""
+        """Takes over what the table has noted, so that what a thread does during a dirty check is left for the next
+        one. Returns whether any entry has to be compared or removed."""
         # If another durable object has this table too, that object has got the notes. Then any entry may have changed,
         # so treat all saved entries as removed, and all present entries as new.
         if self.table._uses is not self._new_uses:
@@ -226,13 +228,13 @@ class TableEntries:
         """Yields the key and the value of each entry that may have changed."""
         for key in self._compared_keys():
             if (value := self.table._entries.get(key, _ABSENT)) is not _ABSENT:
-                if type(value) is UnreadEntry:  # the table was loaded by another snapshot
+                if type(value) is UnreadEntry:  # the table was loaded by another `ChangeTracker`
                     value = self.table._entries[key] = value.read(key)
                 yield key, value
 
     def compare(self) -> Comparison:
         """Encodes the entries that may have changed, and returns those whose bytes differ. The saved entries stay as
-        they are, so a snapshot may still fail afterwards. Raises `TypeMismatch`."""
+        they are, so a dirty check may still fail afterwards. Raises `TypeMismatch`."""
         self.aliases_s = 0.0
         comparison = self._compare_items() if self.is_list else self._compare_each()
         if self._codec.has_nested_tables and any(kind_of(each) is TypeKind.TABLE for each in comparison.parts):
@@ -261,7 +263,7 @@ class TableEntries:
 
     def _compare_each(self) -> Comparison:
         # Find the shared entries first. Otherwise a thread could change an entry that is already pickled, and then drop
-        # its reference, so that no later snapshot would compare the entry.
+        # its reference, so that no later dirty check would compare the entry.
         comparison = Comparison({}, {key for key in self._compared_keys() if self._is_shared(key)})
         for key, value in self._timed_values() if self.is_list else ():
             comparison.held_parts[key] = self._items.count(value, self._has_weak_holder)
@@ -326,15 +328,15 @@ class TableEntries:
             self._pending[key] = pending
 
     def note_ready_references(self) -> None:
-        """Makes the next snapshot compare the entries in which a reference is no longer pending."""
+        """Makes the next dirty check compare the entries in which a reference is no longer pending."""
         self._uses.touched |= {key: None for key, pending in self._pending.items() if any(x.outcome for x in pending)}
 
     def watch(self, shared: set[Any], authors: Collection[Author]) -> None:
-        """Decides which entries the next snapshot compares. `shared`: the keys in `Comparison.shared`. `authors`: the
-        calls and the background work that have run since the last snapshot.
+        """Decides which entries the next dirty check compares. `shared`: the keys in `Comparison.shared`. `authors`:
+        the calls and the background work that have run since the last dirty check.
 
         The table does not note who has taken an entry, so each of the authors counts as having taken it. A call stays
-        among the entry's takers until a snapshot finds that the call has ended."""
+        among the entry's takers until a dirty check finds that the call has ended."""
         self._examined = None
         calls = {call for call in authors if not call.is_background}
         open_calls = {call for call in calls if call.is_open}
@@ -375,8 +377,8 @@ class TableEntries:
         """Whether the entry's reference count shows a holder other than the table and the entry's own parts.
 
         For example, the entry is a job, whose step refers back to the job. Beside the table's reference, the job then
-        has three that are *explained*: the step's, and those of the variables `parts` and `objects` below. A fourth
-        reference would be an outside holder's.
+        has three that are no outside holder's: the step's, and those of the variables `parts` and `objects` below. A
+        fourth reference would show an outside holder.
 
         The argument is the key, because a variable with the value would count as a holder."""
         entries = self.table._entries

@@ -1,14 +1,17 @@
-"""Hashes a Python value by its content, so that equal values have the same hash (*fingerprint*) in every process.
+"""Hashes a Python value by its content, so that equal values have the same fingerprint in every process.
 
-Durable actors use fingerprints only to detect two things: a `kv.once` id that is reused with other arguments, and an
-`__init__` that now creates other values. No fingerprint decides what is saved.
+For example, a caller reuses a `kv.once` id with other arguments. The actor notices that, because the arguments'
+fingerprint differs from the stored one. Fingerprints also show that `__init__` creates other values than before
+(start/versions.py), and that the code of an entity's class differs (entities/deployment.py), and they shorten a long
+call id (scheduling/arguments.py). No fingerprint decides what is saved.
 
 The hash of a pickle will not do: its bytes depend on the order of a set, on which equal strings are one object, and on
-the job that defined a class. Some values are first put into a *normal form*, which leaves out how they lie in memory:
-an array has the same form whatever its strides, and a frame whatever its blocks.
+the job that defined a class. Some values are normalized first, to leave out their layout in memory: the strides of an
+array, or the blocks of a pandas frame.
 
-Fingerprints are stored, so the result for a value must never change. Release 1.1.0 had no normal forms. So a mark after
-the digits says whether one was used, and such a fingerprint is not compared with an unmarked one.
+Fingerprints are stored, so the result for a value must never change. A fingerprint that release 1.1.0 has stored is of
+a value that was not normalized, and has only digits. So a character after the digits says whether anything was
+normalized ("+") or not ("="), and a fingerprint with "+" is not compared with one that has only digits.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ DIGITS: Final = 32
 
 
 def fingerprint(value: Any) -> str:
-    """Returns 32 hex digits and a mark, or "" if the value has a cycle or too many parts, or cannot be read. Equal
+    """Returns 32 hex digits and "+" or "=", or "" if the value has a cycle or too many parts, or cannot be read. Equal
     values of equal types have equal fingerprints."""
     try:
         digest = _digest(value, walk := _Walk(), ())

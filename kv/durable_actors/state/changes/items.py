@@ -1,9 +1,12 @@
-"""What a snapshot does for the items of a `kv.List`, beyond what entries.py does for the entries of any table.
+"""Finds changes in the items of a `kv.List`, beyond what entries.py does for the entries of any table.
+
+A *dirty check* (tracker.py) pickles the items that may have changed, and compares with their previous bytes. A list
+adds two cases:
 
 - A task may keep only a part of an item, as after `self.history.append({"chunks": chunks})`. The item is compared for
   as long as the part's reference count shows such a holder (`count`, `is_held`).
 - A chat reads its whole history for each prompt. `unchanged` checks many items at once, many times as fast as the
-  comparison of entries.py, which then sees only the others.
+  comparison of entries.py, which then sees only the other items.
 """
 
 from __future__ import annotations
@@ -36,16 +39,17 @@ Counts: TypeAlias = dict[int, tuple[int, Counter[int]]]
 class ListItems:
     """Knows which items of one list share a part, in order to tell them from other holders of the part.
 
-    For example, each step of a replay buffer shares an array with the next step, so the steps explain two references to
-    that array. A third one belongs to a task, a thread or an attribute, which may change the array. If two items share
-    a dict, then the dict's reference to a list inside is one reference, although both items explain it."""
+    For example, each step of a replay buffer shares an array with the next step, so two references to
+    that array come from the steps. A third one belongs to a task, a thread or an attribute, which may change the array.
+    If two items share a dict, then the dict's reference to a list inside is one reference, although both items contain
+    that dict."""
 
     def __init__(self, codec: StateCodec) -> None:
         self._codec = codec
         self._counts: dict[Any, Counts] = {}
         """The last result of `count` for each item, unless it was empty. The item keeps those ids in use."""
         self._sharers: dict[int, dict[Any, Counter[int]]] = {}
-        """The reverse: for each of those parts, the keys of its items, with the references that each item explains."""
+        """The reverse: for each of those parts, the keys of its items, with the references from inside each item."""
 
     def count(self, item: Any, has_weak_holder: Callable[[Any], bool]) -> Counts:
         """Counts the references to those mutable parts of the item to which something outside the item refers."""

@@ -1,16 +1,16 @@
-"""Takes the small buffers out of a pickle's frames, and puts them back.
+"""Takes the small buffers out of a pickle, so that removing one buffer does not rewrite the others.
 
-A *frame* is a run of about 64 KiB of opcodes, with the small buffers (arrays, `bytes`, long strings) in between. If a
-deque drops its first array, all later bytes shift, and chunks.py would have to write every chunk again. So the pickle
-of a deque of 1,000 arrays of 10 kB, for example, is divided into three parts:
+Python's pickler writes frames of about 64 KiB, with the small buffers (arrays, `bytes`, long strings) between the
+opcodes. If a deque drops its first array, all later bytes shift, and chunks.py would have to write every chunk again.
+So the pickle of a deque of 1,000 arrays of 10 kB, for example, is divided into three parts:
 
-- the *buffers*: the 10 MB of the arrays, one after the other. They are stored in *packs* of whole buffers, and a pack
+- the 10 MB of the arrays' buffers, one after the other. They are stored in *packs* of whole buffers, and a pack
   keeps its bytes when earlier buffers are removed;
 - the *outline*: all other bytes, here 25 kB of opcodes;
-- the *lengths*: how many bytes to take from the outline and from the buffers, in turn.
+- a list of lengths, which say how many bytes to take from the outline and from the buffers, in turn.
 
-The pickle arrives as a list of *pieces* (pieces.py). A piece is either one frame, or bytes of a large buffer, which the
-pickler writes outside the frames. Only frames are divided.
+The pickle arrives as a list of byte strings, its *pieces* (pieces.py). A piece is either one frame, or bytes of a large
+buffer, which the pickler writes outside the frames. Only frames are divided.
 
 The parts give the same bytes again wherever the pickle was cut. So a misread opcode costs space, and never data.
 """
@@ -95,8 +95,8 @@ def _divide(piece: bytes) -> _DividedPiece:
     if (scan_at := frame_start(piece)) is None:
         return _DividedPiece(piece, piece, [len(piece), 0], [], is_frame=False)
     view, outline, lengths, buffers, taken = memoryview(piece), [], list[int](), [], 0
-    # Each round skips to the next opcode with a buffer. The opcode is followed by the buffer's length in `width` bytes,
-    # and then by the buffer, `piece[start:end]`. `piece[:taken]` is divided already.
+    # Each turn of the loop skips to the next opcode with a buffer. The opcode is followed by the buffer's length in
+    # `width` bytes, and then by the buffer, `piece[start:end]`. `piece[:taken]` is divided already.
     while skipped := _OTHER_OPCODES.match(piece, scan_at):
         opcode_at = skipped.end()
         if (width := _LENGTH_WIDTHS.get(piece[opcode_at : opcode_at + 1])) is None:
@@ -139,7 +139,8 @@ class DividedPickle:
         4. Otherwise yes only if the outline compresses to at most 20% of the frames (`OUTLINE_SHARE_MAX`).
 
         Those numbers hold for a `margin` of 1. For a pickle that is stored divided, chunks.py passes 1.25, which moves
-        each limit towards yes: 10% becomes 8%. So a pickle near a limit does not keep changing its form.
+        each limit towards yes: 10% becomes 8%. So a pickle near a limit does not keep switching between divided and
+        undivided.
         """
         frames = [each for each in self._divided if each.is_frame]
         frame_bytes, buffer_bytes = sum(len(each.piece) for each in frames), len(self.buffers)

@@ -1,4 +1,4 @@
-"""The keys that hold the entries of one table (docs/internals/formats.md#durable-actors).
+"""Decides which key stores each entry of a `kv.Table` (docs/internals/formats.md#durable-actors).
 
 An entry normally has a key of its own. But the store's work depends on the number of keys, and a change of more than
 10,000 keys needs several commits (commit/staging.py), which write each key three times. So when one call fills a table
@@ -26,7 +26,7 @@ PAGE_ENTRIES: Final = 32
 ENTRY_BYTES_MAX: Final = 256
 """The largest entry that a page takes."""
 BULK_ENTRIES_MIN: Final = 2000
-"""New entries go into pages if one snapshot adds this many."""
+"""New entries go into pages if one dirty check adds this many."""
 
 
 class EntryKeys:

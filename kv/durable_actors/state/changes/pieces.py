@@ -1,8 +1,8 @@
-"""A pickle as a list of *pieces*, so that a large array is neither joined to the rest nor copied whole.
+"""Holds a pickle as a list of byte strings, its *pieces*, so that a large array is compared without being copied.
 
-A pickler writes its opcodes in *frames* of about 64 KiB, and writes each larger buffer on its own. For example, an
+Python's pickler writes its opcodes in frames of about 64 KiB, and writes each larger buffer on its own. For example, an
 array of 100 MB becomes a frame, 1,526 pieces of the array's memory, and another frame. After a change of one cell,
-1,525 of those pieces are the very `bytes` objects of the last snapshot, and lists compare such items at no cost.
+1,525 of those pieces are the very `bytes` objects of the previous pickle, and lists compare such items at no cost.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class PieceFile(list[bytes]):
     """The file of a pickler. Holds only immutable pieces, so a later change of an array does not reach them."""
 
     earlier: Iterable[Pieces] = ()
-    """The pickles of the last snapshot."""
+    """The pickles of the last dirty check."""
 
     def write(self, data: Any) -> None:
         if type(data) is pickle.PickleBuffer:
@@ -47,7 +47,7 @@ class PieceFile(list[bytes]):
 
 
 class _KnownPieces:
-    """The pieces of the last snapshot's large buffers. Expects them in the same order."""
+    """The pieces of the last dirty check's large buffers. Expects them in the same order."""
 
     def __init__(self, earlier: Iterable[Pieces]) -> None:
         self._pieces = [x for pieces in earlier for x in pieces if len(x) <= CHUNK_BYTES and frame_start(x) is None]
@@ -55,7 +55,7 @@ class _KnownPieces:
         """The position of the piece that is expected next."""
 
     def piece_for(self, memory: memoryview) -> bytes:
-        """Returns a piece with these bytes, if possible the very object of the last snapshot:
+        """Returns a piece with these bytes, if possible the very object of the last dirty check:
 
         1. Usually the bytes equal the piece that is expected next, and nothing is copied.
         2. Otherwise they are copied, and looked up among all old pieces. If they are found, the array has moved within

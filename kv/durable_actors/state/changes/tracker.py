@@ -1,20 +1,20 @@
 """Finds what a durable actor's methods have changed, by pickling the attributes and comparing with the previous bytes.
 
-That step is called a *snapshot*; it is unrelated to Raft's snapshots. For example, after `self.count += 1`,
-`ChangeTracker.take` returns one change: the new pickle of `count`, under its key. `load` is the reverse, and builds
-the attributes from the stored keys.
+That comparison is a *dirty check*. For example, after `self.count += 1`, `ChangeTracker.take` returns one change: the
+new pickle of `count`, under its key. `load` is the reverse, and builds the attributes from the stored keys.
 
 All attributes go through one pickler, so that an object which two of them share is one object again after a load. The
 pickle of an attribute may therefore refer to the earlier ones, by counting their objects. The largest attributes come
 first, so that a change of a small one does not shift these numbers in a large one. Tables (entries.py) and large flat
 containers (diffs/) are stored apart, and the pickles only refer to them. The key `index` lists the attributes.
 
-`take` has four steps. If one of the first three raises, the last snapshot stays as it was.
+`take` has four steps. If one of the first three raises, the bytes of the last dirty check stay as they were.
 
 1. Pickle the attributes.
 2. Compare those entries of the tables that may have changed.
-3. Find the *aliases*: entries that an attribute or a list holds too (aliases.py). Pickle them as a further attribute.
-4. Replace the last snapshot, and return what has to be written.
+3. Find each entry that an attribute or a list holds too, an *alias* (aliases.py). Pickle the aliases as a further
+   attribute.
+4. Keep the new bytes for the next dirty check, and return the changes that have to be written.
 
 There is one shortcut. If all attributes are scalars or tables, and only numbers were replaced, `_take_numbers` pickles
 only those numbers.
@@ -65,7 +65,7 @@ from raft_actors.kv.pickling.pickles import Finder
 
 SLOW_S: Final = 0.005
 SLOW_COUNT: Final = 5
-"""The warning comes when this many snapshots in a row have each taken more than `SLOW_S` seconds of CPU time."""
+"""The warning comes when this many dirty checks in a row have each taken more than `SLOW_S` seconds of CPU time."""
 SMALL_BYTES: Final = 4096
 """Attributes up to this size count as equally large, so that their order is stable."""
 _CONSTANT: Final = SCALARS | {Table, List}
@@ -84,7 +84,8 @@ def read_index(data: bytes) -> tuple[list[str], list[str], dict[str, str]]:
 
 
 class ChangeTracker:
-    """The last snapshot of one object. Only the holder of the mutex uses it."""
+    """Runs the dirty checks of one object, and keeps the bytes of the last one. Only the holder of the mutex uses
+    it."""
 
     def __init__(self, class_name: str, codec: StateCodec, stored: Mapping[str, Any]) -> None:
         """`stored`: the stored keys of the attributes, by path; empty for a new state. Raises `ValueUnreadable`."""
@@ -93,7 +94,7 @@ class ChangeTracker:
         self._chunks = ChunkedValues()
         values = self._chunks.read(stored)
         self._index = b"".join(values.get(INDEX, ())) if values else None
-        """The stored index. None until the first snapshot of a new state."""
+        """The stored index. None until the first dirty check of a new state."""
         self.names, order, holders = read_index(self._index) if self._index is not None else ([], [], {})
         """The attributes, in the object's order."""
         if not all(ATTRIBUTES + name in values for name in order):
@@ -102,26 +103,30 @@ class ChangeTracker:
         """The pieces of each attribute's pickle, in the order of the pickles."""
         self._containers = TrackedContainers(codec, self._chunks, values, holders)
         self._is_restart = bool(values)
-        """Whether the last snapshot is one that was read from the store."""
+        """Whether the bytes to compare with were read from the store, and come from no dirty check."""
         self._tables: dict[int, TableEntries] = {}
         """The tables in the attributes, by the id of the `Table`."""
         self._stored_tables: dict[int, TableEntries] = {}
-        """The loaded tables, by number, until the first snapshot."""
+        """The loaded tables, by number, until the first dirty check."""
         self.places: Places = {}
-        """The classes in the attributes that hold tables, as of the last time that a table came or went (places.py)."""
+        """The classes in the attributes that hold tables, as of the last time that a table came or went
+        (state/warnings/places.py)."""
         self._next_table = 0
         """The number for the next new table."""
         self._simple_values: list[Any] | None = None
-        """The attributes' values at the last snapshot, if each was a scalar or a table. None: no shortcut applies."""
+        """The attributes' values at the last dirty check, if each was a scalar or a table. None: no shortcut
+        applies."""
         self._references: list[SavedReference] = []
-        """The `ObjectRef`s in the attributes. This list only keeps their outcomes alive (references.py)."""
+        """The `ObjectRef`s in the attributes. This list only keeps their outcomes alive
+        (state/objects/references.py)."""
         self.growth_bytes = 0
-        """How much larger the last snapshot has found the state; negative for smaller. This counts the pickles, and not
-        the form in which they are stored. A full store accepts changes without growth (commit/committer.py)."""
+        """How much larger the last dirty check has found the state; negative for smaller. This counts the pickles, and
+        not the form in which they are stored. A full store accepts changes without growth (commit/committer.py)."""
         self._slow_count = 0
-        """How many snapshots in a row were slow."""
+        """How many dirty checks in a row were slow."""
         self._tried_hashes: dict[str, object] = {}
-        """For some attributes with hooks (load_hooks.py), the result of `_hash_alone` that has passed a trial."""
+        """For some attributes with hooks (state/objects/load_hooks.py), the result of `_hash_alone` that has passed a
+        trial."""
         self._loss_check = LossCheck()
         self._alias_cost = AliasCost()
         self.has_new_fields = False
@@ -193,7 +198,8 @@ class ChangeTracker:
         return list(self._tables.values())
 
     def bytes_by_attribute(self, changes: Changes) -> dict[str, int]:
-        """Returns how many bytes belong to each attribute. `changes`: of the last snapshot, or the keys just loaded."""
+        """Returns how many bytes belong to each attribute. `changes`: of the last dirty check, or the keys just
+        loaded."""
         tables = {each.number: each.attribute.removeprefix(f"{self._class_name}.") for each in self._tables.values()}
         written = defaultdict[str, int](int)
         for path, size_bytes in sizes_by_path(changes).items():
@@ -208,8 +214,9 @@ class ChangeTracker:
     def take(
         self, attributes: Mapping[str, Any], authors: Collection[Author] = (), *, is_trial: bool = False
     ) -> Changes:
-        """Returns the changes since the last snapshot, by path. `authors`: the calls that have run since then. Raises
-        `TypeMismatch`, and then the last snapshot stays as it was. `is_trial`: the changes will not be committed."""
+        """Returns the changes since the last dirty check, by path. `authors`: the calls that have run since then.
+        Raises `TypeMismatch`, and then the bytes of the last dirty check stay as they were. `is_trial`: the changes
+        will not be committed."""
         self.growth_bytes = 0
         if (numbers := self._replaced_numbers(attributes)) is not None:
             compared = _compare_entries(self._tables)
@@ -229,13 +236,13 @@ class ChangeTracker:
             rows = [(each.entries.number, each.entries.key_text(each.key), each.value) for each in aliases]
             dump = partial(self._codec.dump, number_of=lambda table: getattr(tables.get(id(table)), "number", None))
             # The same pickler continues, so the rows refer to the very objects in the attributes' pickles. It cannot
-            # start again, so it needs the roots of overlapping views beforehand (views.py).
+            # start again, so it needs the roots of overlapping views beforehand (state/objects/views.py).
             unwritten = [each.value for each in aliases if each.acts_as_alias]
             roots = dump([unwritten]).views.roots if unwritten else None
             pickles[ALIASES] = dump([rows], after=pickled, roots=roots).values[-1]
         self._alias_cost.check(aliases, comparing_s, time.thread_time() - began_s)
 
-        # From here on, this snapshot replaces the last one.
+        # From here on, the new bytes replace those of the last dirty check.
         changes: Changes = {}
         self._save_attributes(pickles, list(attributes), changes)
         warn_of_secrets(self._class_name, attributes, pickled.classes)
@@ -268,13 +275,13 @@ class ChangeTracker:
         """Returns the pickler's outcome, each attribute's pickle with the largest first, and the tables by id.
         `may_search`: whether to look for further containers to save as diffs.
 
-        One round of pickling is usually enough. But a round can show that its own pickles will not do, and the
+        One pass of pickling is usually enough. But a pass can show that its own pickles will not do, and the
         attributes are then pickled again:
 
         - The search has found a large container, which from now on is saved as diffs, outside the pickles.
-        - The pickles were not in the order of their sizes. The next round uses the sorted order.
+        - The pickles were not in the order of their sizes. The next pass uses the sorted order.
         - A container can no longer be saved as diffs, and has to return into its attribute's pickle."""
-        # CPU time needs a system call, so it is measured only after a snapshot that was slow by the wall clock.
+        # CPU time needs a system call, so it is measured only after a dirty check that was slow by the wall clock.
         clock = time.thread_time if self._slow_count else time.perf_counter
         began_s = clock()
         order = [name for name in self._pickles if name in attributes]
@@ -321,7 +328,7 @@ class ChangeTracker:
     def _take_numbers(
         self, attributes: Mapping[str, Any], names: list[str], compared: _Compared, authors: Collection[Author]
     ) -> Changes:
-        """The snapshot of a state of counters and tables, for which no other attribute has to be pickled."""
+        """The dirty check of a state of counters and tables, for which no other attribute has to be pickled."""
         changes: Changes = {}
         for name in names:
             if (pieces := [pickle.dumps(attributes[name], pickle.HIGHEST_PROTOCOL)]) != self._pickles[name]:
@@ -335,7 +342,8 @@ class ChangeTracker:
     def _dump(
         self, attributes: Mapping[str, Any], order: list[str], known: Mapping[int, TableEntries] | None = None
     ) -> tuple[Pickled, dict[int, TableEntries]]:
-        """Returns the pickles, and the tables that they refer to. `known`: the tables of this snapshot's last round."""
+        """Returns the pickles, and the tables that they refer to. `known`: the tables of this dirty check's last
+        pass."""
         found: dict[int, TableEntries] = {}
         current = ""  # the attribute that is being pickled
 
@@ -414,7 +422,8 @@ class ChangeTracker:
         return None
 
     def _save_attributes(self, pickles: dict[str, list[bytes]], names: list[str], changes: Changes) -> None:
-        """Makes these pickles the last snapshot. Adds the changes of the pickles, the containers and the index."""
+        """Keeps these pickles for the next dirty check. Adds the changes of the pickles, the containers and the
+        index."""
         for name, pieces in pickles.items():
             if pieces == (old := self._pickles.get(name)):
                 pickles[name] = old  # the chunks keep these pieces in memory anyway

@@ -1,6 +1,8 @@
 """Pickles threads, tasks and the futures of executors as ended, because nothing runs them after a restart.
 
-So `if not job.thread.is_alive(): start_again()` works, and `join` returns. stored_names.py builds the objects.
+For example, a method stores a running thread in `job.thread`, and the actor crashes. After the restart,
+`job.thread.is_alive()` is False and `join` returns at once, so the user's code can start the work again. The functions
+that build such objects in a load are in durable_actors/stored_names.py.
 """
 
 from __future__ import annotations

@@ -1,14 +1,19 @@
 """Keeps the copy-on-write of pandas working after a load.
 
-After `df["open"] = df["price"]` the two columns show one array, and so they do after a load (views.py). pandas copies a
-column before a write if its *references* list another holder of that array. A *holder* is an index, or a *block* of
-columns. The pickles of pandas leave the references out, so a write to `price` would change `open` too.
+After `df["open"] = df["price"]` the two columns share one array, and so they do after a load (views.py). pandas keeps
+columns in blocks. Each block or index has a reference tracker, which lists all blocks and indexes that share its array,
+and pandas copies the array before a write if there are others. The pickles of pandas leave the trackers out, so after a
+load a write to `price` would change `open` too.
 
-Here each holder is pickled with its *group*: a list that stands for the references, and that the pickler writes once.
-Release 1.1.0 saved no groups, so a load first groups the holders by the owner of their memory. That is wrong only for
-frames that `copy=False` has made of one array, and a saved group then takes precedence.
+So this file pickles each block or index (`holder` in the code) together with a list that stands for its tracker (the
+values of `Groups`). The pickler writes each list once, so the blocks and indexes that had one tracker load with the
+same list, and `fill_holder` gives them one tracker again.
 
-This file and protocol/stored_names.py read private attributes of pandas.
+The pickles of release 1.1.0 have no such lists. So a load first connects all blocks and indexes whose memory belongs to
+the same object. That is wrong only for frames that `copy=False` has made of one array, and a saved list then takes
+precedence.
+
+This file and kv/pickling/stored_names.py read private attributes of pandas.
 """
 
 from __future__ import annotations
@@ -29,16 +34,16 @@ HOLDER_MAKERS: Final = (
     "_new_DatetimeIndex",
     "_new_IntervalIndex",
 )
-"""The names by which the pickles of pandas create holders."""
+"""The names by which the pickles of pandas create blocks and indexes."""
 
 
 def holder_classes() -> tuple[type, ...]:
-    """A series does not pickle its block, so the series' *manager* stands for that block."""
+    """A series does not pickle its block, so the series' block manager stands for that block."""
     return imported("pandas.Index", "pandas._libs.internals.Block", "pandas.core.internals.managers.SingleBlockManager")
 
 
 def reduce_holder(groups: Groups, copies: dict[int, Any], holder: Any) -> Any:
-    """`groups`: those of this pickler, by the id of the references. `copies`: see `ViewReducer`."""
+    """Reduces a block or index. `groups`: this pickler's lists, by the tracker's id. `copies`: see `ViewReducer`."""
     if (references := references_of(holder)[1]) is None:
         return NotImplemented
     make, arguments, *rest = holder.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
@@ -49,13 +54,14 @@ def reduce_holder(groups: Groups, copies: dict[int, Any], holder: Any) -> Any:
 
 
 def grouping(make: Any, groups: Groups, owner_of: Callable[[Any], Any]) -> Any:
-    """Returns what a load calls in place of one of `HOLDER_MAKERS`. `groups`: the load's, by the id of the owner."""
+    """Returns what a load calls in place of one of `HOLDER_MAKERS`. `groups`: the load's lists, by the id of the
+    object that owns the memory."""
 
     def join(made: Any) -> Any:
         holder, references = references_of(made)
         if references is not None:
             fill_holder(holder, (None, groups.setdefault(id(owner_of(_arrays(holder)[0])), [])))
-        elif hasattr(holder, "mgr_locs"):  # a block of a pandas that keeps its references elsewhere
+        elif hasattr(holder, "mgr_locs"):  # a block of a pandas that keeps its trackers elsewhere
             holder.values = holder.values.copy()
         return made
 
@@ -70,7 +76,7 @@ def grouping(make: Any, groups: Groups, owner_of: Callable[[Any], Any]) -> Any:
 
 
 def groups_by_array(saved: list[Any]) -> dict[int, int]:
-    """Maps the id of each array of the holders among these objects to the id of its holder's references."""
+    """For the blocks and indexes among these objects, maps the id of each array to the id of its reference tracker."""
     classes = holder_classes()
     holders = [references_of(each) for each in saved if issubclass(type(each), classes)]
     return {id(array): id(group) for holder, group in holders if group is not None for array in _arrays(holder)}
@@ -82,6 +88,7 @@ def arrays_of_indexes(saved: list[Any]) -> list[Any]:
 
 
 def _arrays(obj: Any) -> list[Any]:
-    """Returns the arrays in a holder. An extension type, such as `Int64`, may have two. Arrow's count as they are."""
+    """Returns the arrays in a block or index. An extension type, such as `Int64`, may have two. An Arrow array is
+    returned as it is."""
     names = ("values",) if hasattr(obj, "refs") else ("_ndarray", "_data", "_mask", "_left", "_right")
     return [array for name in names if hasattr(obj, name) for array in _arrays(getattr(obj, name))] or [obj]

@@ -1,8 +1,8 @@
 """Loads the events, locks and queues of threads into the objects that `__init__` has made.
 
-`__init__` starts a thread that waits in `self.jobs.get()`. If the load replaced the queue, the thread would wait for
-ever. So such an object, if it is directly in an attribute, is pickled as `load_in_place("jobs", copy)`. A restart
-answers that call with `__init__`'s queue, and later moves the copy's contents into that queue.
+For example, `__init__` starts a thread that waits in `self.jobs.get()`. If the load replaced the queue, the thread
+would wait for ever. So such an object, if it is directly in an attribute, is pickled as `load_in_place("jobs", copy)`.
+A restart answers that call with `__init__`'s queue, and later moves the copy's contents into that queue.
 
 `InPlaceReducer` writes such pickles. `InPlaceLoad` reads them, and calls the object of `__init__` the *original*. A
 start calls `resolve` for each object during the load, `fill` when it installs the attributes, and `wake` at its end.
@@ -119,7 +119,8 @@ class InPlaceLoad:
             with items.mutex:
                 items.unfinished_tasks -= max(0, min(count, cpython.items_in_progress(items)))
         for original in (self.originals[name] for name in self._loaded):
-            if type(original) is threading.Condition:  # its holder may be waiting for the end of the start
+            # Notify a condition in a new thread, because the thread that has its lock may wait for the start's end.
+            if type(original) is threading.Condition:
                 threading.Thread(target=_notify, args=(original,), name="kv-durable-wake", daemon=True).start()
             elif isinstance(original, queue.Queue) or (isinstance(original, threading.Event) and original.is_set()):
                 for condition in _conditions(original):

@@ -6,7 +6,7 @@ is now saved, and looks the same in two cases:
     self.task.cancel(); self.task = None  # the actor has stopped the task, and a restart must not bring it back
     await self.task; self.task = None     # the task has filled a transient attribute, which a restart must fill again
 
-So the actor notes each `cancel()`, and saves the *places* of the cancelled tasks, such as "task" or "tasks[1]", as a
+So the actor notes each `cancel()`, and saves the *place* of each cancelled task, such as "task" or "tasks[1]", in a
 pseudo-attribute. A restart cancels only the tasks in those places. Here, "task" includes the timers.
 """
 
@@ -85,7 +85,7 @@ class InitTasks:
             for place, tasks in self._places[name].items()
             if all(task.is_cancelled for task in tasks)
         ]
-        # A snapshot is quicker if an unchanged string is the same object as before.
+        # A dirty check is quicker if an unchanged string is the same object as before.
         return saved | {CANCELLED: sys.intern("\n".join(cancelled))} if cancelled else saved
 
     def restore_cancellations(self, saved: Container[str], cancelled: str) -> None:

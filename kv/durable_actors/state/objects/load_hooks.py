@@ -1,10 +1,12 @@
-"""Tells whether loading a pickle runs the user's own code, so that the outcome depends on the data.
+"""Tells whether loading a pickle runs the user's own code, so that the load's success depends on the data.
 
 For example, a set calls `__hash__` on each item that it loads. That works for two nodes, until a call links them to
-each other: one node is then hashed before it has its attributes. A method that a load may call is a *hook*. A pickle
-with hooks is loaded on trial whenever it changes (pickling.py), and a hook may change what was loaded (entries.py).
+each other: one node is then hashed before it has its attributes. Other such hooks are `__setstate__` and `__new__`.
+Whenever a pickle with hooks changes, a trial load checks that it still loads (pickling.py). A hook may also change what
+was loaded (state/changes/entries.py).
 
-The hooks of enums and of a few libraries do not count. They are known to work, and a trial takes as long as a snapshot.
+The hooks of enums and of a few libraries do not count. They are known to work, and a trial load takes as long as a
+dirty check.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """Finds the arrays, buffers and tensors in a pickle that show the same memory, so that views.py can keep them together.
 
 For example, `self.raw` is a `bytearray`, and `self.header = memoryview(self.raw)[:4]`. The view is *loose*: it may show
-another object's memory. Its *owner*, the object that has allocated the memory, is `self.raw`.
+another object's memory. Here `self.raw` owns that memory, as `owner_of` finds out.
 
-Addresses are slow to get, so only the objects with a common owner are compared. The exception is a tensor that
-`torch.from_numpy` may have made: such a tensor hides its owner, and is compared with every array and buffer.
+Addresses are slow to get, so only the objects whose memory has the same owner are compared. The exception is a tensor
+that `torch.from_numpy` may have made: such a tensor hides its owner, and is compared with every array and buffer.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Lists the objects inside a value (its *parts*), so that a durable actor can tell whether two values share an object.
+"""Lists the objects inside a value, so that a durable actor can tell whether two values share an object.
 
-For example, the parts of `{"tags": tags}` are the dict and the list `tags`. If an unsaved attribute also refers to
-`tags`, a restart would separate the two. There are two searches:
+Each such object is a *part*. For example, the parts of `{"tags": tags}` are the dict and the list `tags`. If an unsaved
+attribute also refers to `tags`, a restart would separate the two. There are two searches:
 
 - `saved_parts` finds what a pickle of the value would hold. It runs a pickler without output, and reads its memo.
 - `reachable` finds everything that the value refers to, whether or not that can be pickled.
@@ -36,7 +36,7 @@ from raft_actors.kv.durable_actors.table import UnreadEntry
 from raft_actors.kv.pickling import pickles
 
 NO_STATE: Final = (*ALWAYS_CONSTANT, TypeKind.PROCESS, TypeKind.EVENT_LOOP, TypeKind.OS_OBJECT)
-"""The kinds whose values hold nothing that a call could change and a snapshot would save."""
+"""The kinds whose values hold nothing that a call could change and a dirty check would save."""
 _OUR_PACKAGE: Final = "raft_actors.kv.durable_actors"
 
 _SEPARATE_TABLES: Final[ContextVar[Container[int]]] = ContextVar("tables whose entries are no parts")

@@ -1,9 +1,9 @@
 """Pickles and unpickles the attributes, table entries and results of one durable object.
 
 Most values follow Python's own rules. `StateCodec._reduce_first` has the exceptions: for example, a `kv.Table` is saved
-as its number, and an `ObjectRef` as its value. A pickle with a new class is also loaded once *on trial*, so that a
-value which no restart could load fails the call that made it. So is a changed pickle whose loading runs the user's code
-(load_hooks.py).
+as its number, and an `ObjectRef` as its value. A pickle with a new class also gets a *trial*: it is loaded once,
+and the result is dropped. So a value that no restart could load fails the call that made it. A changed pickle whose
+loading runs the user's code gets a trial too (load_hooks.py).
 
 There are two ways in. `dump` and `load` handle several values with one pickler, such as all attributes. `encode` and
 `decode` handle one value on its own, such as a table's entry or a result. A pickler asks `_reduce` about each object
@@ -94,7 +94,7 @@ class Pickled:
     classes_by_value: list[set[type]] = field(default_factory=list)
     """The classes in each value. An object that two values share counts for the first."""
     initial_memo: Sequence[Any] = ()
-    """The objects that the pickler has treated as already written (diffs/tracking.py)."""
+    """The objects that the pickler has treated as already written (state/changes/diffs/tracking.py)."""
 
 
 @dataclass(slots=True)
@@ -172,7 +172,7 @@ class StateCodec:
         `number_of`, `is_state`, `has_placeholders`: see `_Writing`.
         `after`: a dump to continue, with its pickler.
         `earlier`: the last pickles of the objects; what has not changed in their large arrays is not copied again.
-        `initial_memo`: containers that are stored apart, and get only a reference (diffs/tracking.py).
+        `initial_memo`: containers that are stored apart, and get only a reference (state/changes/diffs/tracking.py).
         `roots`: a first dump has found objects that share memory, and this is the second (views.py).
         `is_each_alone`: no pickle refers to an earlier one, and `classes_by_value` does not tell the values apart."""
         file = PieceFile()

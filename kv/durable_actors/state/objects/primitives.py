@@ -1,11 +1,11 @@
-"""How locks, events, semaphores and queues are pickled: with their flag, permits or items, and without their waiters.
+"""Pickles locks, events, semaphores and queues with their flag, permits or items, and without their waiters.
 
 After a crash the waiters are gone, and so is the code that would release what it has acquired. So a permit is saved as
 free while a call or task that is still open holds it. A permit that its call has left acquired is state: the class
 hands out permits, and a later call releases this one. An asyncio lock counts as a semaphore with one permit.
 
-For example, a semaphore has 3 permits, and a call acquires one and awaits. Snapshots save 3 free permits while that
-call is open. If the call returns without a release, the next snapshot saves 2.
+For example, a semaphore has 3 permits, and a call acquires one and awaits. Dirty checks save 3 free permits while that
+call is open. If the call returns without a release, the next dirty check saves 2.
 
 The locks of `threading` are always saved as free. Its events, and `queue.Queue`, need no rule of their own, because
 they consist of locks, conditions and plain values. A permit that a thread holds is saved as acquired: Python does not
@@ -53,13 +53,13 @@ class _Permits:
     """What is known about the permits of one lock or semaphore."""
 
     free: int
-    """The free permits at the last snapshot, including those that `with` blocks held."""
+    """The free permits at the last dirty check, including those that `with` blocks held."""
     acquired: Counter[Author] = field(default_factory=Counter)
     """How many permits each open author has taken with `acquire()`, and not released."""
 
 
 class PrimitiveReducer:
-    """Reduces the primitives of one object, and follows their permits from one snapshot to the next."""
+    """Reduces the primitives of one object, and follows their permits from one dirty check to the next."""
 
     def __init__(
         self,
@@ -68,15 +68,15 @@ class PrimitiveReducer:
         has_threads: Callable[[], bool] = bool,
     ) -> None:
         """`coroutines` returns the coroutines of the actor's calls and tasks. `author` returns who has run since the
-        last snapshot. `has_threads` returns whether the actor has threads of its own."""
+        last dirty check. `has_threads` returns whether the actor has threads of its own."""
         self._coroutines = coroutines
         self._author = author
         self._has_threads = has_threads
         self._permits = weakref.WeakKeyDictionary[Any, _Permits]()
         self._in_blocks: Counter[int] | None = None
-        """The open `with` blocks, by the id of their primitive. None until this snapshot needs them."""
+        """The open `with` blocks, by the id of their primitive. None until this dirty check needs them."""
         self.has_met_held_lock = False
-        """Whether this snapshot has met a `threading` lock or permit that an open call may hold."""
+        """Whether this dirty check has met a `threading` lock or permit that an open call may hold."""
 
     def begin_dirty_check(self) -> None:
         self.has_met_held_lock = False
@@ -87,7 +87,7 @@ class PrimitiveReducer:
         return primitive in self._permits
 
     def followed(self) -> list[Any]:
-        """Returns the locks and semaphores that snapshots have met."""
+        """Returns the locks and semaphores that dirty checks have met."""
         return list(self._permits)
 
     def reduce(self, primitive: Any) -> tuple[Any, ...]:
@@ -109,7 +109,7 @@ class PrimitiveReducer:
             free, author = state[cpython.PERMITS_ATTRIBUTE] + self._held_in_blocks(primitive), self._author()
             is_in_a_call = author is not None and not author.is_background
             if (permits := self._permits.get(primitive)) is not None and (self._has_threads() or not is_in_a_call):
-                # A thread may have taken the missing permits. Lower the last snapshot's count too, so that
+                # A thread may have taken the missing permits. Lower the last dirty check's count too, so that
                 # `_free_after_a_crash` sees no drop, and the permits are saved as acquired.
                 permits.free = min(permits.free, free)
             state[cpython.PERMITS_ATTRIBUTE] = self._free_after_a_crash(primitive, free, at_first=free)
@@ -126,11 +126,11 @@ class PrimitiveReducer:
     def _free_after_a_crash(self, primitive: object, free: int, *, at_first: int) -> int:
         """Returns the number of permits to save as free: `free`, and those that open calls have taken with `acquire()`.
 
-        If `free` has changed since the last snapshot, this snapshot's author has taken or released the difference.
-        For example, `free` drops from 3 to 2 while call A runs, so A has one permit. The result is 2 + 1 as long as A
-        is open, and 2 once A has ended.
+        If `free` has changed since the last dirty check, this dirty check's author has taken or released the
+        difference. For example, `free` drops from 3 to 2 while call A runs, so A has one permit. The result is 2 + 1 as
+        long as A is open, and 2 once A has ended.
 
-        `at_first`: stands for the last snapshot's count if the primitive is new."""
+        `at_first`: stands for the last dirty check's count if the primitive is new."""
         permits = self._permits.setdefault(primitive, _Permits(at_first))
         if (author := self._author()) is not None:
             permits.acquired[author] += permits.free - free

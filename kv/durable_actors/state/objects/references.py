@@ -1,11 +1,11 @@
-"""Follows the `ObjectRef`s in a state, so that no snapshot waits for a task.
+"""Saves each `ObjectRef` in a state as its value or error, without letting a dirty check wait for a task.
 
-After `self.open.append(work.remote())`, the reference is *pending*, and is pickled as lost. Once `poll` has found the
-reference ready, it is pickled as its value or error. The *outcome* is what is saved: a pair of a kind, such as "lost",
-and a value, an error or a reason.
+For example, a method runs `self.open.append(work.remote())`. While the task runs, the reference is pending, and is
+pickled as lost: after a restart, `ray.get` would raise an error for it. Once `poll` finds that the task has finished,
+the reference is pickled as the task's value or error. `ReferenceOutcome` represents these three cases.
 
-The snapshot of the attributes, or of a table's entry, holds the `SavedReference`s that its pickle has met. Nothing else
-holds them for long, so Ray can free an object as soon as the state has dropped the reference.
+What a dirty check keeps of the attributes, or of a table's entry, includes the `SavedReference`s that the pickle has
+met. Nothing else holds them for long, so Ray can free an object as soon as the state has dropped the reference.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
 from raft_actors.kv.durable_actors.stored_names import load_outcome
 
 FIRST_TRANSFER_S: Final = 5.0
-"""The most seconds that a snapshot waits for the ready value of a new reference to arrive from another node."""
+"""The most seconds that a dirty check waits for the ready value of a new reference to arrive from another node."""
 LATE_TRANSFER_S: Final = 0.2
-"""The most seconds that a snapshot waits for the value of a reference that was pending."""
+"""The most seconds that a dirty check waits for the value of a reference that was pending."""
 
 
 @dataclass(eq=False)
 class SavedReference:
-    """One `ObjectRef`, and what a snapshot saves of it."""
+    """One `ObjectRef`, and what a dirty check saves of it."""
 
     reference: Any
     token: bytes
@@ -50,13 +50,13 @@ class SavedReferences:
         """`class_name`: None for a reader from outside. `timeout_s`: for the transfer of a value that is ready.
         `try_to_save`: raises `Unsaveable` if its argument cannot be saved."""
         self.met: Final[list[SavedReference]] = []
-        """The references that were pickled or loaded since the end of the last snapshot."""
+        """The references that were pickled or loaded since the end of the last dirty check."""
         self.pending: Final = weakref.WeakSet[SavedReference]()
         self._class_name = class_name
         self._first_transfer_s = min(timeout_s, FIRST_TRANSFER_S)
         self._waited_s = 0.0
-        """The seconds spent on transfers that timed out, since the end of the last snapshot. Later waits are shorter by
-        this time."""
+        """The seconds spent on transfers that timed out, since the end of the last dirty check. Later waits are shorter
+        by this time."""
         self._try_to_save = try_to_save
         self._by_id = weakref.WeakValueDictionary[bytes, SavedReference]()
         """All known references, by Ray's id."""

@@ -1,10 +1,14 @@
-"""*Resources*: threads, tasks, executors, child actors and the like, which end with the process.
+"""Decides what is saved of an object that ends with the process, such as a thread, a task or an executor.
+
+Such an object is a *resource*. What happens to a resource depends on where it is:
 
     self.pool = ThreadPoolExecutor()  # in `__init__`: not saved, because a restart's `__init__` makes it again
     self.jobs["a"].thread = Thread()  # anywhere else, a thread or task is saved as ended (ended.py)
     self.jobs["a"].pool = ThreadPoolExecutor()  # and any other resource is an error
 
-The table of types (kinds.py) says which classes are resources.
+The table of types (kinds.py) says which classes are resources. A child actor, which this actor has created without a
+name, is a resource too, because Ray ends it with this actor's process. The handle of any other actor is saved as that
+actor's name or id.
 """
 
 from __future__ import annotations
@@ -52,7 +56,7 @@ def _members(value: Any) -> Collection[Any]:
 
 
 def _is_child(value: Any) -> bool:
-    """Whether the value is the handle of a *child*: an actor without a name, which ends with this actor's process."""
+    """Whether the value is the handle of a child actor: one without a name, which ends with this actor's process."""
     return kind_of(value) is TypeKind.HANDLE and (actor := ray_objects.identify(value)).is_owned and not actor.name
 
 

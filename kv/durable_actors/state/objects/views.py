@@ -1,14 +1,15 @@
-"""How views are pickled: as views of the object that they show. Python's own rules would make each an independent copy.
+"""Pickles a view of an array or dict as a view of that object. Python's own rules would make it an independent copy.
 
-`self.weights = self.parameters[:10]` must still follow `self.parameters` after a load, and `self.names =
-self.by_name.keys()` its dict. An array is saved in one of three ways:
+For example, `self.weights = self.parameters[:10]` must still follow `self.parameters` after a load, and
+`self.by_name.keys()` its dict. An array is saved in one of three ways:
 
 - An array that owns its memory is saved with its data, and owns its memory again after a load.
 - A view of a known array is saved as an offset into that array. The array is known if the pickler has written it. In
   the attributes, the base of a writable view counts as known too, and is saved with the view.
 - Any other view is *loose*, and so are a `memoryview` and a tensor's memory that NumPy may share. A loose object is
   saved as a copy, so that a table's entry does not hold a whole array for one row. But if the finished pickle has two
-  objects that overlap (overlaps.py), the value is pickled again, and both become views of one *root*.
+  objects that overlap (overlaps.py), the value is pickled again, and both become views of one buffer that covers
+  them (`root` in the code).
 
 This file imports NumPy only for a `memoryview` that Python alone cannot build.
 """
@@ -40,8 +41,8 @@ from raft_actors.kv.pickling.stored_names import fill_array, new_array_view, new
 from raft_actors.kv.pickling.subclasses import attributes_of
 
 Roots: TypeAlias = dict[tuple[int, int], tuple[Any, int]]
-"""A root and its address, by the start and the end of a loose object. The key is no id, because a `__getstate__` may
-make new views for each pickler."""
+"""The buffer that covers a loose object, and that buffer's address, by the object's start and end. The key is no id,
+because a `__getstate__` may make new views for each pickler."""
 
 _DICT_VIEWS: Final[dict[type, Any]] = {type(method({})): method for method in (dict.keys, dict.values, dict.items)}
 _NATIVE_FORMATS: Final = frozenset("cbB?hHiIlLqQnNfd")
@@ -141,7 +142,7 @@ class ViewReducer:
         return new_buffer_view, (root, extent.start - start, extent.end - start, type(obj), *layout)
 
     def find_roots(self, pickler: pickle.Pickler) -> Roots:
-        """Returns the roots for the loose objects that overlap."""
+        """Returns the covering buffers for the loose objects that overlap."""
         groups = overlapping(self.loose, cpython.written_by(pickler))
         return {extent[:2]: root for extents in groups for root in [_root_of(extents)] for extent in extents}
 

@@ -1,1 +1,8 @@
-"""TODO."""
+"""Warns of state that is saved, or left unsaved, in a way that the user probably does not intend.
+
+- losses.py: warns of a value that would come back changed after a restart.
+- differences.py: compares a value with its loaded copy, for losses.py.
+- class_attributes.py: warns of a changed container that belongs to the class, and so is not saved.
+- places.py: warns of a plain dict or list in the place of a `kv.Table` or `kv.List`.
+- secret_attributes.py: warns of a saved attribute that looks like a secret.
+"""

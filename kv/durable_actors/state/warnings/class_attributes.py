@@ -1,4 +1,4 @@
-"""The warning about a container that belongs to the class, such as `items = []`, which methods change through `self`.
+"""Warns of a container that belongs to the class, such as `items = []`, which methods change through `self`.
 
 Such a container is no attribute of the object, so it is not saved, and every restart empties it.
 """

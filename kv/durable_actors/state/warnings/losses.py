@@ -31,18 +31,18 @@ class LossCheck:
     """Decides when to check the attributes of one object, or the entries of one table."""
 
     def __init__(self) -> None:
-        self._tracker = self._commits = self._classes = 0
-        """The snapshots so far, those of them that found a change, and the last `class_count`."""
+        self._dirty_checks = self._commits = self._classes = 0
+        """The dirty checks so far, those of them that found a change, and the last `class_count`."""
 
     def is_due(self, class_count: int, *, has_changed: bool) -> bool:
-        """Counts a snapshot, and returns whether it should check. `class_count`: how many classes the state has held.
+        """Counts a dirty check, and returns whether to look for losses. `class_count`: the classes seen so far.
 
-        A check is due for a new class, and when the count of the snapshots or of the commits reaches a power of two.
-        Snapshots without a change count too, because a change that the pickle misses causes no commit."""
-        self._tracker += 1
+        That is due for a new class, and when the count of the dirty checks or of the commits reaches a power of two.
+        Dirty checks without a change count too, because a change that the pickle misses causes no commit."""
+        self._dirty_checks += 1
         self._commits += has_changed
         has_new_class, self._classes = self._classes < class_count, class_count
-        is_power_of_two = self._tracker.bit_count() == 1 or (has_changed and self._commits.bit_count() == 1)
+        is_power_of_two = self._dirty_checks.bit_count() == 1 or (has_changed and self._commits.bit_count() == 1)
         return class_count > 0 and (is_power_of_two or has_new_class)
 
 

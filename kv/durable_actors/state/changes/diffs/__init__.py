@@ -1,6 +1,7 @@
-"""Saves a large dict, list, set or deque of constant items by its changes.
+"""Saves a large dict, list, set or deque of immutable items by its changes.
 
-- tracking.py: which containers of an actor are saved this way. container.py: the comparison and the load of one.
-- edits.py: the difference between two lists. census.py: whether items are constant, and what they consist of.
-- journal.py: the stored diffs of one container. numbers.py: a faster comparison for numbers.
+- tracking.py: chooses which containers of an actor are saved this way.
+- container.py: compares, saves and loads one container. journal.py: the stored diffs of one container.
+- edits.py: the difference between two lists. numbers.py: a faster comparison for a container of numbers.
+- census.py: checks that the items are immutable, and counts what they consist of.
 """

@@ -1,4 +1,4 @@
-"""Decides whether a large container can be saved as diffs: its items must be immutable (*constant*) at every depth.
+"""Decides whether a large container can be saved as diffs: its items must be immutable at every depth.
 
 A diff compares items by identity, so it would miss a change inside an item. For example, `[(1, "a"), (2, "b")]`
 qualifies, whereas `[(1, [])]` raises `NotDiffable`. `take_census` walks the items level by level, and also counts their
@@ -58,9 +58,9 @@ class Census:
 
 
 def take_census(columns: list[list[Any]]) -> Census:
-    """Counts the items in these lists, and all their parts. Raises `NotDiffable` if an item is not constant."""
+    """Counts the items in these lists, and all their parts. Raises `NotDiffable` if an item is not immutable."""
     census, parts_max = Census(), PARTS_PER_ITEM_MAX * (sum(map(len, columns)) + 1000)
-    for _ in range(DEPTH_MAX):  # each round counts one level, and replaces `columns` by the parts on the next level
+    for _ in range(DEPTH_MAX):  # each pass counts one level, and replaces `columns` by the next level's parts
         groups = [group for column in columns if column for group in _by_class(column)]
         columns = [column for group in groups for column in _count(group, census, parts_max)]
         if not columns:

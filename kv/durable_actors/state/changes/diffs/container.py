@@ -2,19 +2,19 @@
 
 For example, a call adds one entry to a dict of 100,000. `TrackedContainer.compare` compares the dict, item by item and
 by identity, with the shallow copy from the last save. The copy is called the *columns*: the list of the items, or for a
-dict the lists of the keys and of the values. `save` then appends a small *diff* to the journal (journal.py). If the
-journal is full, or much has changed, the columns are written whole as a new *base*: a *compaction*. `load` applies the
-diffs to the base.
+dict the lists of the keys and of the values. `save` then appends a small diff to the journal (journal.py). If the
+journal is full, or much has changed, a compaction writes the columns whole, as a new *base*. `load` applies the diffs
+to the base.
 
 One pickler writes the base and the following diffs. So a diff refers to the classes and the items that are stored
-already, and an item that the container holds twice is one object after a load. After a restart or a failed snapshot
-that pickler is gone, and the next diff begins with a new pickler. The pickles are:
+already, and an item that the container holds twice is one object after a load. After a restart or a failed dirty check
+(../tracker.py) that pickler is gone, and the next diff begins with a new pickler. The pickles are:
 
-    base: (digest, shape, columns)
+    base: (digest, (name of the container's class, a deque's maxlen), columns)
     diff: (digest, edits of the first column[, edits of the second column])
 
-The *digest* is a hash of the names of the items' classes, fields and enum members. The *shape* is the name of the
-container's class, and a deque's `maxlen`. A `Census` says what some items consist of (census.py).
+The digest covers the names of the items' classes, fields and enum members, so that a load notices a renamed one. A
+`Census` says what some items consist of (census.py).
 """
 
 from __future__ import annotations
@@ -45,25 +45,25 @@ from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.pickling.pickles import Finder
 
 SHIFTS_MAX: Final = 8192
-"""The most *shifts* in one journal: edits that change a column's length. This bounds the time of a load."""
+"""How many edits in one journal may change a column's length. This bounds the time of a load."""
 CHANGED_SHARE: Final = 16
 """If more than one of this many items has changed, a compaction is cheaper than a diff."""
 COMPACTION_DEBT: Final = 8
 DEBT_MAX: Final = 2 * COMPACTION_DEBT
-"""Each compaction adds 8 to a container's *debt*, each diff pays off 1, and the debt may reach 16. So after two
-compactions in a row, a third needs 8 diffs before it. If it comes sooner, diffs are not worth their cost, and the
-container is pickled with its attribute again."""
+"""Limits how often a container is compacted. Each compaction adds 8 to a counter, each diff subtracts 1, and the
+counter may reach 16. So after two compactions in a row, a third needs 8 diffs before it. If the third comes sooner,
+diffs are not worth their cost, and the container is pickled with its attribute again."""
 QUIET_DIRTY_CHECKS: Final = 16
-"""After so many snapshots without a change, a list or dict of numbers is compared by its pickle."""
+"""After so many dirty checks without a change, a list or dict of numbers is compared by its pickle."""
 
 
 @dataclass(slots=True)
 class ContainerUpdate:
-    """What a snapshot has found in one container. With neither a base nor a diff, nothing has to be written."""
+    """What a dirty check has found in one container. With neither a base nor a diff, nothing has to be written."""
 
     container: TrackedContainer
     columns: list[list[Any]]
-    """The container's present items. If no item was replaced, this is the very list of the last snapshot."""
+    """The container's present items. If no item was replaced, this is the very list of the last dirty check."""
     added: Census = field(default_factory=Census)
     """The census of the items that the diff inserts. With a base, the census of all items."""
     removed: Census = field(default_factory=Census)
@@ -79,7 +79,7 @@ class ContainerUpdate:
 
     @property
     def has_identities(self) -> bool:
-        """Whether the container has, or had at the last snapshot, a tuple or a record."""
+        """Whether the container has, or had at the last dirty check, a tuple or a record."""
         return bool(self.added.identities or self.container.identities)
 
     def holds_any(self, ids: Collection[int]) -> bool:
@@ -91,7 +91,7 @@ class ContainerUpdate:
 
 
 class TrackedContainer:
-    """The last snapshot of one container."""
+    """One container, and its items as of the last dirty check."""
 
     def __init__(self, path: str, codec: StateCodec, chunks: ChunkedValues, live: Any = None) -> None:
         self.live = live
@@ -100,7 +100,7 @@ class TrackedContainer:
         self._codec, self._chunks = codec, chunks
         self.journal = DiffJournal(path)
         self._stored_base = b""
-        """The pickle of the base, from `read` until the first snapshot."""
+        """The pickle of the base, from `read` until the first dirty check."""
         self._shape = _shape_of(live)
         self._columns: list[list[Any]] = []
         self.identities = Counter[int]()
@@ -112,16 +112,17 @@ class TrackedContainer:
         self._has_base_pickler = False
         """Whether the pickler of `_open_dump` has also written the base, and so can refer to every stored item."""
         self._is_base_due = True
-        """Whether the next snapshot has to write a base: none is stored yet, or the stored items are outdated."""
+        """Whether the next dirty check has to write a base: none is stored yet, or the stored items are outdated."""
         self._has_stored_order = True
         """Whether the columns have the order of the stored items. If not, as after the load of a set, the positions in
         a diff would mean other items, so the next change writes a base."""
         self._unchanged_count = 1
-        """The snapshots since the last change. A load counts as one."""
+        """The dirty checks since the last change. A load counts as one."""
         self._numbers_pickle: list[bytes] | None = None
         """The pickle of a container of numbers that has not changed for `QUIET_DIRTY_CHECKS`; else None."""
         self._shifts = self._compaction_debt = self.dirty_check_count = 0
-        """The shifts in the journal, the debt (see `DEBT_MAX`), and the number of calls of `save`."""
+        """The journal's edits that change a column's length, the counter that `DEBT_MAX` limits, and the number of
+        calls of `save`."""
 
     # -- loading ------------------------------------------------------------------------------------------------------
 
@@ -167,11 +168,12 @@ class TrackedContainer:
     # -- comparing ----------------------------------------------------------------------------------------------------
 
     def compare(self) -> ContainerUpdate:
-        """Returns what has to be written for the live container. The last snapshot stays the basis of comparisons until
-        `save`, because this snapshot may still fail. Raises `NotDiffable`, `Unsaveable` and `RuntimeError`."""
+        """Returns what has to be written for the live container. The items of the last dirty check stay the basis of
+        comparisons until `save`, because this dirty check may still fail. Raises `NotDiffable`, `Unsaveable` and
+        `RuntimeError`."""
         if self._is_base_due or self._shape != _shape_of(self.live) or self._frozen.have_changed():
             return self._compaction(_columns_of(self.live))
-        if self._unchanged_count and self._is_unchanged():  # tried only if the last snapshot found no change either
+        if self._unchanged_count and self._is_unchanged():  # tried only if the last dirty check found no change either
             return ContainerUpdate(self, self._columns)
         columns = _columns_of(self.live)
         cost_max = len(columns[0]) // CHANGED_SHARE + 100
@@ -199,7 +201,7 @@ class TrackedContainer:
             return ContainerUpdate(self, columns)  # assigning the same value again is no change
         names = self._names + added.names - removed.names
         growth_bytes = added.size_bytes() - removed.size_bytes()
-        # If this snapshot fails, the pickler must not be used again: it would refer to items that were never stored.
+        # If this dirty check fails, the pickler must not be used again: it would refer to items that were never stored.
         earlier, self._open_dump = self._open_dump, None
         self._has_base_pickler &= earlier is not None
         if (
@@ -247,7 +249,7 @@ class TrackedContainer:
     # -- saving -------------------------------------------------------------------------------------------------------
 
     def save(self, update: ContainerUpdate, changes: Changes) -> None:
-        """Makes the update the last snapshot, and adds what has to be written."""
+        """Keeps the update's items for the next dirty check, and adds what has to be written."""
         self.dirty_check_count += 1
         self._count_unchanged(has_changed=update.columns is not self._columns)
         self._columns, self._stored_base, self._open_dump = update.columns, b"", update.pickled or self._open_dump

@@ -1,11 +1,11 @@
-"""The difference between two lists, by the identity of their items.
+"""Computes the difference between two lists, by the identity of their items.
 
 An edit is (position, number of items to remove, items to insert). From `[a, b, c]` to `[b, c, d]`, the smallest edits
 are `(0, 1, [])` and `(2, 0, [d])`.
 
-`find_edits` walks both lists. At each difference it looks for the next *match*: a range whose items are identical in
-both lists. What comes before the match is one edit. The search is a heuristic, so the edits may be larger than
-necessary. They are never wrong: each item that they keep has been compared.
+`find_edits` walks both lists. At each difference it looks for the next range whose items are identical in
+both lists. What comes before that matching range is one edit. The search is a heuristic, so the edits may be larger
+than necessary. They are never wrong: each item that they keep has been compared.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def are_identical(old: Collection[Any], new: Collection[Any]) -> bool:
 
 
 def _match_length(old: list[Any], new: list[Any], old_at: int, new_at: int) -> int:
-    """Counts the identical items from these positions on. A snapshot spends its time here, so the loop runs in C."""
+    """Counts the identical items from these positions on. A dirty check spends its time here, so the loop runs in C."""
     old_items: Any = iter(old)
     new_items: Any = iter(new)
     old_items.__setstate__(old_at)  # moves a list's iterator to a position, without a copy

@@ -1,12 +1,12 @@
-"""The append-only journal in which a durable actor stores the changes (*diffs*) of one large container.
+"""Stores the diffs of one large container in an append-only journal.
 
 For example, a dict of 100,000 items is stored once, as its *base*. Each call that changes the dict appends a small diff
-here. When the journal is full, container.py writes a new base and empties the journal: a *compaction*.
+here. When the journal is full, container.py compacts it: it writes a new base, and empties the journal.
 
-The journal is a sequence of headers and diffs, split into pages that are one key each. Releases 1.x stored zeros after
-the last diff, and a reader stops at those.
+The journal is a sequence of headers and diffs, split into pages that are one key each. A journal that a release 1.x
+has stored has zeros after the last diff, and a reader stops at those.
 
-The journal is full when the diffs exceed its *capacity*. With each diff, the capacity changes by as much as the
+An empty journal has a capacity of about 1/16 of the base. With each diff, the capacity changes by as much as the
 container's pickle would have. So a container that only grows is seldom compacted, and one that shrinks soon gives its
 space back.
 """
@@ -31,7 +31,7 @@ _HEADER: Final = struct.Struct("<I?")
 
 
 class DiffJournal:
-    """The journal as of the last snapshot."""
+    """The journal as of the last dirty check."""
 
     def __init__(self, path: str, base_bytes: int = 0, pages: Sequence[bytes] = ()) -> None:
         """`path` and `base_bytes`: of the container's base. Raises `ValueUnreadable`."""

@@ -1,16 +1,16 @@
-"""Chooses which large containers of a durable actor are saved as diffs (*tracked*), apart from its pickles.
+"""Chooses which large containers of a durable actor are saved as diffs, apart from the attributes' pickles.
 
-For example, `self.seen` grows to 10,000 strings. Now and then, `search` looks for such containers among the objects
-that the attributes' pickler has written. From then on container.py saves the set, and the attribute's pickle holds only
-a reference to it. If the set shrinks to half that size, or gets a mutable item, it is pickled with its attribute again.
-So tracking is only a matter of cost.
+For example, `self.seen` grows to 10,000 strings. Now and then during a *dirty check* (../tracker.py), `search` looks
+for such containers among the objects that the attributes' pickler has written. From then on container.py tracks the
+set's changes, and the attribute's pickle holds only a reference to the set. If the set shrinks to half that size, or
+gets a mutable item, it is pickled with its attribute again. So tracking is only a matter of cost.
 
-A pickler calls no hook for an exact dict, list or set. But it writes only a reference for an object in its *memo*, the
-table of what it has written. So the attributes' pickler starts with each tracked container in its memo, at a place that
-the container's number gives, and so does the unpickler. For example, the container at the path `d/2` has place 258.
+A pickler calls no hook for an exact dict, list or set. But it writes only a reference for an object that is already in
+its memo. So the attributes' pickler starts with each tracked container in its memo, at an index that the container's
+number gives, and so does the unpickler. For example, the container at the path `d/2` has index 258.
 
-A tracked container's *holder* is one attribute whose pickle refers to the container. A container without a holder is no
-longer part of the state.
+For each tracked container, `holders` names one attribute whose pickle refers to the container. A container to which no
+attribute refers is no longer part of the state.
 """
 
 from __future__ import annotations
@@ -39,28 +39,29 @@ ITEMS_MIN: Final = 10_000
 """A container is tracked from this length on, and until it has shrunk to half of it."""
 SEARCH_PAUSE_MIN: Final = 32
 SEARCH_PAUSE_MAX: Final = 8192
-"""Limits of the *pause* between two searches for containers, counted in snapshots that have found a change."""
+"""The least and the most dirty checks between two searches for containers. Only those that find a change count."""
 WORTHWHILE_DIRTY_CHECKS: Final = 256
-"""Tracking that ends before so many snapshots was not worthwhile, because its start and its end each write the whole
-container. The pause between searches then becomes longer."""
+"""Tracking that ends before so many dirty checks was not worthwhile, because its start and its end each write the whole
+container. Searches then become less frequent."""
 CONTAINERS_MAX: Final = 256
 _FIRST_PLACE: Final = 256
-"""The place of container 0 in the memo. `paths_in` searches pickles for references, and a reference to an earlier
-place has only two bytes, which would often occur in other data."""
+"""The index of container 0 in the memo. `paths_in` searches pickles for references, and a reference to an earlier
+index has only two bytes, which would often occur in other data."""
 _REFERENCE: Final = re.compile(rb"j(.)\x01\x00\x00", re.DOTALL)
-"""The opcode LONG_BINGET with a place from 256 to 511."""
+"""The opcode LONG_BINGET with an index from 256 to 511."""
 _FILLERS: Final[list[Any]] = [[] for _ in range(_FIRST_PLACE + CONTAINERS_MAX)]
-"""Distinct objects for the places of the memo that have no container."""
+"""Distinct objects for the indexes of the memo that have no container."""
 _CLASSES: Final = frozenset({dict, list, set, deque})
 _PLACES: Final = {f"{CONTAINERS}{number:x}": _FIRST_PLACE + number for number in range(CONTAINERS_MAX)}
-"""The place in the memo for each path that a container can have."""
+"""The index in the memo for each path that a container can have."""
 
 
 class TrackedContainers:
     """The tracked containers of one object, by path.
 
-    A snapshot calls `begin`, pickles the attributes with `initial_memo` until `compare` returns True, and calls
-    `save`. After the first pickling, `search` may add containers. The snapshot may fail at any point before `save`."""
+    A dirty check calls `begin`, pickles the attributes with `initial_memo` until `compare` returns True, and calls
+    `save`. After the first pickling, `search` may add containers. The dirty check may fail at any point before
+    `save`."""
 
     def __init__(
         self, codec: StateCodec, chunks: ChunkedValues, values: Mapping[str, Pieces], holders: dict[str, str]
@@ -72,21 +73,21 @@ class TrackedContainers:
         self.holders = holders
         """For each container, one attribute that holds the container."""
         self._saved = {path: TrackedContainer(path, codec, chunks) for path in holders}
-        """The containers of the last completed snapshot."""
+        """The containers of the last completed dirty check."""
         own = {path: value for path, value in values.items() if path.startswith(CONTAINERS)} if holders else {}
         for each in self._saved.values():
             each.read(own)
         self.has_new_fields = False
         """Whether the load has given an item the default of a new field."""
         self._tracked = self._saved.copy()
-        """The containers of the snapshot in progress."""
+        """The containers of the dirty check in progress."""
         self._next_holders: dict[str, str] = {}
         self._updates: dict[str, ContainerUpdate] = {}
         """This and `_next_holders` are what `compare` has found, for `save`."""
         self._references: dict[bytes, set[str]] = {}
         """A cache: the containers to which a piece of a pickle refers."""
         self._search_pause = self._until_search = SEARCH_PAUSE_MIN
-        """The present pause between two searches, and how much of the pause is left."""
+        """How many dirty checks with a change separate two searches at present, and how many are left."""
         self._searched_bytes: int | None = None
         """The size of the attributes at the last search."""
         self._candidates: dict[int, Any] = {}
@@ -114,10 +115,11 @@ class TrackedContainers:
             x.journal.base_bytes for x in self._tracked.values() if attribute in (None, self.holders.get(x.path))
         )
 
-    # -- the steps of a snapshot --------------------------------------------------------------------------------------
+    # -- the steps of a dirty check ------------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Starts a snapshot with the saved containers that are still large, and that something else still refers to."""
+        """Starts a dirty check with the saved containers that are still large, and that something else still refers
+        to."""
         self._tracked, self._next_holders, self._updates = {}, {}, {}
         for path, each in self._saved.items():
             if len(each.live) >= ITEMS_MIN // 2 and cpython.outside_references(vars(each), "live"):
@@ -125,9 +127,9 @@ class TrackedContainers:
 
     def search(self, pickled: Pickled, new_bytes: int, old_pickles: Mapping[str, Pieces]) -> bool:
         """Now and then, tracks the containers that the pickler has written. Returns whether there was one. Only for a
-        snapshot in which the attributes' pickles have changed, from `old_pickles` to a size of `new_bytes`.
+        dirty check in which the attributes' pickles have changed, from `old_pickles` to a size of `new_bytes`.
 
-        A search is due when the pause is over, or when the state has doubled since the last search."""
+        A search is due when `_until_search` has run out, or when the state has doubled since the last search."""
         if new_bytes < ITEMS_MIN:  # each item takes at least a byte, so no container is large enough
             return False
         old_bytes = sum(sum(map(len, pieces)) for pieces in old_pickles.values())
@@ -168,7 +170,7 @@ class TrackedContainers:
             # The attribute's pickler meets any error again, and names the attribute.
             with contextlib.suppress(NotDiffable, Unsaveable, RuntimeError):
                 updates[path] = self._tracked[path].compare()
-        without_update = self._tracked.keys() - updates.keys()  # it has no holder, or its comparison has failed
+        without_update = self._tracked.keys() - updates.keys()  # no attribute refers to it, or its comparison failed
         unfit = without_update | _sharing_items(updates, pickled, tables)
         if unfit - self._saved.keys():  # a container that `search` has only just chosen
             self._back_off()
@@ -183,7 +185,7 @@ class TrackedContainers:
         return {path for path, update in self._updates.items() if update.base or update.diff}
 
     def save(self, changes: Changes) -> int:
-        """Completes the snapshot, and adds what has to be written. Returns by how many bytes the containers have
+        """Completes the dirty check, and adds what has to be written. Returns by how many bytes the containers have
         grown."""
         if not (self._tracked or self._saved):
             return 0
@@ -202,7 +204,7 @@ class TrackedContainers:
         self._search_pause = self._until_search = min(4 * self._search_pause, SEARCH_PAUSE_MAX)
 
     def _find_holders(self, attributes: Mapping[str, Any], pickles: Mapping[str, Pieces]) -> dict[str, str]:
-        """Returns a holder for the path of each tracked container to which a pickle refers.
+        """Returns, by path, one attribute that refers to each tracked container, if any attribute does.
 
         An attribute that is the container itself comes first. For the other containers, the pickles are searched for
         `_REFERENCE`. Other data may look like a reference. A container then stays stored needlessly, but only as long
@@ -230,7 +232,7 @@ def _sharing_items(updates: dict[str, ContainerUpdate], pickled: Pickled, tables
     if not (suspects := {path: each for path, each in updates.items() if each.has_identities}):
         return set()
     entries = [value for table in tables if table.collect_uses() for _, value in table.compared_values()]
-    records = [each for each in entries if kind_of(each) is TypeKind.RECORD]  # see aliases.py
+    records = [each for each in entries if kind_of(each) is TypeKind.RECORD]  # see ../aliases.py
     outside = [*map(id, cpython.written_by(pickled.pickler)), *map(id, records)]  # the rest of the state, by id
     others_count = len(outside) - len(_FILLERS)  # without the objects with which the memo started
     # The check visits each of those objects. If they are more than twice as many as the container's items, the check
@@ -245,7 +247,8 @@ def _sharing_items(updates: dict[str, ContainerUpdate], pickled: Pickled, tables
 
 
 def _may_be_diffable(container: Any) -> bool:
-    """Whether the first items are constant, and the class has no rule of the user's. Rules out most containers fast."""
+    """Whether the first items are immutable, and the class has no rule of the user's. Rules out most containers
+    fast."""
     try:
         take_census([list(islice(container.items() if type(container) is dict else container, 16))])
     except (NotDiffable, RuntimeError):  # `RuntimeError`: a thread has changed the container
