@@ -82,6 +82,9 @@ class ExpiringCalls(RememberedCalls):
     def _new_series(self) -> list[Series]:
         return [Series(calls_max=math.inf), Series(calls_max=math.inf)]
 
+    def _drops_once_results_last(self) -> bool:
+        return True
+
     def _result_ttl_s(self) -> float:
         return RECORD_TTL_S
 

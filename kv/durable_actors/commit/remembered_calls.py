@@ -148,8 +148,8 @@ class RememberedCalls:
         The next commit with a record adds them. A loaded reserve does not say which results were large, so all its
         hashes count."""
         self._series = self._new_series()
-        """One series, or two with write-behind: first the ordinary calls, then the `once` calls. With write-behind even
-        reads have records, so in a single series a few seconds of reads would push the `once` ids out."""
+        """First the ordinary calls, then the `once` calls. Streams that only read have records too, and with
+        write-behind all reads do. In a single series, they would push the `once` ids out."""
         # Suppose that instances have loaded at the ages 0 and 50, and this one at 90. `keep_after_start_s` then counts
         # from 50 for the first instance's records, and from 90 for the second's: `next_start_ms` is {0: 50, 50: 90}.
         # If it always counted from the latest load, frequent restarts would keep a record for ever.
@@ -170,7 +170,11 @@ class RememberedCalls:
 
     def _new_series(self) -> list[Series]:
         calls_max = EARLY_KEEP_FACTOR * self._settings.keep_calls
-        return [Series(calls_max=calls_max) for _ in range(1 if self._settings.write_behind_s is None else 2)]
+        return [Series(calls_max=calls_max) for _ in range(2)]
+
+    def _drops_once_results_last(self) -> bool:
+        """Whether the results of `once` calls outlast newer results in `keep_bytes`, which may be those of reads."""
+        return self._settings.write_behind_s is not None
 
     def _result_ttl_s(self) -> float:
         return max(self._settings.keep_after_start_s, RESULT_TTL_S_MIN)
@@ -218,7 +222,7 @@ class RememberedCalls:
 
     def _batches(self, endings: dict[str, RecordedEnding]) -> Iterator[dict[str, RecordedEnding]]:
         """Yields the endings of each new record. A record belongs to one series."""
-        once_ids = [each for each, x in endings.items() if x.arguments is not None] if len(self._series) > 1 else []
+        once_ids = [each for each, x in endings.items() if x.arguments is not None]
         groups = ({each: endings.pop(each) for each in once_ids}, endings) if once_ids else (endings,)
         for group in groups:
             pending = iter(group.items())
@@ -226,8 +230,8 @@ class RememberedCalls:
                 yield batch
 
     def _queue_of(self, record: CallsRecord) -> _Records:
-        """Returns the list in which this record is kept."""
-        is_in_once_series = len(self._series) > 1 and any(x.arguments is not None for x in record.endings.values())
+        """Returns the list in which this record is kept. Up to release 2.0.0, a record could hold both kinds of call."""
+        is_in_once_series = any(x.arguments is not None for x in record.endings.values())
         series = self._series[is_in_once_series]  # as an index, True is the second series
         return series.own if record.start_ms == self._start_ms else series.found
 
@@ -263,7 +267,7 @@ class RememberedCalls:
         """Drops the oldest results until the others fit into `free_bytes`."""
         size_bytes = self._separate_bytes - sum(self._separate_results[ending] for ending in update.dropped)
         already_dropped, candidates = set(update.dropped), iter(self._separate_results)
-        if size_bytes > free_bytes and len(self._series) > 1:  # the results of `once` calls go last
+        if size_bytes > free_bytes and self._drops_once_results_last():
             candidates = iter(sorted(candidates, key=lambda ending: ending.arguments is not None))
         for ending in candidates:
             if size_bytes <= free_bytes:

@@ -182,6 +182,20 @@ def test_a_stream_that_changes_nothing_takes_two_commits_and_is_forgotten(
     assert "stream" not in live(feed).committer._remembered._endings
 
 
+def test_streams_do_not_push_out_the_ids_of_a_once_method() -> None:
+    class Shop(Feed):
+        @kv.once(by="order")
+        def pay(self, order: str) -> None:
+            self.log.append(order)
+
+    (shop := Shop()).pay("first")
+    for number in range(5):
+        call(str(number), list, shop.items(reading))
+    shop.pay("first")
+    Shop().pay("first")
+    assert saved() == ["first"]
+
+
 def test_a_stream_that_has_sent_no_item_runs_again(rig: DurableRig, stream: Opener) -> None:
     feed = Feed()
     rig.sent.clear()
