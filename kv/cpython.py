@@ -317,6 +317,26 @@ def waits_for(task: asyncio.Task[Any], other: asyncio.Task[Any]) -> bool:
     return False
 
 
+def module_that_cancels() -> str | None:
+    """For a replacement of a task's `cancel`: returns the module of its caller, or of whoever has called `cancel` on
+    a `gather` of the task."""
+    callers = _outwards(sys._getframe(1).f_back)
+    return next(
+        (x.f_globals.get("__name__") for x in callers if x.f_code.co_qualname != "_GatheringFuture.cancel"), None
+    )
+
+
+def cancelled_waiters(task: asyncio.Task[Any]) -> list[asyncio.Task[Any]]:
+    """Returns the tasks that were asked to cancel, and pass that request on to this task, because they await it:
+    directly, or through `gather`."""
+
+    def leads_to_task(future: object) -> bool:
+        return future is task or any(map(leads_to_task, getattr(future, "_children", ())))
+
+    tasks = asyncio.all_tasks(task.get_loop())
+    return [each for each in tasks if each.cancelling() and leads_to_task(getattr(each, "_fut_waiter", None))]
+
+
 def _lock_id(manager: object) -> int:
     """Returns the id under which a block is counted. A block on an asyncio condition holds the condition's lock."""
     return id(lock_of(manager) if isinstance(manager, asyncio.Condition) else manager)

@@ -16,7 +16,6 @@ import re
 import sys
 import threading
 from collections.abc import Container, Iterator, Mapping
-from itertools import islice
 from typing import Any, Final
 
 from raft_actors.kv import cpython
@@ -41,12 +40,28 @@ class _WatchedTask:
         self._is_timer = isinstance(task, threading.Timer)
         self._has_request = False
         self._stays_cancelled = False
+        self._passed_on: set[tuple[int, int]] = set()
+        """The requests that waiting tasks have passed on: each waiter's `id()`, and its count of requests."""
 
     def cancel(self, *args: Any, **kwargs: Any) -> Any:
-        caller: Mapping[str, Any] = next(islice(cpython.globals_of_callers(), 1, None), {})
         has_ended = self._task.finished.is_set() if self._is_timer else self._task.done()
-        self._has_request |= not has_ended and caller.get("__name__") not in _ASYNCIO
+        if not (has_ended or self._is_passed_on() or cpython.module_that_cancels() in _ASYNCIO):
+            self._has_request = True
         return type(self._task).cancel(self._task, *args, **kwargs)
+
+    def _is_passed_on(self) -> bool:
+        """Whether the present request was meant for a task that awaits this one, as when a caller cancels its call.
+        The actor's own request for another task of `__init__` counts for both tasks."""
+        requests = {
+            (id(waiter), waiter.cancelling())
+            for waiter in ([] if self._is_timer else cpython.cancelled_waiters(self._task))
+            if not (
+                isinstance(watched := getattr(waiter.cancel, "__self__", None), _WatchedTask) and watched._has_request
+            )
+        }
+        is_new = not requests <= self._passed_on  # a waiter passes each request on once, and then keeps waiting
+        self._passed_on |= requests
+        return is_new
 
     def cancel_again(self) -> None:
         """Repeats an earlier process's cancellation, which stays saved even if the task has already ended."""
@@ -108,10 +123,12 @@ class InitTasks:
                 )
             if running := [place for place in places if place not in listed]:
                 warn_once(
-                    "%s is saved, but the actor had not cancelled the task or timer that __init__ puts in %.200s, so "
-                    "that work runs again, while the attribute has its saved value. If methods must wait for the "
-                    "work, list the attribute in transient=. If the work must not run again, let it check a saved "
-                    "attribute first",
+                    "%s is saved, but the state records no cancellation of the task or timer that __init__ puts in "
+                    "%.200s, so that work runs again, while the attribute has its saved value. Cancelling a later task "
+                    "or timer in that attribute does not count, and releases up to 2.0.0 recorded no cancellations. If "
+                    "methods must wait for the work, list the attribute in transient=. If the work must not run again, "
+                    "let it check a saved attribute first. For periodic work, use kv.send(self.method, delay_s=..., "
+                    "timer=NAME), which stays stopped after kv.cancel_timer(NAME)",
                     subject,
                     ", ".join(running),
                 )

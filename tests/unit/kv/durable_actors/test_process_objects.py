@@ -334,6 +334,96 @@ async def test_a_timeout_or_a_failed_task_group_does_not_count_as_a_cancellation
     assert not any(task.cancelled() for task in made)
 
 
+@pytest.mark.parametrize("through", ["gather", "gather twice", "task of __init__", "waiter, then each"])
+@on_a_loop
+async def test_the_actor_may_cancel_its_tasks_together(through: str) -> None:
+    async def wait() -> None:
+        await asyncio.gather(*made)
+
+    def create(_: Any) -> Any:
+        made[:] = [asyncio.create_task(asyncio.sleep(LONG_S)) for _ in range(2)]
+        return {"tasks": list(made)} | ({"waiter": asyncio.create_task(wait())} if "__init__" in through else {})
+
+    made = list[Any]()
+    first = start(create)
+    waiter = first.waiter if "__init__" in through else asyncio.create_task(wait())
+    await settle()
+    if "gather" in through:
+        gathered: Any = asyncio.gather(*made)
+        (asyncio.gather(gathered) if "twice" in through else gathered).cancel()
+    else:
+        for task in (waiter, *made) if "each" in through else (waiter,):
+            task.cancel()
+    first.set(tasks=[])
+    start(create)
+    await settle()
+    assert [task.cancelled() for task in made] == [True, True]
+
+
+@pytest.mark.parametrize("wrap", [lambda task: task, asyncio.gather])
+@on_a_loop
+async def test_a_cancelled_call_does_not_stop_the_task_that_it_awaits_for_later_starts(wrap: Any) -> None:
+    @kv.durable
+    class Door:
+        def __init__(self) -> None:
+            self.loading: Any = asyncio.create_task(asyncio.sleep(LONG_S))
+            made.append(self.loading)
+
+        async def enter(self) -> None:
+            try:
+                await wrap(self.loading)
+            finally:
+                self.loading = None
+
+    made = list[Any]()
+    entering = asyncio.create_task(Door().enter())
+    await settle()
+    asyncio.get_running_loop().call_soon(entering.cancel)  # as ray.cancel does
+    await asyncio.wait([entering])
+    assert Door().loading is None
+    await settle()
+    assert [task.cancelled() for task in made] == [True, False]
+
+
+def test_a_timer_that_was_stopped_at_a_later_link_runs_again_and_the_logs_advice_keeps_it_stopped(
+    store: kv.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    def create(_: Any) -> Any:
+        made.append(threading.Timer(0, int))
+        return {"timer": made[-1]}
+
+    def stop_at_the_second_link(self: Any) -> None:
+        self.timer.run()
+        self.timer = threading.Timer(0, int)
+        self.timer.cancel()
+        self.timer = None
+
+    made = list[threading.Timer]()
+    start(create).do(stop_at_the_second_link)
+    start(create)
+    assert not made[-1].finished.is_set()
+    assert re.search(r"records no cancellation.*later task or timer.*2\.0\.0.*kv\.cancel_timer", caplog.text)
+
+    @kv.durable(key="advised")
+    class Ticker:
+        def __init__(self) -> None:
+            self.ticks = 0
+            kv.send(self.tick, delay_s=0, timer="tick")
+
+        def tick(self) -> None:
+            kv.send(self.tick, delay_s=10 * LONG_S, timer="tick")
+            self.ticks += 1
+
+        def stop(self) -> None:
+            kv.cancel_timer("tick")
+
+    ticker = Ticker()
+    until(lambda: kv.read_durable(store, "advised") == {"ticks": 1})
+    ticker.stop()
+    Ticker()
+    assert (list(kv.admin.list_messages(store, "advised")), kv.read_durable(store, "advised")) == ([], {"ticks": 1})
+
+
 def test_a_restart_cancels_only_a_timer_that_was_cancelled_before_it_fired() -> None:
     def restart() -> Any:
         made.update({name: threading.Timer(0, int) for name in ("stopped", "fired", "late", "kept")})
