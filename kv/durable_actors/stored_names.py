@@ -81,15 +81,24 @@ def load_unnamed_handle(cluster: str, actor_id: str, data: bytes) -> object:
 
 def load_handle(name: str, namespace: str | None) -> object:
     """Releases up to 2.0.0 wrote this call, without the actor's id."""
-    return load_named_handle(name, namespace, None)
+    return load_named_handle(name, namespace, None, None)
 
 
-def load_named_handle(name: str, namespace: str | None, actor_id: str | None) -> object:
-    """Returns the handle of the actor that has this name now. `actor_id`: of the actor whose handle was saved."""
-    context = LOAD_CONTEXT.get(None)
+def load_named_handle(name: str, namespace: str | None, actor_id: str | None, cluster: str | None) -> object:
+    """Returns a handle whose calls reach the actor that has this name now. `actor_id` and `cluster`: of the actor whose
+    handle was saved. On that cluster, `==` and `ray.kill` tell the saved actor from a later one of its name."""
+    if (context := LOAD_CONTEXT.get(None)) and context.is_trial:
+        return None
+    found = None
     with contextlib.suppress(ValueError):
-        return None if context and context.is_trial else ray_host.find_actor(name, namespace)
-    return DeadHandle(actor_id, (name, namespace), (load_named_handle, (name, namespace, actor_id)))
+        found = ray_host.find_actor(name, namespace)
+    if found is not None:
+        if cluster != ray_objects.cluster_name() or ray_internals.actor_id_of(found) == actor_id:
+            return found
+        # When a start loads the attributes, only its `__init__` can have created a child. That replaces the saved one.
+        if context and context.resolve is not None and ray_objects.identify(found).is_owned:
+            return found
+    return DeadHandle(actor_id, (name, namespace), (load_named_handle, (name, namespace, actor_id, cluster)), found)
 
 
 def load_group(position: int, group_id: str) -> object:

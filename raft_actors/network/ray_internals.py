@@ -395,15 +395,21 @@ STAND_INS: Final = Ability(
 )
 
 
-class HandleStandIn(ray.actor.ActorHandle):  # type: ignore[misc]
-    """A base class for objects that `ray.kill` accepts, although Ray has not made them."""
+class HandleStandIn:
+    """A base class for objects that `ray.kill` accepts, although Ray has not made them.
+
+    They are an `ActorHandle` only for the `isinstance` in `ray.kill`. Ray sends any other `ActorHandle` that is an
+    argument or a result without asking its `__reduce__`, so the receiver would get the handle of `to_kill`."""
 
     def __init__(self, actor_id: str | None, to_kill: Callable[[], Any]) -> None:
         """`actor_id`: None if it is unknown. `to_kill`: returns the real handle to which `ray.kill` applies."""
         self.__id, self.__to_kill = actor_id, to_kill
 
-    def __del__(self) -> None:
-        """Ray has not counted this object as a reference to an actor."""
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        caller = getattr(inspect.currentframe(), "f_back", None)
+        is_kill = caller is not None and caller.f_code is getattr(inspect.unwrap(ray.kill), "__code__", None)
+        return ray.actor.ActorHandle if is_kill else type(self)
 
     @property
     def _actor_id(self) -> Any:

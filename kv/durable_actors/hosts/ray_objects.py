@@ -147,29 +147,32 @@ class DeadHandle(ray_internals.HandleStandIn):
     """Stands for the saved handle of an actor that has ended, or belongs to another Ray cluster.
 
     As with Ray's handle of a dead actor, calls fail, `ray.kill` does nothing, and all handles of that actor are equal.
-    But a new job may create a named actor only after the load. So each call looks the name up again, and `ray.kill`
-    applies to the actor that the last call has reached."""
+    But if a later actor has the name, calls reach that *successor*. A job may create the successor only after the load,
+    and then each call looks the name up."""
 
-    def __init__(self, actor_id: str | None, name: tuple[str, str | None] | None, reduction: tuple[Any, ...]) -> None:
+    def __init__(
+        self,
+        actor_id: str | None,
+        name: tuple[str, str | None] | None,
+        reduction: tuple[Any, ...],
+        successor: Any = None,
+    ) -> None:
         """`actor_id`: None if a release up to 2.0.0 has saved only the name. `reduction`: how the handle was saved."""
-        super().__init__(actor_id, lambda: self._reached or _killed_actor(connection()))
-        self._id, self._name, self._reduction = actor_id, name, reduction
-        self._reached: Any = None
+        super().__init__(actor_id, lambda: _killed_actor(connection()))
+        self._id, self._name, self._reduction, self._successor = actor_id, name, reduction, successor
 
     def __getattr__(self, method: str) -> Any:
         if method.startswith("__") and method != "__call__" and not ray_internals.is_rays_name(method):
             raise AttributeError(method)  # pickle probes for such names
         if self._name is not None:
             with contextlib.suppress(ValueError):
-                found = getattr(handle := ray_host.find_actor(*self._name), method)
-                self._reached = handle
-                return found
+                return getattr(self._successor or ray_host.find_actor(*self._name), method)
         dead = SimpleNamespace(remote=lambda *_, **__: ray.put(ActorDiedError()))
         dead.options = lambda **_: dead
         return dead
 
     def __eq__(self, other: object) -> bool:
-        if not isinstance(other, ActorHandle):
+        if not isinstance(other, ActorHandle | DeadHandle):
             return NotImplemented
         other_id = other._id if type(other) is DeadHandle else ray_internals.actor_id_of(other)
         return self._name == identify(other).name if None in (self._id, other_id) else self._id == other_id

@@ -117,7 +117,7 @@ def reduce_handle(handle: Any, *, is_state: bool) -> tuple[Any, ...]:
         return handle.__reduce__()
     actor = ray_objects.identify(handle)
     if actor.name is not None:
-        return load_named_handle, (*actor.name, ray_internals.actor_id_of(handle))
+        return load_named_handle, (*actor.name, ray_internals.actor_id_of(handle), ray_objects.cluster_name())
     if actor.is_owned and is_state:
         raise Rejected("it holds a child actor, which ends with this actor's process", _SAVE_AN_INDEX)
     return load_unnamed_handle, ray_objects.encode_handle(handle)

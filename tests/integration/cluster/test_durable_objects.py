@@ -14,6 +14,7 @@ import signal
 import socket
 import tempfile
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -325,13 +326,54 @@ def test_a_dead_actors_saved_handle_can_be_killed_and_equals_its_other_handles(
     actor.do(lambda self: self.workers.remove(dead))
     assert local().workers == [other]
 
-    if saved_as == "name":
-        saved, successor = actor.table["a"], create("dead")
-        ray.kill(saved)
-        assert saved != successor
+
+def test_a_dead_actors_saved_handle_passes_through_ray(local: Any) -> None:
+    dead = Gates.options(name="passed").remote()
+    local().do(lambda self: setattr(self, "worker", dead))
+    ray.kill(dead)
+    eventually(lambda: "passed" not in ray.util.list_named_actors())
+    passed = get(ray.put(local().worker))
+    assert (passed, dead) == (dead, passed)
+    _successor = Gates.options(name="passed").remote()
+    get(passed.open.remote("soon"))
+
+
+def test_a_dead_actors_saved_handle_calls_a_later_actor_of_its_name_but_never_kills_or_equals_that_actor(
+    local: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def create() -> Any:
+        return Gates.options(name="reused", lifetime="detached").remote()
+
+    dead = create()
+    local().do(lambda self: setattr(self, "jobs", {dead: 1}))
+    ray.kill(dead)
+    eventually(lambda: "reused" not in ray.util.list_named_actors())
+    (loaded_before,), successor = local().jobs, create()
+    local().do(lambda self: self.jobs.update({successor: 2}))
+    jobs = local().jobs
+    assert jobs == {dead: 1, successor: 2}
+    for saved in (loaded_before, next(iter(jobs)), get(ray.put(loaded_before))):
         get(saved.open.remote("soon"))
         ray.kill(saved)
-        eventually(lambda: ray_internals.find_actor_row(successor).state == "DEAD")
+        assert saved != successor
+    get(successor.open.remote("soon"))
+    monkeypatch.setattr(ray_objects, "cluster_name", lambda: "a later cluster")  # where the name is all that counts
+    assert list(local().jobs) == [successor]
+    ray.kill(successor)
+
+
+def test_a_restart_gets_the_named_child_that_its_init_has_created_again(store: kv.Client) -> None:
+    @restarting
+    @kv.durable(store=STORE)
+    class Parent(Doing):
+        def __init__(self) -> None:
+            while "own child" in ray.util.list_named_actors():  # Ray has not ended the previous process's child yet
+                time.sleep(0.05)
+            self.saved = {"child": Gates.options(name="own child").remote(), "calls": 0}
+
+    crash(parent := Parent.remote())
+    assert do(parent, lambda self: self.saved["child"] == ray.get_actor("own child"))
+    ray.kill(parent)
 
 
 @pytest.mark.slow_cluster
