@@ -234,6 +234,11 @@ def head_from_outside(found: Versioned[Any], ending: str, now_s: int) -> str:
     return f"{instance} {actor} {began:x} {now_s % SERIALS:08x}{serial:08x}{ending}"
 
 
+def is_from_outside(head: Versioned[Any]) -> bool:
+    """Whether the head has a value of `head_from_outside`."""
+    return bool(head.value.count(" ") > 3)
+
+
 def is_marked(head: Versioned[Any] | None) -> bool:
     return head is not None and isinstance(head.value, str) and head.value.endswith(MARKED)
 

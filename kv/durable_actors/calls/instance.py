@@ -44,6 +44,7 @@ from raft_actors.kv.durable_actors.scheduling.actor_call import (
     ActorCall,
     BodyEnding,
     StreamItems,
+    interrupted_stream,
     is_a_crash,
     replay,
 )
@@ -263,6 +264,8 @@ class DurableInstance(ObjectLifecycle):
                     return BodyEnding(), live.checkpoint(call)  # fails, so this empty ending never leaves
                 if recorded is None and self._is_too_late(live, call):
                     return BodyEnding(failure=_too_late(call.name)), live.checkpoint(call)
+                if recorded is None and self._may_have_sent_items(live, method):
+                    return BodyEnding(failure=interrupted_stream(call.name)), live.checkpoint(call)
                 resumes = recorded is not None and recorded.kind == "partial" and method.is_resumable
                 if recorded is not None and (resumes or not _may_run_again(call, recorded)):
                     if is_committed:
@@ -300,6 +303,11 @@ class DurableInstance(ObjectLifecycle):
             finally:
                 live.close_call(call)
                 scheduler.leave()
+
+    def _may_have_sent_items(self, live: LiveObject, method: Method) -> bool:
+        """Whether this is the retry of a stream whose record a deletion or a copy may have removed."""
+        needs_record = method.is_generator and not method.may_run_again_after_items
+        return needs_record and live.current.may_lack_records and self._host.is_retry()
 
     def _is_too_late(self, live: LiveObject, call: ActorCall) -> bool:
         """Whether this call of an entity may be a retry whose record has expired (commit/expiring_calls.py)."""

@@ -167,6 +167,8 @@ class CurrentInstance:
         `bool`, returns False."""
         self.has_own_mail = False
         """Whether this instance has ever loaded or sent a message of the actor to itself."""
+        self.may_lack_records = False
+        """Whether a load has found that a deletion or a copy has replaced a state which this actor had loaded."""
         self._first_attempt_version = 0
         """Stands in for `began` if this instance has tried to take the head, and failed (`note_attempt`). 0: no such
         failure."""

@@ -33,6 +33,7 @@ from raft_actors.kv.durable_actors.layout import (
     ActorKeys,
     ActorManifest,
     ActorNotes,
+    is_from_outside,
     new_generation,
 )
 from raft_actors.kv.durable_actors.settings import DurableSettings
@@ -56,6 +57,8 @@ class StoredState:
     """The keys of the attributes' generation, by path."""
     records: dict[str, Any]
     """The keys of the records' generation, by path."""
+    is_replaced: bool
+    """Whether the state is missing, or a deletion or a copy was the last to write its head."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +75,8 @@ class _Admission:
     """The id of the Ray actor that the head names; None: there is no head, or it names this actor."""
     committed_s: int
     """The head's time of the last commit, which a start keeps."""
+    is_replaced: bool
+    """As in `StoredState`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +112,8 @@ class Loader:
             raise question(self.class_name, self.current.key, is_in_use=is_in_use())
         if owner is not None and not self.current.has_begun:
             self._require_successor(owner, manifest)
-        admission = _Admission(found, manifest, head_version, owner and owner.actor, committed_s)
+        is_replaced = manifest is None or (head is not None and is_from_outside(head))
+        admission = _Admission(found, manifest, head_version, owner and owner.actor, committed_s, is_replaced)
         if manifest is not None:
             self._check_and_record_attempt(
                 admission,
@@ -192,7 +198,7 @@ class Loader:
             found = replace(found, value=found.value | {"replaced": manifest.replaced, "job": manifest.job})
         self.current.committed_s = admission.committed_s
         self.current.take(admission.head_version, found)
-        return StoredState(manifest, old is not None, admission.predecessor is not None, {}, {})
+        return StoredState(manifest, old is not None, admission.predecessor is not None, {}, {}, admission.is_replaced)
 
     def _read(self, state: StoredState) -> StoredState:
         """Reads the current generations. Completes a staged change, and removes what an interrupted one has left."""

@@ -189,6 +189,7 @@ class ObjectBuilder:
         with live.scheduler.hold():  # steps 2 to 4
             trial = partial(self._try_state, live, installer)
             stored = await self._in_store(waiter, lambda: self._loader().load(trial), waits=waits)
+            live.current.may_lack_records |= stored.is_replaced and not (is_first and self._is_new)
             if stored.exists:
                 snapshots, attributes = self._load_attributes(live, installer, stored.manifest, stored.attributes)
                 if stored.is_inherited or (is_first and not self._host.is_restarted()):

@@ -210,6 +210,28 @@ def test_a_stream_that_has_sent_no_item_runs_again(rig: DurableRig, stream: Open
     assert list(stream(Feed(), changing))[-1] == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.usefixtures("as_on_ray")
+@pytest.mark.parametrize("event", ["deletion", "copy", "nothing"])
+def test_a_retry_is_interrupted_if_a_deletion_or_a_copy_may_have_removed_its_record(
+    rig: DurableRig, store: kv.Client, event: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    feed = Feed()
+    kv.admin.copy_durable(store, "it", "backup")
+    call("stream", next, items := feed.items(reading))
+    if event == "deletion":
+        kv.delete_durable(store, "it")
+    elif event == "copy":
+        kv.admin.copy_durable(store, "backup", "it")
+    crash(rig, feed, items)
+    feed = Feed()
+    with pytest.raises(kv.Interrupted):
+        call("stream", next, feed.items(reading))
+    if event == "nothing":
+        assert call("a retry that has sent nothing", list, feed.items(reading)) == [0] * 100
+    monkeypatch.setattr(PlayedHost, "is_retry", lambda _: False)
+    assert call("new", list, feed.items(reading)) == [0] * 100
+
+
 def test_the_error_of_a_first_run_is_raised_as_in_the_plain_class(
     stream: Opener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
