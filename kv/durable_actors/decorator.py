@@ -126,7 +126,7 @@ def durable(
             `committed`. Calls that use `once`, `enqueue` or `send` still wait for their commit. While a change
             is unsaved, reads do not ask the store, whatever the `consistency`.
         keep_calls: The number of recent calls that are remembered, so that a retry does not run them again. This covers
-            calls that changed something, and calls of `once` methods.
+            calls that changed something or yielded items. As many calls of `once` methods are remembered in addition.
         keep_large_calls: The number of such calls with a result above 50 KiB that are remembered in addition, at 8
             bytes each. Ray repeats such a call at any later time, if the result is lost with its node.
         keep_bytes: The most bytes of stored results, not counting those of up to 256 bytes. A retry of a call whose

@@ -230,7 +230,7 @@ class RememberedCalls:
                 yield batch
 
     def _queue_of(self, record: CallsRecord) -> _Records:
-        """Returns the list in which this record is kept. Up to release 2.0.0, a record could hold both kinds of call."""
+        """Returns the list in which this record is kept. A record of release 2.0.0 may mix both kinds of call."""
         is_in_once_series = any(x.arguments is not None for x in record.endings.values())
         series = self._series[is_in_once_series]  # as an index, True is the second series
         return series.own if record.start_ms == self._start_ms else series.found

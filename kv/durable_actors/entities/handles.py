@@ -148,7 +148,8 @@ class Entities:
         """Deletes each entity that no call has changed for `unchanged_s`, as `delete` does, and returns their number.
 
         The entities are checked one at a time. An entity that changes between its check and its deletion is kept.
-        A timer or a message that waits for an entity does not keep the entity.
+        A timer or a message that waits for an entity does not keep the entity. A call of a generator method counts as
+        a change, unless the method has `kv.resumable` or `kv.stale` and changes nothing.
 
         Args:
             unchanged_s: Seconds. An entity may be kept for one second longer, except that 0 deletes every entity.
