@@ -4,7 +4,7 @@ Ray repeats a call after a crash, so a call that arrives may have run before:
 
     the call's record                           decision
     none                                        `RunMethod`
-    none, but one may have expired              `RejectCall`, with `Interrupted`
+    none, but one may have been lost            `RejectCall`, with `Interrupted`
     partial, and the method is resumable        `RunMethod`, on the changes that are saved
     an exception that this process has raised   `RunMethod`, because the repeat is Ray's `retry_exceptions`
     any other                                   `ReplayRecord`
@@ -15,11 +15,15 @@ A call that was undone in this process, and cannot run again, is rejected too. i
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Literal, TypeAlias
 
 from raft_actors.kv.durable_actors.errors import Interrupted
 from raft_actors.kv.durable_actors.layout import RecordedEnding
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding, interrupted_stream
+
+RecordLoss: TypeAlias = Literal["expired", "deleted"] | None
+"""How the record of an earlier run may have been lost. "expired": the call was sent long ago. "deleted": the call is
+the retry of a stream, and a deletion or a copy has replaced the state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,13 +54,14 @@ _RUN: Final = RunMethod(resumes=False)
 
 
 def decide(
-    call: ActorCall, record: RecordedEnding | None, *, has_arguments: bool, is_older_than_records: bool
+    call: ActorCall, record: RecordedEnding | None, loss: RecordLoss, *, has_arguments: bool
 ) -> RunMethod | ReplayRecord | RejectCall:
-    """`has_arguments`: False if an undone run may have changed the arguments, and there is no copy of them.
-    `is_older_than_records`: whether the call was sent so long ago that its record may have expired."""
+    """`has_arguments`: False if an undone run may have changed the arguments, and there is no copy of them."""
     has_task_id = call.id is not None and call.arguments is None
-    if record is None and has_task_id and is_older_than_records:
+    if record is None and has_task_id and loss == "expired":
         return RejectCall(_too_late(call.name), checks_owner=True)
+    if record is None and loss == "deleted" and call.method is not None and not call.method.may_run_again_after_items:
+        return RejectCall(interrupted_stream(call.name), checks_owner=True)
     resumes = record is not None and record.kind == "partial" and call.is_resumable
     # Only the process that has raised an exception knows that a repeat is a retry, and does not follow a lost answer.
     if record is not None and not (resumes or (record.was_raised and has_task_id and not call.is_duplicate)):

@@ -27,6 +27,7 @@ from typing import Any, Final
 
 from raft_actors.kv.calls import discard_coroutine
 from raft_actors.kv.durable_actors.calls.decision import (
+    RecordLoss,
     RejectCall,
     ReplayRecord,
     decide,
@@ -213,8 +214,7 @@ class DurableInstance(ObjectLifecycle):
                     return BodyEnding(), live.checkpoint(call)  # fails, so this empty ending never leaves
                 if record is None:
                     self._before_new_call(call, method)
-                is_old = (sent_s := self.process.sent_s()) is not None and live.committer.may_have_forgotten(sent_s)
-                decision = decide(call, record, has_arguments=arguments is not None, is_older_than_records=is_old)
+                decision = decide(call, record, self._record_loss(live, method), has_arguments=arguments is not None)
                 if isinstance(decision, RejectCall):
                     return _rejected(live, call, decision)
                 if is_committed and (isinstance(decision, ReplayRecord) or decision.resumes):
@@ -234,6 +234,11 @@ class DurableInstance(ObjectLifecycle):
             finally:
                 live.close_call(call)
                 live.scheduler.leave()
+
+    def _record_loss(self, live: LiveObject, method: Method) -> RecordLoss:
+        if (sent_s := self.process.sent_s()) is not None and live.committer.may_have_forgotten(sent_s):
+            return "expired"
+        return "deleted" if method.is_generator and live.current.may_lack_records and self.process.is_retry() else None
 
     def _before_new_call(self, call: ActorCall, method: Method) -> None:
         """A subclass may raise here, instead of running a call that has no record."""

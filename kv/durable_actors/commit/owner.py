@@ -169,6 +169,8 @@ class CurrentInstance:
         self.has_unsaved_answers: Callable[[], object] = bool
         """Returns a true value if giving up in an outage would lose calls that have been answered, as with
         write-behind. The default, `bool`, returns False."""
+        self.may_lack_records = False
+        """Whether a load has found that a deletion or a copy may have replaced a state which this actor had loaded."""
         self._first_attempt_version = 0
         """Stands in for `began` if this instance has tried to take the head, and failed (`note_attempt`). 0: no such
         failure."""

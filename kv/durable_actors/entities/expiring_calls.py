@@ -18,13 +18,12 @@ ending.
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.commit.remembered_calls import RecordsUpdate, RememberedCalls, Series
+from raft_actors.kv.durable_actors.commit.remembered_calls import RecordsUpdate, RememberedCalls
 from raft_actors.kv.durable_actors.layout import CallsRecord, RecordedEnding
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.store import Expiring
@@ -37,6 +36,8 @@ CLOCK_SKEW_S: Final = 60.0
 
 class ExpiringCalls(RememberedCalls):
     """The endings of an entity's committed calls, by id. Not thread-safe."""
+
+    _DROPS_ONCE_RESULTS_LAST = True
 
     def __init__(
         self,
@@ -90,9 +91,6 @@ class ExpiringCalls(RememberedCalls):
         super().apply(update)
 
     # -- where an entity differs from a durable actor -----------------------------------------------------------------
-
-    def _new_series(self) -> list[Series]:
-        return [Series(calls_max=math.inf), Series(calls_max=math.inf)]
 
     def _result_ttl_s(self) -> float:
         return RECORD_TTL_S

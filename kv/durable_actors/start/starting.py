@@ -171,6 +171,7 @@ class ObjectBuilder:
         with live.scheduler.hold():  # steps 2 to 4
             trial = partial(self._try_state, live, installer)
             stored = await self._in_store(waiter, lambda: self._loader().load(trial), waits=waits)
+            live.current.may_lack_records |= stored.is_replaced and (self._process.is_restarted() or not is_first)
             if stored.exists:
                 tracker, attributes = self._load_attributes(live, installer, stored.manifest, stored.attributes)
                 if stored.is_inherited or (is_first and not self._process.is_restarted()):

@@ -1,7 +1,7 @@
 """Decides whether a starting instance may take over a stored state that another actor or job has used.
 
-In `StateSuccession` itself, any instance may take the state, as an entity's does when it moves to another host. A state that
-belongs to a Ray actor needs the further rules of `ActorSuccession`:
+In `StateSuccession` itself, any instance may take the state, as an entity's does when it moves to another host. A state
+that belongs to a Ray actor needs the further rules of `ActorSuccession`:
 
 - Ray restarts an idle actor that was replaced long ago, and that actor must not take the state back. So the manifest
   lists the replaced actors.

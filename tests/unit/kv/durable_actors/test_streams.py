@@ -185,6 +185,20 @@ def test_a_stream_that_changes_nothing_takes_two_commits_and_is_forgotten(
     assert "stream" not in live(feed).committer._remembered._endings
 
 
+def test_streams_do_not_push_out_the_ids_of_a_once_method() -> None:
+    class Shop(Feed):
+        @kv.once(by="order")
+        def pay(self, order: str) -> None:
+            self.log.append(order)
+
+    (shop := Shop()).pay("first")
+    for number in range(5):
+        call(str(number), list, shop.items(reading))
+    shop.pay("first")
+    Shop().pay("first")
+    assert saved() == ["first"]
+
+
 def test_a_stream_that_has_sent_no_item_runs_again(rig: DurableRig, stream: Opener) -> None:
     feed = Feed()
     rig.sent.clear()
@@ -197,6 +211,28 @@ def test_a_stream_that_has_sent_no_item_runs_again(rig: DurableRig, stream: Open
     with pytest.raises(Exited):
         next(stream(feed, dying))
     assert list(stream(Feed(), changing))[-1] == [0, 1, 2, 3, 4]
+
+
+@pytest.mark.usefixtures("as_on_ray")
+@pytest.mark.parametrize("event", ["deletion", "copy", "nothing"])
+def test_a_retry_is_interrupted_if_a_deletion_or_a_copy_may_have_removed_its_record(
+    rig: DurableRig, store: kv.Client, event: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    feed = Feed()
+    kv.admin.copy_durable(store, "it", "backup")
+    call("stream", next, items := feed.items(reading))
+    if event == "deletion":
+        kv.delete_durable(store, "it")
+    elif event == "copy":
+        kv.admin.copy_durable(store, "backup", "it")
+    crash(rig, feed, items)
+    feed = Feed()
+    with pytest.raises(kv.Interrupted):
+        call("stream", next, feed.items(reading))
+    if event == "nothing":
+        assert call("a retry that has sent nothing", list, feed.items(reading)) == [0] * 100
+    monkeypatch.setattr(PlayedProcess, "is_retry", lambda _: False)
+    assert call("new", list, feed.items(reading)) == [0] * 100
 
 
 def test_the_error_of_a_first_run_is_raised_as_in_the_plain_class(
