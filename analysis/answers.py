@@ -61,7 +61,7 @@ def was_anything_lost(run: Run, verdict: RunVerdict) -> list[Finding]:
     reasons = [f"{each[:1].upper()}{each[1:]}." for each in dict.fromkeys([*verdict.reasons, *run.gaps])]
     facts = [headline, Finding("bad", reasons.pop(0))] if headline.tone == "bad" else [headline]
     for rows, what in (
-        (loaded, "restarts and wakings found the last recorded commit"),
+        (loaded, "restarts and activations found the last recorded commit"),
         (commits, "recorded commits of durable actors were seen again"),
         (last_writes, "keys of your program were seen after their last write"),
     ):

@@ -109,12 +109,12 @@ def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
 
 def _contents(run: Run) -> str:
     """Says what the program did, as in "35.3 s: 197 calls of 1 durable actor, on a store of 3 members"."""
-    is_waking = run.calls["method"] == ACTIVATION
+    is_activation = run.calls["method"] == ACTIVATION
     actors = len({each.key for each in actor_processes(run.events, run.calls, run.commits)})
-    entities, own_count = run.calls.loc[is_waking, "key"].nunique(), (~is_of_actors(run.ops)).sum()
+    entities, own_count = run.calls.loc[is_activation, "key"].nunique(), (~is_of_actors(run.ops)).sum()
     callees = [counted(actors, "durable actor")] if actors else []
     callees += [counted(entities, "entity", "entities")] if entities else []
-    done = [f"{counted((~is_waking).sum(), 'call')} of {' and '.join(callees)}"] if callees else []
+    done = [f"{counted((~is_activation).sum(), 'call')} of {' and '.join(callees)}"] if callees else []
     done += [f"{counted(own_count, 'operation')} of your program"] if own_count or not done else []
     members = f", on a store of {counted(size, 'member')}" if (size := run.meta.get("cluster_size")) else ""
     return f"{end_ns(run) / 1e9:,.1f} s: {', and '.join(done)}{members}"

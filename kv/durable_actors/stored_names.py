@@ -93,7 +93,7 @@ def load_named_handle(name: str, namespace: str | None, actor_id: str | None, cl
     with contextlib.suppress(ValueError):
         found = ray_process.find_actor(name, namespace)
     if found is not None:
-        if cluster != ray_objects.cluster_name() or ray_internals.actor_id_of(found) == actor_id:
+        if actor_id is None or cluster != ray_objects.cluster_name() or ray_internals.actor_id_of(found) == actor_id:
             return found
         # When a start loads the attributes, only its `__init__` can have created a child. That replaces the saved one.
         if context and context.resolve is not None and ray_objects.identify(found).is_owned:

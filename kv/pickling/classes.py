@@ -255,9 +255,7 @@ def _imported(module: str, qualname: str) -> type | None:
 
 def _class_at(namespace: Mapping[str, Any], qualname: str) -> type | None:
     first, *rest = qualname.split(".")
-    found = namespace.get(first)
-    for part in rest:
-        found = getattr(found, part, None)
+    found = type_rules.below(namespace.get(first), rest)
     return found if isinstance(found, type) else None
 
 

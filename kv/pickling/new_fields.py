@@ -19,9 +19,8 @@ Defaults: TypeAlias = dict[str, Callable[[Any], Any]]
 def defaults_of(cls: type) -> Defaults:
     """Returns the defaults that a load has to set. A default that is an attribute of the class is found anyway."""
     defaults: Defaults = {}
-    if (
-        not dataclasses.is_dataclass(cls) and type(fields := vars(cls).get("__pydantic_fields__")) is dict
-    ):  # Pydantic 2.14
+    # Pydantic 2.14
+    if not dataclasses.is_dataclass(cls) and type(fields := vars(cls).get("__pydantic_fields__")) is dict:
         defaults = {name: partial(_of_pydantic, each) for name, each in fields.items() if not each.is_required()}
     elif _may_supply_dropped_fields(cls):
         return {}

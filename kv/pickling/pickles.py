@@ -228,22 +228,15 @@ def _reduce_exception(error: BaseException) -> Any:
     Python calls the class with `error.args`. That fails, or garbles the message, if `__init__` takes other arguments.
     """
     kind = type(error)
-    if (
-        not isinstance(kind.__init__, FunctionType)
-        or isinstance(error, BaseExceptionGroup)
-        or any(
-            isinstance(getattr(kind, hook), FunctionType) for hook in ("__reduce__", "__reduce_ex__", "__setstate__")
-        )
-    ):
+    if not isinstance(kind.__init__, FunctionType) or isinstance(error, BaseExceptionGroup):
+        return NotImplemented
+    if any(isinstance(getattr(kind, hook), FunctionType) for hook in ("__reduce__", "__reduce_ex__", "__setstate__")):
         return NotImplemented
     attributes = {"args": error.args, **vars(error)}
     for base in kind.__mro__[:-2]:  # without `BaseException` and `object`
         for name, member in vars(base).items():  # slots, and fields such as OSError.errno
-            if (
-                type(member) is MemberDescriptorType
-                and hasattr(error, name)
-                and (base, name) != (AttributeError, "obj")
-            ):
+            is_field = type(member) is MemberDescriptorType and (base, name) != (AttributeError, "obj")
+            if is_field and hasattr(error, name):
                 value = getattr(error, name)
                 if value is not None or base.__module__ != "builtins":
                     attributes[name] = value
@@ -278,10 +271,11 @@ class Outdated(NamedTuple):
     """The pickle has the old name of a class, or the value of an enum member in place of the member's name."""
 
 
-def loads(data: bytes, *, is_trial: bool = False) -> Any:
-    """Opens a pickle of `dumps` or of cloudpickle, and changes no class of this process. Runs the writer's code."""
+def loads(data: bytes, *, is_trial: bool = False, defined: ClassName | None = None) -> Any:
+    """Opens a pickle of `dumps` or of cloudpickle, and changes no class of this process. Runs the writer's code.
+    `load_each` explains the options."""
     values: list[Any] = []
-    load_each(data, 1, values, is_trial=is_trial)
+    load_each(data, 1, values, is_trial=is_trial, defined=defined)
     return values[0]
 
 
@@ -334,14 +328,8 @@ def _load_class(definition: bytes, *fields: Any) -> type:
     name = ClassName(*fields[: len(ClassName._fields)])
     if (cls := classes.find(name)) is not None:
         return cls
-    built = _load_definition(definition, name)
+    built: type = loads(zlib.decompress(definition), defined=name)
     return classes.find(name) or built  # of two threads that built it, both take the first one's
-
-
-def _load_definition(definition: bytes, name: ClassName) -> type:
-    values: list[type] = []
-    load_each(zlib.decompress(definition), 1, values, defined=name)
-    return values[0]
 
 
 def _try_definition(cls: type, definition: bytes) -> None:
@@ -351,7 +339,7 @@ def _try_definition(cls: type, definition: bytes) -> None:
         hook = super(cls, cls).__init_subclass__  # type: ignore[arg-type]
         if type(hook) is MethodType and type(cls) in (type, ABCMeta):
             inspect.signature(hook).bind()  # a definition lacks the keywords of the class statement
-        _load_definition(definition, name)
+        loads(zlib.decompress(definition), defined=name)
         _UNTRIED.pop(cls, None)
 
 

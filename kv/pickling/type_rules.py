@@ -165,7 +165,7 @@ def moved(module: str, qualname: str) -> Any:
         parts = qualname.split(".")
         for count in range(len(parts), 0, -1):
             if (cls := _MOVED.get(".".join([module, *parts[:count]]))) is not None:
-                return _below(cls, parts[count:])
+                return below(cls, parts[count:])
     return None
 
 
@@ -238,14 +238,15 @@ def _look_up(cls: type) -> Reducers | None:
     for row in ROWS:
         # No value of a library's class can exist before the library is imported.
         for name in row.names.split() if row.module in sys.modules else ():
-            listed = _below(sys.modules[row.module], name.split("."))
+            listed = below(sys.modules[row.module], name.split("."))
             if listed in cls.__mro__ and (reduce := row.rule(cls, listed)) is not None:
                 found.append((row, reduce))
     for_values = tuple(reduce for row, reduce in found if not row.is_for_state)
     return Reducers(for_values, tuple(reduce for _, reduce in found), is_users=False) if found else None
 
 
-def _below(outer: Any, names: list[str]) -> Any:
+def below(outer: Any, names: list[str]) -> Any:
+    """Follows these attributes from `outer`. None: one of them is missing."""
     for name in names:
         outer = None if outer is None else getattr(outer, name, None)
     return outer

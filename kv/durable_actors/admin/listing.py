@@ -184,9 +184,9 @@ def describe_actors(store: Client, actors: list[ListedActor]) -> list[DurableSta
 def running_other_releases(group: str, actors: list[ListedActor]) -> list[str]:
     """Returns the keys of those actors that have outlived an upgrade. Asks Ray only about the states that another
     release has written last."""
-    suspects = [each for each in actors if each.head is not None and not each.head.is_of_this_release]
-    rows = _ask_ray(group, (each.head.actor for each in suspects if each.head))
-    return [each.key for each in suspects if each.head and _runs_other_release(each.head, rows.get(each.head.actor))]
+    suspects = {each.key: each.head for each in actors if each.head and not each.head.is_of_this_release}
+    rows = _ask_ray(group, (head.actor for head in suspects.values()))
+    return [key for key, head in suspects.items() if _runs_other_release(head, rows.get(head.actor))]
 
 
 def _runs_other_release(head: ActorHead, row: ActorTableRow | None) -> bool:

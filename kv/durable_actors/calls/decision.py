@@ -79,12 +79,6 @@ def needs_record(call: ActorCall, earlier: RecordedEnding | None, ending: BodyEn
     return earlier is not None or has_partial_record or (call.arguments is not None and ending.failure is None)
 
 
-def may_skip_owner_check(call: ActorCall) -> bool:
-    """Whether a call without changes may answer without asking if this process owns the state. A stream that has sent
-    an item has asked for that item."""
-    return call.has_sent_items or (call.method is not None and call.method.is_stale and not call.needs_commit)
-
-
 def _too_late(name: str) -> Interrupted:
     return Interrupted(
         f"this call of {name} was sent so long ago that the record of an earlier attempt may have expired, so it was "

@@ -26,14 +26,7 @@ from types import AsyncGeneratorType, GeneratorType
 from typing import Any, Final
 
 from raft_actors.kv.calls import discard_coroutine
-from raft_actors.kv.durable_actors.calls.decision import (
-    RecordLoss,
-    RejectCall,
-    ReplayRecord,
-    decide,
-    may_skip_owner_check,
-    needs_record,
-)
+from raft_actors.kv.durable_actors.calls.decision import RecordLoss, RejectCall, ReplayRecord, decide, needs_record
 from raft_actors.kv.durable_actors.calls.hints import ConcurrencyHint, warn_of_loop_timers
 from raft_actors.kv.durable_actors.calls.lifecycle import NO_STORE, ObjectLifecycle
 from raft_actors.kv.durable_actors.calls.progress import ObjectDiscarded
@@ -42,13 +35,7 @@ from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.monitoring.measuring import CallEvents
-from raft_actors.kv.durable_actors.scheduling.actor_call import (
-    ActorCall,
-    BodyEnding,
-    StreamItems,
-    is_a_crash,
-    replay,
-)
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding, StreamItems, is_a_crash, replay
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, copy_arguments, identify
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch
@@ -92,12 +79,7 @@ class DurableInstance(ObjectLifecycle):
         return ending
 
     async def _admit(
-        self,
-        waiter: CallWaiter,
-        method: Method,
-        arguments: Arguments,
-        items: StreamItems | None,
-        measured: CallEvents,
+        self, waiter: CallWaiter, method: Method, arguments: Arguments, items: StreamItems | None, measured: CallEvents
     ) -> BodyEnding:
         """Gives the call its id, and runs it once no other call with that id is open."""
         name = f"{self._class_name}.{method.name}"
@@ -221,16 +203,15 @@ class DurableInstance(ObjectLifecycle):
                     call.note_committed()
                 if isinstance(decision, ReplayRecord):
                     call.measured.replayed()
-                    ending = replay(
-                        decision.record, live.codec, call.name, call.arguments, is_stream=method.is_generator
-                    )
+                    is_stream = method.is_generator
+                    ending = replay(decision.record, live.codec, call.name, call.arguments, is_stream=is_stream)
                     return ending, live.checkpoint(call)
                 if (poison := self._poison_error(call, method.name, has_progress=record is not None)) is not None:
                     return BodyEnding(failure=poison), live.checkpoint(call)
                 assert arguments is not None
                 ending = await self._run_body(waiter, live, method, call, arguments, record)
-                is_recorded, is_stale = needs_record(call, record, ending), may_skip_owner_check(call)
-                return ending, live.end_call(call, ending, is_recorded=is_recorded, is_stale=is_stale)
+                is_recorded = needs_record(call, record, ending)
+                return ending, live.end_call(call, ending, is_recorded=is_recorded, is_stale=call.may_skip_owner_check)
             finally:
                 live.close_call(call)
                 live.scheduler.leave()

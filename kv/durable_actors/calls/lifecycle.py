@@ -250,21 +250,19 @@ class ObjectLifecycle:
 
     async def _build(self, waiter: CallWaiter, *, waits: bool) -> LiveObject:
         old, instance = self.live, weakref.ref(self)
-        self._adopt(
-            await self._builder.build(waiter, lambda live: _discard(live, instance), self._before_init, waits=waits)
-        )
-        assert self.live is not None
-        if old is None and (current := self.live.current).key.startswith(UNNAMED_OBJECTS):
+        live = await self._builder.build(waiter, lambda live: _discard(live, instance), self._before_init, waits=waits)
+        self._adopt(live)
+        if old is None and (current := live.current).key.startswith(UNNAMED_OBJECTS):
             cleanup.delete_with(self, current.store, current.key)
-        self._dependencies.on_built(self.live)
-        if (scope := scope_of(self.live.current.store)) is not None:
-            scope.at_end(self.live, _end_with_test)
-        watchdog.watch(self.live)
-        self._monitor.follow(self.live)
-        has_gone_back, self.live.current.has_gone_back = self.live.current.has_gone_back, False
+        self._dependencies.on_built(live)
+        if (scope := scope_of(live.current.store)) is not None:
+            scope.at_end(live, _end_with_test)
+        watchdog.watch(live)
+        self._monitor.follow(live)
+        has_gone_back, live.current.has_gone_back = live.current.has_gone_back, False
         if old is not None and (old.committer.has_head_changed or has_gone_back):
-            self._dependencies.succession.note_state_replaced(self.live.current.key)
-        return self.live
+            self._dependencies.succession.note_state_replaced(live.current.key)
+        return live
 
 
 def _end_with_test(live: LiveObject) -> None:

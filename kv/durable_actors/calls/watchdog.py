@@ -14,11 +14,7 @@ from functools import partial
 from typing import Final, Generic, TypeVar
 
 from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.process.advice import (
-    RESTART_THE_WORK,
-    RESUME_A_LOOP,
-    warn_once,
-)
+from raft_actors.kv.durable_actors.process.advice import RESTART_THE_WORK, RESUME_A_LOOP, warn_once
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter
 

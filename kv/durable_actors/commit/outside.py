@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from raft_actors.errors import Timeout
 from raft_actors.kv.client import Client
@@ -44,13 +44,6 @@ INTERFERENCE: Final = (Conflict, VersionMismatch)
 """The errors of an `OutsideWriter` whose commit was not applied, because someone else has written first."""
 
 
-class HeadAndManifest(NamedTuple):
-    """None: the key is missing."""
-
-    head: Versioned[Any] | None
-    manifest: Versioned[Any] | None
-
-
 class HeadReader:
     """Reads a state's head and manifest at one moment, for someone who is about to take or to mark the head."""
 
@@ -61,16 +54,18 @@ class HeadReader:
         """The last mark that was found."""
         self._abandoned_at_s = 0.0
 
-    def read(self, timeout_s: float) -> HeadAndManifest:
-        """Waits until the head has no mark, or an abandoned one. Raises `Timeout`, and the errors of a read."""
+    def read(self, timeout_s: float) -> tuple[Versioned[Any] | None, Versioned[Any] | None]:
+        """Returns the head and the manifest; None for a missing key. Waits until the head has no mark, or an abandoned
+        one. Raises `Timeout`, and the errors of a read."""
         until_s = self._timing.now_s() + timeout_s
         while True:
-            head, _ = found = self._read_once()
+            # This opens no pickle, because a state with damaged keys has to be deleted too.
+            head, manifest = read_together(self._store, [self._keys.head, self._keys.manifest])
             now_s = self._timing.now_s()
             if is_marked(head) and head != self._mark:
                 self._mark, self._abandoned_at_s = head, now_s + self._abandoned_s
             if not is_marked(head) or now_s >= self._abandoned_at_s:
-                return found
+                return head, manifest
             if now_s >= until_s:
                 raise Timeout(
                     f"the durable state {self._key!r:.80} is being deleted or replaced by a copy, so the call was not "
@@ -78,10 +73,6 @@ class HeadReader:
                     outcome="not_done",
                 )
             self._timing.sleep(POLL_S)
-
-    def _read_once(self) -> HeadAndManifest:
-        """Opens no pickle, because a state with damaged keys has to be deleted too."""
-        return HeadAndManifest(*read_together(self._store, [self._keys.head, self._keys.manifest]))
 
 
 class OutsideWriter:

@@ -40,13 +40,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeAlias
 
 from raft_actors.client.operation_rows import LAST_OP_ID
-from raft_actors.errors import (
-    ClientClosed,
-    OperationError,
-    ServiceUnavailable,
-    Superseded,
-    UnknownStore,
-)
+from raft_actors.errors import ClientClosed, OperationError, ServiceUnavailable, Superseded, UnknownStore
 from raft_actors.kv import discovery
 from raft_actors.kv.durable_actors.commit.connection import StoreConnection
 from raft_actors.kv.durable_actors.commit.lease import timing_of
@@ -206,18 +200,17 @@ class CurrentInstance:
 
         Returns the `head_version` to pass to `take`. That is None if this instance has never held the head. Otherwise
         it is the head's present version, or 0 if the head is missing."""
-        own_began = self._last_sent.began or self._first_attempt_version  # 0: this instance is new
-        if not own_began and self._replaced_message is None:
+        if self._replaced_message is not None:
+            raise ActorReplaced(self._replaced_message)
+        if not (own_began := self._last_sent.began or self._first_attempt_version):
             return None  # a new instance counts as the latest, whatever the head says
-        if self._replaced_message is None:
-            head = None if found is None else ActorHead.decode(found)
-            if head is None or head.instance == self._last_sent.instance or head.began < own_began:
-                # The head is missing, or names this instance or an earlier one. So this instance may take the head.
-                if self.has_begun and not self._holds_last_write(head):
-                    self.has_gone_back = True
-                return _version(found) if self.has_begun else None
+        head = None if found is None else ActorHead.decode(found)
+        if head is not None and head.instance != self._last_sent.instance and head.began >= own_began:
             self.yield_to(head)
-        raise ActorReplaced(str(self._replaced_message))
+        # The head is missing, or names this instance or an earlier one. So this instance may take the head.
+        if self.has_begun and not self._holds_last_write(head):
+            self.has_gone_back = True
+        return _version(found) if self.has_begun else None
 
     def _holds_last_write(self, head: ActorHead | None) -> bool:
         """Whether the stored `head` is this instance's last applied write, or a later write of this instance."""

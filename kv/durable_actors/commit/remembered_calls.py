@@ -121,12 +121,15 @@ class RememberedCalls:
     """But no more than this many times `keep_calls` calls stay for that reason."""
     _DROPS_ONCE_RESULTS_LAST = False
     """Whether the results of `once` calls outlast newer results in `keep_bytes`."""
+    _AGES_WHILE_INACTIVE = False
+    """Whether the time between the last commit and the load counts as age."""
 
     def __init__(
-        self, settings: DurableSettings, stored: Mapping[str, Any], now_s: float, *, inactive_s: float = 0
+        self, settings: DurableSettings, stored: Mapping[str, Any], now_s: float, committed_s: int | None, loaded_s: int
     ) -> None:
-        """`stored`: the records' generation, by path. `now_s`, here and below: a monotonic clock. `inactive_s`: seconds
-        since the last commit that count as age. Raises `ValueUnreadable`."""
+        """`stored`: the records' generation, by path. `now_s`, here and below: a monotonic clock. The others are times
+        of day: of the state's last commit (None if new), and of now. Raises `ValueUnreadable`."""
+        inactive_s = max(0, loaded_s - committed_s) if self._AGES_WHILE_INACTIVE and committed_s is not None else 0
         names = sorted(path for path in stored if path != RESERVE and not path.startswith(RESULTS))
         found = [CallsRecord.decode(name, stored) for name in names]
         self._settings = settings
@@ -170,13 +173,6 @@ class RememberedCalls:
         """What the start has to write, by path: it removes results that no record uses, and a reserve's padding."""
         if stored.get(RESERVE, b"") != (hashes := b"".join(self._reserve)):
             self.repairs[RESERVE] = hashes or MISSING
-
-    @classmethod
-    def load(
-        cls, settings: DurableSettings, stored: Mapping[str, Any], now_s: float, committed_s: int | None, loaded_s: int
-    ) -> RememberedCalls:
-        """`now_s` is monotonic. The others are times of day: of the state's last commit (None if new), and of now."""
-        return cls(settings, stored, now_s)
 
     def _result_ttl_s(self) -> float:
         return max(self._settings.keep_after_start_s, RESULT_TTL_S_MIN)

@@ -26,13 +26,7 @@ from itertools import islice
 from typing import Any, Final
 
 from raft_actors.errors import OperationError, RaftActorsError
-from raft_actors.kv.durable_actors.commit.owner import (
-    OUTAGES,
-    CurrentInstance,
-    HeadChanged,
-    OutageWait,
-    Outgoing,
-)
+from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, OutageWait, Outgoing
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, RESULTS, ActorKeys, Changes
 from raft_actors.kv.durable_actors.process import probing
 from raft_actors.kv.durable_actors.store import Expiring
@@ -133,16 +127,14 @@ def _write(
     if len(changes) + len(items) <= COMMIT_KEYS_MAX:
         try:
             current.write(changes, items, may_overdraw=may_overdraw)
+            return
         except SizeLimitExceeded as rejection:
             if rejection.code != BATCH_TOO_LARGE.code:
                 raise
-        else:
-            return
     staged = _commit_staged(current, area, changes, items, may_overdraw=may_overdraw)
     outage = OutageWait(current.store.group)
     for step in area.remaining_steps(staged):
-        while not _try_write(current, step, outage):
-            pass
+        _write_step(current, step, outage)
 
 
 def _commit_staged(
@@ -192,13 +184,13 @@ def _remove(current: CurrentInstance, keys: list[str]) -> None:
         raise HeadChanged from None
 
 
-def _try_write(current: CurrentInstance, step: Changes, outage: OutageWait) -> bool:
+def _write_step(current: CurrentInstance, step: Changes, outage: OutageWait) -> None:
     """Makes one commit of step 3. The change has already taken effect, so no error may report "not done"."""
-    try:
-        current.write(step)
-    except OUTAGES as failure:
-        outage.pause(failure)
-        return False
-    except (HeadChanged, RaftActorsError):
-        raise HeadChanged(is_in_doubt=True) from None
-    return True
+    while True:
+        try:
+            current.write(step)
+            return
+        except OUTAGES as failure:
+            outage.pause(failure)
+        except (HeadChanged, RaftActorsError):
+            raise HeadChanged(is_in_doubt=True) from None

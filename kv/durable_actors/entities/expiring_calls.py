@@ -38,17 +38,13 @@ class ExpiringCalls(RememberedCalls):
     """The endings of an entity's committed calls, by id. Not thread-safe."""
 
     _DROPS_ONCE_RESULTS_LAST = True
+    _AGES_WHILE_INACTIVE = True
 
     def __init__(
-        self,
-        settings: DurableSettings,
-        stored: Mapping[str, Any],
-        now_s: float,
-        committed_s: int | None,
-        activated_s: int,
+        self, settings: DurableSettings, stored: Mapping[str, Any], now_s: float, committed_s: int | None, loaded_s: int
     ) -> None:
         """Create it after `stored` was read. `committed_s`: the head's time of the last commit; None: a new state.
-        `activated_s`: the present time, by the clock of `committed_s`."""
+        `loaded_s`: the present time, by the clock of `committed_s`."""
         self._horizon_s = 0.0 if committed_s is None else min(time.time() - RECORD_TTL_S, committed_s)
         self._committed_s: float = committed_s or 0
         """No record in memory was committed after this time of day."""
@@ -56,14 +52,7 @@ class ExpiringCalls(RememberedCalls):
         """The value of `_committed_s` for each record of task ids, by the record's number."""
         self._partial_records: dict[str, CallsRecord] = {}
         """The records that hold only a partial ending, by its task id."""
-        inactive_s = 0.0 if committed_s is None else max(0, activated_s - committed_s)
-        super().__init__(settings, stored, now_s, inactive_s=inactive_s)
-
-    @classmethod
-    def load(
-        cls, settings: DurableSettings, stored: Mapping[str, Any], now_s: float, committed_s: int | None, loaded_s: int
-    ) -> RememberedCalls:
-        return cls(settings, stored, now_s, committed_s, loaded_s)
+        super().__init__(settings, stored, now_s, committed_s, loaded_s)
 
     def may_have_forgotten(self, sent_s: float) -> bool:
         return sent_s < self._horizon_s + CLOCK_SKEW_S

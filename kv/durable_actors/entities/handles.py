@@ -49,12 +49,11 @@ def route_to(store: str, name: str) -> CollectionRoute:
     setting = scope, None if stand_in else connection()
     with _ROUTES_LOCK:
         if (found := _ROUTES.get((store, name))) is None or found[0] != setting:
-            route = (
-                MemoryRoute(store, name, scope, stand_in.renewer.clock_s)
-                if scope and stand_in
-                else RayRoute(store, name)
-            )
-            found = _ROUTES[store, name] = setting, route
+            if scope and stand_in:
+                found = setting, MemoryRoute(store, name, scope, stand_in.renewer.clock_s)
+            else:
+                found = setting, RayRoute(store, name)
+            _ROUTES[store, name] = found
         return found[1]
 
 
@@ -246,7 +245,11 @@ class EntityMethod(Addressed):
 
     def _submit(self, arguments: Arguments, *, is_fresh: bool) -> Any:
         route = self._entity._collection._route
-        if not (plan := self._plan(route, is_fresh=is_fresh)).hosts:
+        plan = route.plan(is_fresh=is_fresh)
+        # The method may be newer than the route's copy of the plan.
+        if self._name not in plan.methods and self._name not in (plan := route.plan(is_fresh=True)).methods:
+            raise self._no_method(plan)
+        if not plan.hosts:
             raise route.no_hosts()
         return route.submit(plan, self._entity._id, self._name, arguments)
 
@@ -261,13 +264,6 @@ class EntityMethod(Addressed):
                 "the message to an ordinary method"
             )
         return collection.store, state_prefix(collection.name) + self._entity._id, self._name
-
-    def _plan(self, route: CollectionRoute, *, is_fresh: bool = False) -> CollectionPlan:
-        """Returns a plan that has this method. The method may be newer than the route's copy of the plan."""
-        plan = route.plan(is_fresh=is_fresh)
-        if self._name not in plan.methods and self._name not in (plan := route.plan(is_fresh=True)).methods:
-            raise self._no_method(plan)
-        return plan
 
     def _no_method(self, plan: CollectionPlan) -> InvalidArgument:
         return InvalidArgument(

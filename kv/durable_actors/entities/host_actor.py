@@ -93,13 +93,11 @@ class HostActor:
         self._index = index
         self._process = RayProcess()
         PRESENT_CALL.set(NO_CALL)  # the class's module may call `kv.entities`, which must not start further hosts
-        cls = cloudpickle.loads(self.setup.pickled_class)
-        self._activations = Activations(cls, self.setup.name, self.setup.plan, self._process)
-        self._reporter = HostReporter(
-            self._activations, self.setup.name, self.setup.plan, index, self._process.actor_id
-        )
+        name, plan, cls = self.setup.name, self.setup.plan, cloudpickle.loads(self.setup.pickled_class)
+        self._activations = Activations(cls, name, plan, self._process)
+        self._reporter = HostReporter(self._activations, name, plan, index, self._process.actor_id)
         self._for_ever = contextlib.ExitStack()
-        if not self.setup.plan.is_async:  # Ray would warn of a `ray.get` in a sync method, which blocks no event loop
+        if not plan.is_async:  # Ray would warn of a `ray.get` in a sync method, which blocks no event loop
             self._for_ever.enter_context(ray_internals.no_blocking_get_warning())
         self._dispatcher: Dispatcher | None = None
         self._is_named = False

@@ -62,10 +62,8 @@ class RayRoute(CollectionRoute):
         # Each entity of a host is a caller of its own. Otherwise its call could wait for a neighbour's call that in
         # turn waits for this entity.
         caller = live_object_of(running_object())
-        line_key = (
-            caller.current.key if caller is not None and caller.current.key.startswith(ENTITIES) else None,
-            entity_id,
-        )
+        calling_entity = caller.current.key if caller is not None and caller.current.key.startswith(ENTITIES) else None
+        line_key = calling_entity, entity_id
         with self._lock:
             earlier = self._open_calls.earlier(line_key, host.fold.remote)
             answer = envelope._replace(earlier=earlier).send(host, arguments, is_stream=is_stream)

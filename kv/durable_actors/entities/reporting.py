@@ -33,13 +33,8 @@ class HostReporter:
     """Reports on one host, while the plan names it. One thread at a time uses it."""
 
     def __init__(self, activations: Activations, name: str, plan: CollectionPlan, index: int, actor_id: str) -> None:
-        self._activations, self._name, self._plan, self._index, self._actor_id = (
-            activations,
-            name,
-            plan,
-            index,
-            actor_id,
-        )
+        self._activations, self._name, self._plan = activations, name, plan
+        self._index, self._actor_id = index, actor_id
         self._reported_s = -math.inf
         self._recorded: dict[str, int] = {}
         """The collection's counts that were last written into the recorded run."""

@@ -46,11 +46,10 @@ class EntitySuspects:
         deaths = {entity_id: count + 1 for entity_id, count in earlier_deaths.items()}
         self._deaths: dict[str, int] = {entity_id: count for entity_id, count in deaths.items() if count < DEATHS_MAX}
         """The suspects, each with the number of deaths in a row at which it was running."""
-        self._barred_until_s: dict[str, float] = {
-            x: end_s for x, end_s in barred_until_s.items() if end_s > time.time()
-        }
+        now_s = time.time()
+        self._barred_until_s: dict[str, float] = {x: end_s for x, end_s in barred_until_s.items() if end_s > now_s}
         for entity_id in deaths.keys() - self._deaths.keys():
-            self._barred_until_s[entity_id] = time.time() + BARRED_S
+            self._barred_until_s[entity_id] = now_s + BARRED_S
             log_error("%s", _barred(entity_id))
         self._careful_until_s = math.inf if is_restarted else -math.inf
         self._running = Counter[str]()

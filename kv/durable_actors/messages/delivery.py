@@ -32,7 +32,7 @@ import os
 import traceback
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.calls import discard_coroutine, run
@@ -47,14 +47,12 @@ from raft_actors.kv.durable_actors.messages.schedule import OVERDUE_MS, DueMessa
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage, failed_message_key, timer_of_message
 from raft_actors.kv.durable_actors.process.advice import log_error, renew_event, warn_of_event, warn_once
 from raft_actors.kv.durable_actors.process.ray_objects import ACTOR_EXITS
-from raft_actors.kv.durable_actors.scheduling.actor_call import BodyEnding, is_a_crash
+from raft_actors.kv.durable_actors.scheduling.actor_call import is_a_crash
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Latch, Suspending, submit_once
 from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.store import EncodedCommit, time_of_day_ms
 from raft_actors.kv.errors import InvalidArgument, StoreFull
 from raft_actors.kv.protocol.conditions import MISSING
-
-T = TypeVar("T")
 
 ERROR_BYTES_MAX: Final = 250
 """The most bytes of the error in a stored message."""
@@ -69,10 +67,7 @@ async def deliver(
     `has_queue`: returns whether calls wait for this instance outside of it, as in an entity's host."""
     if instance.process.takes_one_call_at_a_time():  # Ray keeps the waiting calls, and does not show them
         has_queue = lambda: True  # noqa: E731
-    delivery = _Delivery(
-        message, has_queue, is_async=instance.is_async, has_own_process=instance.process.has_own_process
-    )
-    return await delivery.run(waiter, lambda: instance.call(waiter, delivery.method, (), {}))
+    return await _Delivery(instance, message, has_queue).run(instance, waiter)
 
 
 class _BlockedCalls:
@@ -100,32 +95,29 @@ class _BlockedCalls:
 class _Delivery:
     """One delivery. Its `method` may run several times, if other calls' commits are rejected."""
 
-    def __init__(
-        self, due: DueMessage, has_queue: Callable[[], bool], *, is_async: bool, has_own_process: bool
-    ) -> None:
-        """`has_queue`: see `deliver`. `is_async`: whether the target's class is. `has_own_process`:
-        whether the target is a Ray actor."""
-        self._due, self._has_queue, self._has_own_process = due, has_queue, has_own_process
+    def __init__(self, instance: DurableInstance, due: DueMessage, has_queue: Callable[[], bool]) -> None:
+        """Takes the arguments of `deliver`, and does not keep the instance."""
+        self._due, self._has_queue, self._has_own_process = due, has_queue, instance.process.has_own_process
         self._latest: _Run | None = None
         # A delivery that does nothing must not check the head: after a deletion, that would create the state again.
         self.method: Final = Method(
             name=f"{due.method} (message)",
-            function=self._run_async if is_async else self._run_sync,
-            is_async=is_async,
-            may_suspend=is_async,
+            function=self._run_async if instance.is_async else self._run_sync,
+            is_async=instance.is_async,
+            may_suspend=instance.is_async,
             is_stale=True,
             is_exclusive=True,
             is_internal=True,
         )
 
-    async def run(self, waiter: CallWaiter, call: Callable[[], Awaitable[BodyEnding]]) -> bool:
-        """Serves `deliver`. `call`: makes a call of `method`."""
+    async def run(self, instance: DurableInstance, waiter: CallWaiter) -> bool:
+        """Serves `deliver`."""
         try:
-            ending = await call()
+            ending = await instance.call(waiter, self.method, (), {})
             # The watch can report a new message before its sender has the commit's answer. The first call has waited
             # for that answer. Without a second call, the next message would overtake this one.
             if self._latest is not None and self._latest.has_met_uncommitted_change:
-                ending = await call()
+                ending = await instance.call(waiter, self.method, (), {})
             ending.unwrap()
         except KeyChanged:
             return True
@@ -139,10 +131,8 @@ class _Delivery:
                 await self._latest.store_attempt(waiter, cause)
             raise
         finally:
-            latest, self._latest = (
-                self._latest,
-                None,
-            )  # `method` refers to this delivery, which must not keep the object
+            # `method` refers to this delivery, which must not keep the object.
+            latest, self._latest = self._latest, None
         if latest is not None and latest.failure is not None:
             await latest.report(waiter, latest.failure)
         return latest is None or not latest.keeps_place
@@ -285,9 +275,8 @@ class _Run:
     def own_fault(self, raised: BaseException) -> BaseException | None:
         """The call has raised. Returns the cause if that is the message's own fault, and not its target's."""
         if (rejection := self._call.failure) is None:
-            is_outgoing_error = isinstance(raised, Exception) and self._live.is_outgoing_error(
-                self.failure
-            )  # raised as a copy
+            # An outgoing error is raised as a copy.
+            is_outgoing_error = isinstance(raised, Exception) and self._live.is_outgoing_error(self.failure)
             return self.failure if raised is self.failure or is_outgoing_error else None
         is_of_the_store = isinstance(rejection, (*NO_STORE, StoreFull))
         return rejection if self._has_begun and not is_of_the_store else None
@@ -355,12 +344,12 @@ def _error_text(failure: BaseException) -> str:
     return text
 
 
-async def _blocking(waiter: CallWaiter, job: Callable[[], T]) -> T:
+async def _blocking(waiter: CallWaiter, job: Callable[[], object]) -> None:
     """Runs a job that blocks: in this thread, or beside its event loop."""
     if waiter.may_call_store:
-        return job()
+        job()
+        return
     future, ended = submit_once(job), Latch()
     future.add_done_callback(lambda _: ended.open())
     await waiter.wait(ended)
-    result: T = future.result()
-    return result
+    future.result()

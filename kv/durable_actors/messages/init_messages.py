@@ -46,53 +46,55 @@ def prepare_messages(
             current.write(step)
     if not sent:
         return manifest
-    methods, timers = _InitMessages(current, type(live.actor).__name__, sent).compare(stored)
+    methods, timers = _compare(live, stored, _by_method(current, sent))
     live.unsent.items += timers
     return replace(manifest, sent_by_init=methods)
 
 
-class _InitMessages:
-    """What one run of `__init__` has sent."""
+def _by_method(current: CurrentInstance, outgoing: Iterable[Outgoing]) -> dict[str, list[KeyChange]]:
+    """Returns the messages that one run of `__init__` has sent."""
+    by_method: dict[str, list[KeyChange]] = {}
+    # `__init__` may have replaced or cancelled a timer, so only the last change of each key counts.
+    for change in {each.key: each for each in outgoing if isinstance(each, KeyChange)}.values():
+        if change.value is not MISSING:
+            suffix = "" if change.key.startswith(current.keys.own_messages) else OF_ANOTHER_ENTITY
+            method = StoredMessage.decode(decode_listed(change.value, False)).method
+            by_method.setdefault(method + suffix, []).append(change)
+    return by_method
 
-    def __init__(self, current: CurrentInstance, class_name: str, outgoing: Iterable[Outgoing]) -> None:
-        self._current, self._class_name = current, class_name
-        self._by_method: dict[str, list[KeyChange]] = {}
-        # `__init__` may have replaced or cancelled a timer, so only the last change of each key counts.
-        for change in {each.key: each for each in outgoing if isinstance(each, KeyChange)}.values():
-            if change.value is not MISSING:
-                suffix = "" if change.key.startswith(current.keys.own_messages) else OF_ANOTHER_ENTITY
-                method = StoredMessage.decode(decode_listed(change.value, False)).method
-                self._by_method.setdefault(method + suffix, []).append(change)
 
-    def compare(self, stored: StoredState) -> tuple[tuple[str, ...], list[KeyChange]]:
-        """Returns the methods for the next manifest, and the timers to add to an existing state. The caller holds the
-        head key. Blocks, and raises the errors of a read."""
-        known, timers = stored.manifest.sent_by_init, list[KeyChange]()
-        if not (further := [method for method in self._by_method if method not in known]) or not stored.exists:
-            return (*known, *further), timers
-        messages = self._current.store.scan_iter(self._current.keys.messages, limit=KEYS_AT_ONCE)
-        waiting = {key: StoredMessage.summary_of(value).method for key, value in messages if not is_failed_message(key)}
-        for method in [each for each in further if each not in waiting.values()]:
-            named = [each for each in self._by_method[method] if timer_of_message(each.key) is not None]
-            if stored.manifest.format < FIRST_FORMAT:
-                self._warn(method, "a state of release 2.0.0 or earlier does not say what it was sent", "")
-            elif any(each.key in waiting and waiting[each.key] not in known for each in named):
-                further.remove(method)
-                self._warn(method, "a call has set a timer of that name", "give the new timer another name, or ")
-            elif named:
-                timers += named
-            else:
-                further.remove(method)  # so that a later release can still give the message a name
-                cure = "" if method.endswith(OF_ANOTHER_ENTITY) else "give the message a name with timer=, or "
-                self._warn(method, "only a named timer is added to an existing state", cure)
+def _compare(
+    live: LiveObject, stored: StoredState, by_method: dict[str, list[KeyChange]]
+) -> tuple[tuple[str, ...], list[KeyChange]]:
+    """Returns the methods for the next manifest, and the timers to add to an existing state. The caller holds the head
+    key. Blocks, and raises the errors of a read."""
+    known, timers = stored.manifest.sent_by_init, list[KeyChange]()
+    if not (further := [method for method in by_method if method not in known]) or not stored.exists:
         return (*known, *further), timers
+    messages = live.current.store.scan_iter(live.current.keys.messages, limit=KEYS_AT_ONCE)
+    waiting = {key: StoredMessage.summary_of(value).method for key, value in messages if not is_failed_message(key)}
+    for method in [each for each in further if each not in waiting.values()]:
+        named = [each for each in by_method[method] if timer_of_message(each.key) is not None]
+        if stored.manifest.format < FIRST_FORMAT:
+            _warn(live, method, "a state of release 2.0.0 or earlier does not say what it was sent", "")
+        elif any(each.key in waiting and waiting[each.key] not in known for each in named):
+            further.remove(method)
+            _warn(live, method, "a call has set a timer of that name", "give the new timer another name, or ")
+        elif named:
+            timers += named
+        else:
+            further.remove(method)  # so that a later release can still give the message a name
+            cure = "" if method.endswith(OF_ANOTHER_ENTITY) else "give the message a name with timer=, or "
+            _warn(live, method, "only a named timer is added to an existing state", cure)
+    return (*known, *further), timers
 
-    def _warn(self, method: str, cause: str, cure: str) -> None:
-        warn_once(
-            "the message %s was not sent for the existing state %r, because %s. If such states need the message, "
-            "%scall a method that sends it",
-            f"from {self._class_name}.__init__ to {method}",
-            self._current.key,
-            cause,
-            cure,
-        )
+
+def _warn(live: LiveObject, method: str, cause: str, cure: str) -> None:
+    warn_once(
+        "the message %s was not sent for the existing state %r, because %s. If such states need the message, "
+        "%scall a method that sends it",
+        f"from {type(live.actor).__name__}.__init__ to {method}",
+        live.current.key,
+        cause,
+        cure,
+    )

@@ -123,10 +123,8 @@ class Schedule:
         if stored.attempts:
             pause_ms = min(FIRST_PAUSE_MS << min(stored.attempts - 1, 32), MESSAGE_PAUSE_MS_MAX)
             order_ms = min(stored.attempt_ms + pause_ms, now_ms if skips_pause else now_ms + pause_ms)
-        message, is_delayed = (
-            DueMessage(key, version, sys.intern(stored.method)),
-            bool(stored.due_ms or stored.attempts),
-        )
+        message = DueMessage(key, version, sys.intern(stored.method))
+        is_delayed = bool(stored.due_ms or stored.attempts)
         self._entries[key] = entry = _Entry(message, due_ms, order_ms, is_delayed, bool(stored.attempts))
         self._wait_until(order_ms if is_delayed else 0, entry)
         if stored.attempts:

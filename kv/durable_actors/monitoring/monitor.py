@@ -51,11 +51,10 @@ class ActorMonitor:
         self._class_name = class_name
         self._is_on = process.has_own_process and not stand_ins.is_replaced(settings.store)
         self._live: LiveObject | None = None
-        self._metrics: ActorMetrics | None = None
         if self._is_on and are_served():
-            self._metrics = ActorMetrics(settings.store, class_name)
-            meter.observers.append(self._metrics)
-            _in_thread("metrics", self._export_metrics)
+            metrics = ActorMetrics(settings.store, class_name)
+            meter.observers.append(metrics)
+            _in_thread("metrics", lambda: self._export_metrics(metrics))
 
     def report_start(self, restarts_s: list[int], was_planned: bool, failure: Exception | None = None) -> None:
         """Returns when Ray's head has the report, since `__init__` may kill the process."""
@@ -97,11 +96,11 @@ class ActorMonitor:
                     continue
             time.sleep(NOTES_GAP_S)
 
-    def _export_metrics(self) -> None:
-        while self._metrics is not None:
+    def _export_metrics(self, metrics: ActorMetrics) -> None:
+        while True:
             time.sleep(PERIOD_S)
             with _logging_errors("export its metrics"):
-                self._metrics.export(0.0 if self._live is None else self._live.unsaved_age_s)
+                metrics.export(0.0 if self._live is None else self._live.unsaved_age_s)
 
 
 def _in_thread(name: str, job: Callable[[], None]) -> None:

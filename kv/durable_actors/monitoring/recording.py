@@ -14,11 +14,7 @@ import secrets
 from typing import Any, Final
 
 from raft_actors.client.remote_recorder import RemoteRecorder
-from raft_actors.kv.durable_actors.monitoring.measuring import (
-    CallMeasurement,
-    CommitMeasurement,
-    DirtyCheckCost,
-)
+from raft_actors.kv.durable_actors.monitoring.measuring import CallMeasurement, CommitMeasurement, DirtyCheckCost
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.recording.recorder import Recorder
 from raft_actors.recording.schema import ATTRIBUTES_MAX
@@ -78,11 +74,9 @@ class ActorRecording:
         which calls are retries, so the first call of each method counts as one."""
         call.number = next(self._numbers)
         self._open[call] = self._recorder.now_ns()
-        if (
-            self._is_restart
-            and self._waits_left > 0
-            and (call.method not in self._methods_called or self._process.is_retry())
-        ):
+        if not (self._is_restart and self._waits_left > 0):
+            return
+        if call.method not in self._methods_called or self._process.is_retry():
             self._methods_called.add(call.method)
             self._record_unfinished(call)
             self._send_now()

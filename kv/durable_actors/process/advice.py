@@ -60,28 +60,24 @@ def warn_once(message: str, subject: str, *details: object) -> None:
 def log_error(message: str, *details: object, exc_info: BaseException | None = None) -> None:
     """Logs `message % details` as an error, with the traceback of `exc_info`. `message` is a constant. Thread-safe."""
     LOG.error(message, *details, exc_info=exc_info)
-    _keep_event(message, details)
+    renew_event(message, *details)
 
 
 def warn_of_event(message: str, *details: object) -> None:
     """Like `log_error`, for a warning."""
     LOG.warning(message, *details)
-    _keep_event(message, details)
+    renew_event(message, *details)
 
 
 def renew_event(message: str, *details: object) -> None:
-    """Keeps an event that was logged before as the latest of its kind, because the event still lasts."""
-    _keep_event(message, details)
+    """Keeps an event as the latest of its kind, without logging it, as when a logged event still lasts."""
+    kept = tuple(without_secrets(each) if isinstance(each, BaseException) else each for each in details)
+    _keep(message, message % kept, is_event=True)
 
 
 def without_secrets(failure: BaseException) -> str:
     """The text of another library's exception may hold a password, which must not reach the store and its backups."""
     return str(failure) if isinstance(failure, RaftActorsError) else type(failure).__name__
-
-
-def _keep_event(message: str, details: tuple[object, ...]) -> None:
-    kept = tuple(without_secrets(each) if isinstance(each, BaseException) else each for each in details)
-    _keep(message, message % kept, is_event=True)
 
 
 def _keep(kind: str, text: str, *, is_event: bool) -> None:

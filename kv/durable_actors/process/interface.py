@@ -24,7 +24,9 @@ from raft_actors.kv.durable_actors.process.ray_process import current_job, is_ru
 
 
 class Process(Protocol):
-    """The process in which a durable object runs. "This actor" is the actor to which the process belongs."""
+    """The process in which a durable object runs. "This actor" is the actor to which the process belongs.
+
+    A method's body here is the answer for an object that is no Ray actor."""
 
     actor_id: str
     """The id of this actor: 32 hex digits, which stay the same when Ray restarts the actor."""
@@ -56,32 +58,39 @@ class Process(Protocol):
     def job(self) -> str:
         """Returns 16 hex digits that identify the Ray job, also among the jobs of other clusters. A start uses them to
         notice that the stored state was left by another job (start/succession.py)."""
+        return current_job()
 
     def is_detached_in_namespace(self) -> bool:
         """Whether this actor has `lifetime="detached"`, and a namespace that its user has chosen. Such an actor is
         meant to outlive its job, so it may continue from another job's state without `across_jobs=`.
 
         Call `default_key` first, which finds the namespace. Raises `HeadUnreachable`."""
+        return False
 
     def is_restarted(self) -> bool:
         """Whether this actor may have had an earlier process. If so, a call that arrives may have run there already.
         True if the answer is unknown."""
+        return False
 
     def will_restart(self) -> bool:
         """Whether Ray would restart this actor if the process exited: False once `max_restarts` is used up. True if the
         answer is unknown."""
+        return True
 
     def is_dead(self, actor_id: str) -> bool:
         """Whether Ray reports the actor with this id as permanently dead. False if Ray does not know that actor or does
         not answer, because the caller may delete or take over the state of a dead actor."""
+        return False
 
     def is_running(self, actor_id: str) -> bool:
         """Whether Ray knows the actor with this id, and does not report it as dead. An actor that is being restarted
         counts as running. Raises `HeadUnreachable`."""
+        return is_running(actor_id)
 
     def is_unknown(self, actor_id: str) -> bool:
         """Whether Ray answers that it has no actor with this id, as for an actor of an earlier cluster. False if Ray
         does not answer."""
+        return False
 
     def is_other_tenant(self, actor_id: str) -> bool:
         """Whether the actor with this id, which uses this actor's key, is an unrelated actor that is still alive.
@@ -89,22 +98,27 @@ class Process(Protocol):
         For example, two jobs without a namespace run at once, and each creates an actor "counter". Ray gives each job a
         random namespace, which the default key leaves out, so both actors get the key "counter". The second actor must
         not take the first one's state. Raises `HeadUnreachable`."""
+        return False
 
     def call_id(self, method: str) -> str | None:
         """Returns the id of the call that is running. A retry of the call has the same id. `method`: the name of the
         called method. None: the call has no id, so a retry could not be recognised."""
+        return None
 
     def sent_s(self) -> float | None:
         """Returns when the running call was first sent, in seconds since 1970, or None if that is unknown. Only an
         entity knows. The time shows whether the call's record may have expired since an earlier attempt."""
+        return None
 
     def is_retry(self) -> bool:
         """Whether the running call is a retry by Ray, and not the first attempt. Ray tells this only to a sync
         actor."""
+        return False
 
     def read_history(self) -> str | None:
         """Returns the text that this or an earlier process of this actor has last passed to `write_history`. None:
         there is no such text, or it is lost."""
+        return None
 
     def write_history(self, text: str) -> None:
         """Leaves a text for this actor's next process, such as the list of calls that were running (start/crashes.py).
@@ -114,6 +128,7 @@ class Process(Protocol):
     def takes_one_call_at_a_time(self) -> bool:
         """Whether the next call cannot begin before the running call has returned, as in a sync Ray actor with
         `max_concurrency=1`. Call this in the thread of a running call."""
+        return False
 
     def failed_stream(self, failure: Exception) -> BaseException:
         """Returns the exception that a generator method must raise so that its caller gets `failure`.
@@ -121,6 +136,7 @@ class Process(Protocol):
         For example, the caller has received five items, the actor crashes, and the retry fails at once. Ray drops the
         first five results of a retry, even an error, so after a plain `raise failure` the caller would see a normal
         end."""
+        return failure
 
     def restart(self) -> None:
         """Exits the process at once, without answering the open calls. Ray then starts a new process, and retries those
@@ -131,7 +147,7 @@ class Process(Protocol):
         open calls time to answer with their error."""
 
 
-class LocalProcess:
+class LocalProcess(Process):
     """The `Process` of an ordinary object, as in a test. Each object counts as a separate actor with a random id."""
 
     is_named = True
@@ -150,50 +166,8 @@ class LocalProcess:
     def default_key(self) -> str:
         return self._key
 
-    def job(self) -> str:
-        return current_job()
-
-    def is_detached_in_namespace(self) -> bool:
-        return False
-
-    def is_restarted(self) -> bool:
-        return False
-
-    def will_restart(self) -> bool:
-        return True
-
-    def is_dead(self, actor_id: str) -> bool:
-        return False
-
-    def is_running(self, actor_id: str) -> bool:
-        return is_running(actor_id)
-
-    def is_unknown(self, actor_id: str) -> bool:
-        return False
-
-    def is_other_tenant(self, actor_id: str) -> bool:
-        return False
-
-    def call_id(self, method: str) -> str | None:
-        return None
-
-    def sent_s(self) -> float | None:
-        return None
-
-    def is_retry(self) -> bool:
-        return False
-
-    def read_history(self) -> str | None:
-        return None
-
     def write_history(self, text: str) -> None:
         """The object has no next process."""
-
-    def takes_one_call_at_a_time(self) -> bool:
-        return False
-
-    def failed_stream(self, failure: Exception) -> BaseException:
-        return failure
 
     def restart(self) -> None:
         """Nothing would restart this process, so it continues."""

@@ -148,6 +148,12 @@ class ActorCall:
     def has_sent_items(self) -> bool:
         return self.items is not None and self.items.has_sent
 
+    @property
+    def may_skip_owner_check(self) -> bool:
+        """Whether the call, if it has no changes, may answer without asking if this process owns the state. A stream
+        that has sent an item has asked for that item."""
+        return self.has_sent_items or (self.method is not None and self.method.is_stale and not self.needs_commit)
+
     @contextlib.contextmanager
     def in_phase(self, phase: int) -> Iterator[None]:
         """Measures a part of the body as this phase (monitoring/measuring.py)."""

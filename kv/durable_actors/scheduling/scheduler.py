@@ -347,10 +347,8 @@ class _Scoped:
         self._scheduler, self._scope = scheduler, scope
 
     def __enter__(self) -> None:
-        self._scope_token, self._scheduler_token = (
-            self._scheduler._present_scope.set(self._scope),
-            _SCHEDULER.set(self._scheduler),
-        )
+        self._scope_token = self._scheduler._present_scope.set(self._scope)
+        self._scheduler_token = _SCHEDULER.set(self._scheduler)
 
     def __exit__(self, *_: object) -> None:
         try:

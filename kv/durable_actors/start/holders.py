@@ -157,11 +157,9 @@ def _callbacks(actor: object, created: dict[str, Any], parts: Mapping[int, Any],
 def _unexplained(actor: object, created: dict[str, Any], parts: Mapping[int, Any]) -> set[int]:
     """Returns the ids of the mutable parts to which something outside the state refers: the parts whose reference count
     is higher than the number of references that the state explains."""
-    inner_dicts = [  # dicts inside the state that are no parts, such as a `__dict__` of which the pickle has a copy
-        each for each in cpython.referents(*parts.values()) if type(each) is dict and id(each) not in parts
-    ]
-    distinct_dicts = {id(each): each for each in inner_dicts}
-    explained = Counter(map(id, cpython.referents(created, *parts.values(), *distinct_dicts.values())))
+    # The dicts inside the state that are no parts, such as a `__dict__` of which the pickle has a copy.
+    inner_dicts = {id(x): x for x in cpython.referents(*parts.values()) if type(x) is dict and id(x) not in parts}
+    explained = Counter(map(id, cpython.referents(created, *parts.values(), *inner_dicts.values())))
     explained.update(map(id, created.values()))  # `created` is a selection from `CreatedState.attributes`
     explained.update(id(value) for name, value in all_attributes(actor).items() if name in created)
     return {

@@ -191,11 +191,9 @@ class ObjectBuilder:
                 # What `__init__` has enqueued or recorded belongs to the start that created the state.
                 if stored.exists:
                     live.unsent.items, live.unsent.endings = [], {}
-                manifest = self._dependencies.before_start_commit(
-                    live, stored, sent, self._next_manifest(created, stored)
-                )
-                has_new_fields = tracker.has_new_fields
-                return manifest, self._write_start(live, stored, manifest, changes, remembered, has_new_fields)
+                manifest = self._next_manifest(created, stored.manifest)
+                manifest = self._dependencies.before_start_commit(live, stored, sent, manifest)
+                return manifest, self._write_start(live, stored, manifest, changes, remembered, tracker.has_new_fields)
 
             manifest, deferred = await self._in_store(waiter, commit_start, waits=waits)
             await self._in_store(waiter, partial(self._report, created, stored), waits=waits)
@@ -315,17 +313,11 @@ class ObjectBuilder:
     def _remembered_calls(self, stored: StoredState) -> RememberedCalls:
         assert self.current is not None
         committed_s, loaded_s = self.current.committed_s if stored.exists else None, time_of_day_s(self.current.store)
-        return self._dependencies.records.load(self._settings, stored.records, time.monotonic(), committed_s, loaded_s)
+        return self._dependencies.records(self._settings, stored.records, time.monotonic(), committed_s, loaded_s)
 
-    def _next_manifest(self, created: CreatedState, stored: StoredState) -> ActorManifest:
-        old = stored.manifest
-        return replace(
-            old,
-            class_name=self._class_name,
-            version=self._settings.version,
-            initial=created.initial(old, self._settings),
-            format=FORMAT,
-        )
+    def _next_manifest(self, created: CreatedState, old: ActorManifest) -> ActorManifest:
+        initial = created.initial(old, self._settings)
+        return replace(old, class_name=self._class_name, version=self._settings.version, initial=initial, format=FORMAT)
 
     def _write_start(
         self,
@@ -341,9 +333,8 @@ class ObjectBuilder:
         # Even if nothing is written here, because write-behind answers a change before it is written.
         self.current.outwait_earlier_leases()
         keys, old = self.current.keys, stored.manifest
-        records = calls.repairs
         writes = {keys.prefix(manifest.fields_generation) + path: value for path, value in changes.items()}
-        writes |= {keys.prefix(manifest.records_generation) + path: value for path, value in records.items()}
+        writes |= {keys.prefix(manifest.records_generation) + path: value for path, value in calls.repairs.items()}
         must_write_manifest = (
             manifest != replace(old, format=FORMAT, sent_by_init=manifest.sent_by_init) or not stored.exists
         )
@@ -358,8 +349,8 @@ class ObjectBuilder:
         try:
             if writes:
                 area = StagingArea(keys, manifest.fields_generation)
-                began_s, costs = time.monotonic(), [] if live.unsent.cost is None else [live.unsent.cost]
-                may_overdraw = stored.exists and live.unsent.growth_bytes <= 0
+                began_s, costs = time.monotonic(), [] if unsent.cost is None else [unsent.cost]
+                may_overdraw = stored.exists and unsent.growth_bytes <= 0
                 write_atomically(self.current, area, writes, unsent.items, may_overdraw=may_overdraw)
                 took_s, size_bytes = time.monotonic() - began_s, stored_bytes(changes.values())
                 self.meter.committed(CommitMeasurement(took_s, size_bytes, 0, None, costs, self.current.last_op_id))

@@ -101,10 +101,8 @@ class WriteBehindObject(LiveObject):
 
     def learn_from(self, discarded: WriteBehindObject) -> None:
         """Takes over what the previous object of this process has found out about the methods."""
-        self._method_needs_commit, self._methods_with_large_results = (
-            discarded._method_needs_commit,
-            discarded._methods_with_large_results,
-        )
+        self._method_needs_commit = discarded._method_needs_commit
+        self._methods_with_large_results = discarded._methods_with_large_results
 
     # -- before a body ------------------------------------------------------------------------------------------------
 

@@ -74,7 +74,7 @@ class AsyncCounter(Counter):
 
 
 class CounterWithTasks(Counter):
-    """Has about 100 kB of mutable objects, which every snapshot pickles."""
+    """Has about 100 kB of mutable objects, which every dirty check pickles."""
 
     def fill(self, table: Callable[[Any], Any]) -> None:
         self.data = {str(number): [number, "waiting"] for number in range(5_000)}

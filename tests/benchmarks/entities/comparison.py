@@ -15,13 +15,13 @@ from tests.benchmarks.entities.workloads import (
     ACTOR,
     EMPTY,
     ENTITY,
+    INACTIVE,
     LARGE,
     LIVE,
-    SLEEPING,
+    Activating,
     Calls,
     Sizes,
     Starts,
-    Waking,
 )
 from tests.benchmarks.figures import Figure, median_ratio
 from tests.benchmarks.shapes.side import Turn
@@ -39,7 +39,7 @@ from tests.benchmarks.shapes.turns import (
 )
 
 BASE: Final = "durable actor of the base"
-PARTS: Final = ("sizes", "calls", "waking", "starts")
+PARTS: Final = ("sizes", "calls", "activation", "starts")
 WARM_UP_S: Final = 0.5
 STARTS_MAX: Final = 3
 
@@ -59,8 +59,8 @@ _RATIOS: Final = (
     _Ratio("memory", "sizes", "memory_bytes", (ACTOR, ENTITY), at_least=700),
     _Ratio("quota", "sizes", "quota_bytes", (ENTITY, BASE), at_most=0.2),
     _Ratio("calls a second", "calls", "per_s", (ENTITY, BASE), at_least=2),
-    _Ratio("CPU time of a call", "waking", "cpu_ms", (SLEEPING, LIVE), at_most=4),
-    _Ratio("wall time of a call", "waking", "wall_ms", (SLEEPING, LIVE), at_most=4),
+    _Ratio("CPU time of a call", "activation", "cpu_ms", (INACTIVE, LIVE), at_most=4),
+    _Ratio("wall time of a call", "activation", "wall_ms", (INACTIVE, LIVE), at_most=4),
     _Ratio("from a host's death to its first answer", "starts", "answer_s", (LARGE, EMPTY), at_most=3),
     _Ratio("from a host's death to its first timer", "starts", "timer_s", (LARGE, EMPTY)),
     _Ratio("slowest call before that timer", "starts", "slowest_s", (LARGE, EMPTY)),
@@ -73,7 +73,7 @@ def run_entities(base: str, parts: Sequence[str], size: Size, say: Callable[[str
     with running_side("here", REPOSITORY, size.cpus) as here, ExitStack() as stack, until_a_failure(say):
         there = stack.enter_context(running_side("base", stack.enter_context(checkout(REPOSITORY, base)), size.cpus))
         for number, part in enumerate(parts, start=1):
-            if part in ("waking", "starts"):
+            if part in ("activation", "starts"):
                 stack.close()  # idle processes take CPU time too
             results[part] = _measure(part, here, there, size)
             say(f"{number} of {len(parts)}: {part}")
@@ -94,8 +94,8 @@ def _measure(part: str, here: SideProcess, there: SideProcess, size: Size) -> di
         there.call("prepare_durable", DURABLE_SHAPES["count-16"])
         contenders = {ENTITY: Contender(here, ENTITY), BASE: Contender(there, DURABLE)}
     else:
-        here.call("prepare_workload", Waking)
-        contenders = {name: Contender(here, name) for name in (LIVE, SLEEPING)}
+        here.call("prepare_workload", Activating)
+        contenders = {name: Contender(here, name) for name in (LIVE, INACTIVE)}
     for contender in contenders.values():
         contender.turn(WARM_UP_S)
     return alternate(contenders, size.turns, size.seconds)

@@ -24,14 +24,14 @@ from tests.benchmarks.shapes.side import FILL_KEYS, Turn, cpu_s, wait_until_calm
 ENTITY: Final = "entity"
 ACTOR: Final = "durable actor"
 LIVE: Final = "live"
-SLEEPING: Final = "sleeping"
+INACTIVE: Final = "inactive"
 EMPTY: Final = "empty"
 LARGE: Final = "large"
 
 ENTITY_COUNT: Final = 1000
 OPEN_CALLS: Final = 64
 LIVE_MAX: Final = 10
-"""So few entities fit into a host of `Waking`."""
+"""So few entities fit into a host of `Activating`."""
 QUOTA_COUNT: Final = 100
 DAY_S: Final = 86_400
 POLL_S: Final = 0.05
@@ -132,14 +132,14 @@ class Calls:
         self._sessions.stop()
 
 
-class Waking:
-    """One call at a time, of a few `LIVE` entities, or of so many that each is `SLEEPING` again at its next call."""
+class Activating:
+    """One call at a time, of a few `LIVE` entities, or of so many that each is `INACTIVE` again at its next call."""
 
     def __init__(self, store: str) -> None:
-        self._sessions = _sessions(store, "waking", live_max=LIVE_MAX)
-        sleeping = range(LIVE_MAX, 20 * LIVE_MAX)
-        self._ids = {LIVE: itertools.cycle(range(LIVE_MAX)), SLEEPING: itertools.cycle(sleeping)}
-        _call_each(self._sessions, sleeping)
+        self._sessions = _sessions(store, "activation", live_max=LIVE_MAX)
+        inactive = range(LIVE_MAX, 20 * LIVE_MAX)
+        self._ids = {LIVE: itertools.cycle(range(LIVE_MAX)), INACTIVE: itertools.cycle(inactive)}
+        _call_each(self._sessions, inactive)
 
     def turn(self, candidate: str, seconds: float) -> Turn:
         """The CPU time is that of all processes, and includes putting another entity to sleep."""

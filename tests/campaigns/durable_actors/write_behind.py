@@ -69,7 +69,7 @@ class CallTally:
     def apply(self, number: int, victim: int | None = None) -> FatalAnswer | None:
         self.applied += bytes(max(0, number + 1 - len(self.applied)))
         self.applied[number] += 1
-        time.sleep(0.0005)  # a snapshot that ignored the mutex would see half of the call
+        time.sleep(0.0005)  # a dirty check that ignored the mutex would see half of the call
         self.latest[number % 8] = number
         self.buffers.append(random.Random(number).randbytes(5000))
         self.total += 1

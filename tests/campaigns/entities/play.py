@@ -39,7 +39,7 @@ MUST_BE_SEEN: Final = (HOST_KILLS, LEADER_KILLS, RESTORED_TIMERS)
 CALLS_BETWEEN_KILLS: Final = 2 * OPEN_CALLS, 6 * OPEN_CALLS
 """A dead host soon has all open calls, so this many answers show that the host is back."""
 LIVE_SHARE: Final = 0.3
-"""The share of the accounts that fits into each host, so that accounts fall asleep and wake all the time."""
+"""The share of the accounts that fits into each host, so that accounts are deactivated and activated all the time."""
 FAULTS_SHOWN: Final = 20
 ENVIRONMENT: Final = {
     "RAY_task_actor_unavailable_retry_max_delay_ms": "100",  # else each of a call's kills costs 5 s
@@ -75,7 +75,7 @@ class Bank:
         self._cluster.close()
 
     def kill(self, count: int) -> None:
-        """Makes so many kills. Some hit a host and the leader together, so that the host wakes in an outage."""
+        """Makes so many kills. Some hit a host and the leader together, so that the host starts in an outage."""
         while count > 0:
             both = [(HOST_KILLS,), (HOST_KILLS,), (LEADER_KILLS,), (HOST_KILLS, LEADER_KILLS)]
             self._victims = self._victims or self._rng.sample(both, len(both))

@@ -424,8 +424,8 @@ def test_a_restart_replaces_the_placement_groups_of_init_and_keeps_a_methods(sto
                 self.found = ray.util.get_placement_group("later")
             with contextlib.suppress(ray.exceptions.RaySystemError):  # the name is taken
                 placement_group([{"memory": 1004}], name="detached", lifetime="detached")
-            if (tmp_path / "deadly").exists():
-                (tmp_path / "deadly").unlink()
+            if (tmp_path / "poison").exists():
+                (tmp_path / "poison").unlink()
                 os.kill(os.getpid(), signal.SIGKILL)
 
     def alive() -> dict[str, int]:
@@ -437,7 +437,7 @@ def test_a_restart_replaces_the_placement_groups_of_init_and_keeps_a_methods(sto
         return [alive()[each.id.hex()] for each in groups]
 
     earlier, detached = alive().keys(), set()
-    (tmp_path / "deadly").touch()
+    (tmp_path / "poison").touch()
     actor = Reserving.remote()
     do(actor, lambda self: setattr(self, "later", placement_group([{"memory": 1003}], name="later")))
     for _ in range(2):
@@ -445,8 +445,8 @@ def test_a_restart_replaces_the_placement_groups_of_init_and_keeps_a_methods(sto
         assert held(actor) == [0, 2, 3]
         assert sorted(n for key, n in alive().items() if key not in earlier) == [0, 1, 2, 3, 4]
         detached.add(ray.util.get_placement_group("detached").id)
-        (tmp_path / "deadly").touch()
-    (tmp_path / "deadly").unlink()
+        (tmp_path / "poison").touch()
+    (tmp_path / "poison").unlink()
     assert len(detached) == 1
 
     def remove_all() -> None:

@@ -112,7 +112,7 @@ def full(store: kv.Client) -> Iterator[None]:
 
 
 @pytest.mark.long
-def test_an_actor_without_options_and_with_large_arguments_survives_a_deadly_call(
+def test_an_actor_without_options_and_with_large_arguments_survives_a_poison_call(
     store: kv.Client, tmp_path: Path
 ) -> None:
     created = counter_class().remote(bytes(200_000), ray.put(bytes(20)), nested=[ray.put(bytes(3))])
@@ -120,9 +120,9 @@ def test_an_actor_without_options_and_with_large_arguments_survives_a_deadly_cal
     del created
     assert get(counter.add.remote()) == 1
     time.sleep(kept_arguments.POLL_S)  # Ray frees an object only after a while, and no call shows when
-    deadly, behind = counter.die.remote(tmp_path / "runs"), [counter.add.remote() for _ in range(3)]
+    poison, behind = counter.die.remote(tmp_path / "runs"), [counter.add.remote() for _ in range(3)]
     with pytest.raises(kv.errors.DurableActorError, match=r"died 3 times.*remove the cause.*make a new call"):
-        get(deadly)
+        get(poison)
     assert (sorted(get(behind)), (tmp_path / "runs").read_text()) == ([2, 3, 4], "xxx")
     (tmp_path / "fixed").touch()
     assert get([counter.die.remote(tmp_path / "runs"), counter.get_size.remote()]) == [104, 200_023]
@@ -222,17 +222,17 @@ def test_other_crash_loops_slow_down(store: kv.Client, tmp_path: Path, place: st
 
 @pytest.mark.slow_cluster
 @pytest.mark.parametrize(("way", "deaths"), [("static", 3), ("function", 3), ("async", 10)])
-def test_every_deadly_call_ends_with_an_error(store: kv.Client, tmp_path: Path, way: str, deaths: int) -> None:
+def test_every_poison_call_ends_with_an_error(store: kv.Client, tmp_path: Path, way: str, deaths: int) -> None:
     def die(_: object = None) -> None:
         (tmp_path / str(os.getpid())).touch()
         os.kill(os.getpid(), signal.SIGKILL)
 
     def key_without_pauses() -> str:
         setattr(crashes, "PAUSE_S_MAX", 0.01)  # noqa: B010
-        return f"deadly-{way}"
+        return f"poison-{way}"
 
     @kv.durable(STORE, key=key_without_pauses)
-    class Deadly:
+    class Poison:
         static = staticmethod(die)
 
         if way == "async":
@@ -240,12 +240,12 @@ def test_every_deadly_call_ends_with_an_error(store: kv.Client, tmp_path: Path, 
             async def run(self) -> None:
                 die()
 
-    actor: Any = ray.remote(Deadly).remote()
+    actor: Any = ray.remote(Poison).remote()
     pid_of(actor)
     method = {"static": "static", "function": "__ray_call__", "async": "run"}[way]
-    deadly = getattr(actor, method).remote(*[die] * (way == "function"))
+    poison = getattr(actor, method).remote(*[die] * (way == "function"))
     with pytest.raises(kv.errors.DurableActorError, match=f"died {deaths} times"):
-        ray.get(deadly, timeout=deaths * PATIENCE_S)
+        ray.get(poison, timeout=deaths * PATIENCE_S)
     assert len(list(tmp_path.iterdir())) == deaths
     assert pid_of(actor)
     ray.kill(actor)

@@ -216,11 +216,11 @@ def test_the_calls_of_a_dead_caller_do_not_overtake(journals: Any, tmp_path: Pat
 
 
 @pytest.mark.slow_cluster
-def test_a_deadly_entity_is_barred_and_its_neighbours_answer(name: str) -> None:
+def test_a_poison_entity_is_barred_and_its_neighbours_answer(name: str) -> None:
     journals = kv.entities(journal_class(), name, hosts=1)
-    deadly, calls = journals["deadly"].die.remote(), [journals[str(number)].add.remote(0) for number in range(10)]
+    poison, calls = journals["poison"].die.remote(), [journals[str(number)].add.remote(0) for number in range(10)]
     with pytest.raises(kv.errors.DurableActorError, match="3 deaths of its host"):
-        ray.get(deadly, timeout=4 * PATIENCE_S)
+        ray.get(poison, timeout=4 * PATIENCE_S)
     assert get(calls) == [1] * 10
 
 

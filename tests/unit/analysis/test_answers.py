@@ -103,7 +103,7 @@ def test_a_restart_must_find_the_last_recorded_commit(loaded: int, headline: str
     said = lost(run)
     # The check leaves a killed actor's keys out. For a killed host of entities, it cannot decide.
     assert said[0].startswith(INCOMPLETE if is_entity and loaded == 7 else headline)
-    assert ("1 of 1 restarts and wakings found the last recorded commit." in said) == (loaded >= 2)
+    assert ("1 of 1 restarts and activations found the last recorded commit." in said) == (loaded >= 2)
     assert said[1].startswith("At 6.0 s, the durable actor 'cart' had a state from before its last") == (loaded == 1)
 
 

@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from raft_actors.kv.durable_actors.layout import CHUNKS, Changes, damaged
-from raft_actors.kv.durable_actors.state.changes.pieces import CHUNK_BYTES, Pieces, frame_start
+from raft_actors.kv.durable_actors.state.changes.pieces import CHUNK_BYTES, Pieces, frame_start, size_of
 from raft_actors.kv.protocol.conditions import MISSING
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ class ChunkedValues:
     def put(self, path: str, pieces: Pieces, changes: Changes) -> None:
         """Adds the changes that store the pieces: the new chunks, the path, and the removal of the old chunks."""
         large = self._large.get(path)
-        if sum(map(len, pieces)) > (DIVIDED_BYTES_MIN if large and large.is_divided else CHUNK_BYTES):
+        if size_of(pieces) > (DIVIDED_BYTES_MIN if large and large.is_divided else CHUNK_BYTES):
             self._large.setdefault(path, _LargeValue(path)).put(pieces, changes)
             return
         if large is not None:
@@ -146,7 +146,7 @@ class _LargeValue:
     def put(self, pieces: Pieces, changes: Changes) -> None:
         """Adds the changes that replace the stored pickle: the new chunks, the path, the removal of unused chunks."""
         writer = _ChunkWriter(self._path, self._by_piece, changes)
-        old_bytes, self._size_bytes = self._size_bytes, sum(map(len, pieces))
+        old_bytes, self._size_bytes = self._size_bytes, size_of(pieces)
         self._divided = divided = self._divide(pieces, self._size_bytes - old_bytes)
         self.is_divided = divided is not None
         value: Any

@@ -17,7 +17,7 @@ import msgpack
 
 from raft_actors.kv.durable_actors.layout import TABLES, Changes, damaged
 from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues
-from raft_actors.kv.durable_actors.state.changes.pieces import Pieces
+from raft_actors.kv.durable_actors.state.changes.pieces import Pieces, size_of
 from raft_actors.kv.protocol.conditions import MISSING
 
 PAGE: Final = "p"
@@ -57,7 +57,7 @@ class EntryKeys:
 
     def put(self, number: int, pieces: Pieces, changes: Changes, *, is_bulk: bool) -> None:
         """`is_bulk`: whether this is one of many new entries."""
-        if (is_bulk or number in self._paged) and sum(map(len, pieces)) <= ENTRY_BYTES_MAX:
+        if (is_bulk or number in self._paged) and size_of(pieces) <= ENTRY_BYTES_MAX:
             self._paged[number] = b"".join(pieces)
             self._changed_pages.add(number // PAGE_ENTRIES)
             return

@@ -61,12 +61,8 @@ def _copied_by_getstate(value: Any) -> list[Any]:
         return []
     with contextlib.suppress(Exception):  # the state may be no dict, and the value may have no `__dict__`
         state = value.__getstate__()
-        copied = [
-            each
-            for name, each in vars(value).items()
-            if kind_of(state.get(name)) in (TypeKind.CONTAINER, TypeKind.TUPLE)
-        ]
-        return [each for each in copied if kind_of(each) is TypeKind.CONTAINER]
+        containers = {name: each for name, each in vars(value).items() if kind_of(each) is TypeKind.CONTAINER}
+        return [x for name, x in containers.items() if kind_of(state.get(name)) in (TypeKind.CONTAINER, TypeKind.TUPLE)]
     return []
 
 

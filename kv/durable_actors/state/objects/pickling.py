@@ -50,13 +50,7 @@ from raft_actors.kv.durable_actors.state.objects.views import (
     reduce_wrapper,
 )
 from raft_actors.kv.durable_actors.state.warnings.losses import CLASSES_MAX
-from raft_actors.kv.durable_actors.stored_names import (
-    LOAD_CONTEXT,
-    LoadContext,
-    load_actor,
-    load_list,
-    load_table,
-)
+from raft_actors.kv.durable_actors.stored_names import LOAD_CONTEXT, LoadContext, load_actor, load_list, load_table
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.errors import PickleForbidden
 from raft_actors.kv.pickling import pickles

@@ -91,11 +91,8 @@ class ResourceAttributes:
         for name in self.names:
             if self.is_unsaved(name, value := attributes.get(name)):
                 del attributes[name]
-                if (
-                    name in self._initial_keys
-                    and type(value) is dict
-                    and not self._initial_keys[name].issuperset(value)
-                ):
+                initial_keys = self._initial_keys.get(name)
+                if initial_keys is not None and type(value) is dict and not initial_keys.issuperset(value):
                     warn_once(
                         "%s has got a new key, but after a crash the attribute returns to the threads or tasks that "
                         "__init__ makes: keep those that methods start in another dict, which __init__ leaves empty",

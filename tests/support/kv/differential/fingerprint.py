@@ -52,7 +52,7 @@ def state_of(actor: object, ignored: Collection[str]) -> Any:
 
 
 def _entries(table: Any) -> dict[Any, Any]:
-    """Bypasses `kv.Table.__getitem__`, which would make the next snapshot compare the entry, and so hide a bug."""
+    """Bypasses `kv.Table.__getitem__`, which would make the next dirty check compare the entry, and so hide a bug."""
     if isinstance(table, PlainTable | PlainList):
         return table if isinstance(table, PlainTable) else dict(enumerate(table))
     if isinstance(table, kv.List):

@@ -189,7 +189,7 @@ class TestAttributeHoldsAWholeEntry:
 
 @kv.durable
 class Bank:
-    """Has only tables, so its snapshots take the shortcut."""
+    """Has only tables, so its dirty checks take the shortcut."""
 
     def __init__(self) -> None:
         self.accounts, self.index = kv.Table({"a": Job("a"), "b": Job("b")}), kv.Table()
@@ -376,7 +376,7 @@ class TestSomethingUnsavedHoldsAnEntry:
         for steps in (1, 2, 3):
             assert board.run(lambda self: self.cache().step()) == saved_steps() == steps
 
-    def test_a_change_during_a_snapshot_is_saved_by_the_next(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_change_during_a_dirty_check_is_saved_by_the_next(self, monkeypatch: pytest.MonkeyPatch) -> None:
         board, in_thread, encode = Board(), [Job()], StateCodec.encode_pieces
         board.put(in_thread[0])
 
@@ -399,15 +399,15 @@ class TestSomethingUnsavedHoldsAnEntry:
                 await resume.wait()
                 part.append("done")
 
-            async def trigger_snapshot(self) -> None:
-                """Every call ends with a snapshot."""
+            async def trigger_dirty_check(self) -> None:
+                """Every call ends with a dirty check."""
 
         board, resume = AsyncBoard(), asyncio.Event()
         board.begin(lambda: Job(part=[]))
         finishing = asyncio.create_task(board.finish(resume))
         await settle()
         for _ in range(3):
-            await board.trigger_snapshot()
+            await board.trigger_dirty_check()
         resume.set()
         await finishing
         assert AsyncBoard().run(lambda self: self.jobs["a"].part) == ["done"]

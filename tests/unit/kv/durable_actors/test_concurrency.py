@@ -355,7 +355,7 @@ async def test_a_method_in_an_executor_is_part_of_its_call_although_it_has_no_co
 
 
 class Pausing:
-    """Lets something happen while a snapshot pickles this object."""
+    """Lets something happen while a dirty check pickles this object."""
 
     action: Callable[[], object] | None = None
 
@@ -368,7 +368,7 @@ class Pausing:
 
 @on_a_loop
 @pytest.mark.parametrize("place", ["attribute", "entry"])
-async def test_a_change_by_a_thread_during_a_snapshot_is_saved_with_its_call(rig: DurableRig, place: str) -> None:
+async def test_a_change_by_a_thread_during_a_dirty_check_is_saved_with_its_call(rig: DurableRig, place: str) -> None:
     may_change, has_ended, may_return = threading.Event(), threading.Event(), threading.Event()
 
     def change(self: Any) -> None:

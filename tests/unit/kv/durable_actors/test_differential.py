@@ -184,7 +184,7 @@ def test_the_scripts_expose_a_class_that_saves_nothing(name: str) -> None:
         explained()
 
 
-def test_the_driver_notices_a_change_that_a_snapshot_has_missed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_driver_notices_a_change_that_a_dirty_check_has_missed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(entries, "is_constant", lambda value: isinstance(value, Hashable))
     with pytest.raises(AssertionError, match="the store differs from the object"):
         history_of(SUBJECTS["Board"], [Send("step_cached")] * 2, Counter())

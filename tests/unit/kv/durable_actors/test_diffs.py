@@ -17,7 +17,7 @@ import pytest
 from raft_actors import kv
 from raft_actors.kv.durable_actors.commit.staging import apply_changes
 from raft_actors.kv.durable_actors.layout import CONTAINERS, Changes
-from raft_actors.kv.durable_actors.state.changes import tracker as snapshots
+from raft_actors.kv.durable_actors.state.changes import tracker
 from raft_actors.kv.durable_actors.state.changes.chunks import sizes_by_path
 from raft_actors.kv.durable_actors.state.changes.diffs import container, journal, tracking
 from raft_actors.kv.durable_actors.state.changes.diffs.edits import apply_edits, are_identical, find_edits
@@ -34,19 +34,19 @@ class SavedAttributes:
 
     def __init__(self, **attributes: Any) -> None:
         self.live, self.stored = SimpleNamespace(**attributes), dict[str, Any]()
-        self.snapshots = self._open()
+        self.tracker = self._open()
         self.save()
 
     def _open(self) -> ChangeTracker:
         return ChangeTracker("It", StateCodec(None, allow_pickle=True, timeout_s=0), self.stored)
 
     def save(self) -> Changes:
-        apply_changes(self.stored, changes := self.snapshots.take(vars(self.live)))
+        apply_changes(self.stored, changes := self.tracker.take(vars(self.live)))
         return changes
 
     def restart(self) -> Changes:
-        self.live, self.snapshots = SimpleNamespace(), self._open()
-        self.snapshots.load(vars(self.live))
+        self.live, self.tracker = SimpleNamespace(), self._open()
+        self.tracker.load(vars(self.live))
         return self.save()
 
     def reloaded(self) -> Any:
@@ -130,7 +130,7 @@ def test_a_small_change_of_a_nested_and_shared_container_writes_little(make: Any
     for n in range(3):
         change(items, f"new {n}")
         assert 0 < size_of(changes := state.save()) <= 4096
-        assert state.snapshots.bytes_by_attribute(changes).keys() == {"other"}
+        assert state.tracker.bytes_by_attribute(changes).keys() == {"other"}
     assert state.save() == {}
     assert not any(path.startswith(CONTAINERS) for path in state.restart())
     assert state.live.other[0] is state.live.outer["inner"].items
@@ -279,7 +279,7 @@ def test_a_shared_record_stays_one_object(holder: str, restarts: bool) -> None:
     assert getattr(state.reloaded(), holder)[0] is state.live.items[70]
 
 
-def test_a_snapshot_that_fails_leaves_no_trace(saved: Counter[str]) -> None:
+def test_a_dirty_check_that_fails_leaves_no_trace(saved: Counter[str]) -> None:
     state = SavedAttributes(items=list(range(100)), table=kv.Table())
     state.live.items.append("new")
     state.live.table["bad"] = (n for n in ())
@@ -366,7 +366,7 @@ def test_a_renamed_class_with_a_new_field_is_written_again(monkeypatch: pytest.M
     monkeypatch.delitem(globals(), "Reading")
     kv.register_types(kv.TypeRule(cls, old_names=[f"{__name__}.Reading"]))
     state.restart()
-    assert state.snapshots.has_new_fields
+    assert state.tracker.has_new_fields
     assert b"Reading" not in b"".join(state.stored.values())
     assert cls(1, state.live.items[-1].salt) == state.reloaded().items[-1]
 
@@ -449,7 +449,7 @@ def test_a_missing_class_hides_only_its_attribute(store: kv.Client, monkeypatch:
 def test_the_advice_to_use_a_table_names_the_container_and_works(
     store: kv.Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(snapshots, "SLOW_S", -1)
+    monkeypatch.setattr(tracker, "SLOW_S", -1)
     actor = actor_with(lambda: dict.fromkeys(range(100)))
     actor.do(lambda self: setattr(self, "note", "x" * 100))
     for _ in range(10):

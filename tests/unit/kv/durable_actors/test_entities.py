@@ -180,7 +180,7 @@ class Loading:
         return self.loaded
 
 
-def test_a_waking_entity_runs_the_tasks_of_init_that_it_has_not_cancelled(clock: ManualClock) -> None:
+def test_an_activated_entity_runs_the_tasks_of_init_that_it_has_not_cancelled(clock: ManualClock) -> None:
     entity = kv.entities(Loading, "loading", idle_s=300)["ann"]
     get(entity.finish.remote())
     until(lambda: (clock.advance(301), get(entity.read.remote()), STARTS["ann"] > 1)[-1])
@@ -248,7 +248,7 @@ def test_a_message_and_a_timer_wake_their_entities(cls: type, clock: ManualClock
 
 
 @pytest.mark.long
-def test_a_recorded_run_has_the_messages_and_the_wakings_that_they_cause(clock: ManualClock, tmp_path: Path) -> None:
+def test_a_recorded_run_has_messages_and_the_activations_that_they_cause(clock: ManualClock, tmp_path: Path) -> None:
     with RunWriter(tmp_path / "run", RunFacts(cluster_size=1, began="created")) as writer, recording_into(writer):
         get(kv.entities(Account, "bank")["ann"].pay.remote("bob", 10))
         clock.advance(0)
@@ -294,7 +294,7 @@ def kill_a_deletion(bank: kv.types.Entities, entity_id: str) -> None:
             bank.delete(entity_id)
 
 
-@pytest.mark.parametrize("live_max", [1, 2], ids=["asleep", "live"])
+@pytest.mark.parametrize("live_max", [1, 2], ids=["inactive", "live"])
 def test_a_killed_deletion_of_a_small_entity_leaves_no_key(live_max: int, clock: ManualClock, store: kv.Client) -> None:
     bank = kv.entities(Account, "bank", live_max=live_max)
     get(bank["bob"].read.remote())
@@ -515,7 +515,7 @@ def test_the_wait_misses_no_chain_that_moves_to_a_page_already_read(
         kv.types.Entities("default", "bank").wait_until_delivered(timeout_s=0.2)
 
 
-def test_a_sleeping_entity_keeps_only_its_state(clock: ManualClock, store: kv.Client) -> None:
+def test_an_inactive_entity_keeps_only_its_state(clock: ManualClock, store: kv.Client) -> None:
     ann = kv.entities(Account, "bank")["ann"]
     get(ann.read.remote())
     assert kv.read_durable(store, ".entities/bank/ann") == {"balance": 0}, "even a read creates the entity"

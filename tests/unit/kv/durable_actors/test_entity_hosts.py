@@ -1,4 +1,4 @@
-"""The inside of a host of entities, without Ray: late retries, rival hosts, shared rounds, threads and suspects."""
+"""The inside of a host of entities, without Ray: late retries, rival hosts, group commits, threads and suspects."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ def world(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
 
 
 @on_a_loop
-async def test_a_waking_call_takes_three_reads_and_two_commits(world: World, rig: DurableRig) -> None:
+async def test_an_activating_call_takes_three_reads_and_two_commits(world: World, rig: DurableRig) -> None:
     await world.call(world.host(), "a", "add")
     rig.sent.clear()
     await world.call(world.host(), "b", "add")
@@ -253,7 +253,9 @@ async def test_the_retry_of_a_stream_is_interrupted_before_and_after_its_record_
 
 @pytest.mark.parametrize("cls", [Tally, AsyncTally])
 @on_a_loop
-async def test_a_waking_call_fails_in_an_outage_but_never_as_not_done(cls: type, world: World, rig: DurableRig) -> None:
+async def test_an_activating_call_fails_in_an_outage_but_never_as_not_done(
+    cls: type, world: World, rig: DurableRig
+) -> None:
     assert await world.call(world.host(cls), "a", "add") == 1
     host = world.host(cls)
     rig.reads.append(down)
@@ -264,7 +266,7 @@ async def test_a_waking_call_fails_in_an_outage_but_never_as_not_done(cls: type,
 
 
 @on_a_loop
-async def test_calls_that_wait_for_one_waking_share_its_timeout(world: World, rig: DurableRig) -> None:
+async def test_calls_that_wait_for_one_activation_share_its_timeout(world: World, rig: DurableRig) -> None:
     host = world.host(AsyncTally)
     rig.reads.append(gate := Gate(down))
     calls = asyncio.gather(*(world.call(host, call_id, "add") for call_id in "abc"), return_exceptions=True)
@@ -422,19 +424,19 @@ def test_a_cancelled_waiter_does_not_end_a_thread_of_the_pool() -> None:
     assert job.result(LONG_S)
 
 
-# -- rounds -----------------------------------------------------------------------------------------------------------
+# -- group commits ----------------------------------------------------------------------------------------------------
 
 
 def in_one_round(rig: DurableRig, versions: dict[str, int], *faults: Any) -> list[Future[Any]]:
     """Commits one key for each of `versions`, behind a commit that is in flight."""
     client, threads = kv.connect(allow_pickle=False), pool.WorkerPool()
-    rounds, commits = GroupCommitter(client), list[Future[Any]]()
+    committer, commits = GroupCommitter(client), list[Future[Any]]()
     threads.stop_lingering()
     rig.writes.extend([gate := Gate(), *faults])
     for key, version in {"first": 0, **versions}.items():
         commit = EncodedCommit.of(client, {key: version}, {key: "written"})
-        commits.append(threads.submit(lambda commit=commit: rounds.commit(commit)))  # type: ignore[misc]
-        until(lambda: len(rounds._waiters) == len(commits) and rig.write_count == 1)
+        commits.append(threads.submit(lambda commit=commit: committer.commit(commit)))  # type: ignore[misc]
+        until(lambda: len(committer._waiters) == len(commits) and rig.write_count == 1)
     gate.open()
     until(lambda: all(each.done() for each in commits))
     return commits[1:]
@@ -450,18 +452,18 @@ def test_waiting_commits_share_one_round(rig: DurableRig, store: kv.Client) -> N
 def test_a_round_waits_for_the_callers_of_the_last_round(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Gathering, "note_duration", lambda self, _: setattr(self, "_gap_s", LONG_S))
     client, threads = kv.connect(allow_pickle=False), pool.WorkerPool()
-    rounds = GroupCommitter(client)
+    committer = GroupCommitter(client)
     threads.stop_lingering()
 
     def commit(key: str) -> Future[Any]:
-        return threads.submit(lambda: rounds.commit(EncodedCommit.of(client, {}, {key: "written"})))
+        return threads.submit(lambda: committer.commit(EncodedCommit.of(client, {}, {key: "written"})))
 
     assert commit("lone").result(LONG_S / 2).held
     rig.writes.append(gate := Gate())
     quickest = commit("a")
     until(lambda: rig.write_count == 2)
     other = commit("b")
-    until(lambda: len(rounds._waiters) == 2)
+    until(lambda: len(committer._waiters) == 2)
     gate.open()
     quickest.result(LONG_S)
     assert commit("a").result(LONG_S) is other.result(LONG_S)
@@ -470,19 +472,19 @@ def test_a_round_waits_for_the_callers_of_the_last_round(rig: DurableRig, monkey
 
 @pytest.mark.long
 def test_a_commit_waits_for_its_round_no_longer_than_the_timeout(rig: DurableRig, store: kv.Client) -> None:
-    """In an outage each round takes a whole timeout, and many rounds may be ahead of a commit."""
+    """In an outage each group commit takes a whole timeout, and many of them may be ahead of a commit."""
     client, threads = kv.connect(allow_pickle=False, timeout_s=1), pool.WorkerPool()
-    rounds = GroupCommitter(client)
+    committer = GroupCommitter(client)
     threads.stop_lingering()
 
     def commit(key: str) -> Future[Any]:
-        return threads.submit(lambda: rounds.commit(EncodedCommit.of(client, {}, {key: "written"})))
+        return threads.submit(lambda: committer.commit(EncodedCommit.of(client, {}, {key: "written"})))
 
     rig.writes.extend([first := Gate(), second := Gate()])
     commits = [commit("a")]
     until(lambda: rig.write_count == 1)
     commits += [commit("b"), commit("c")]
-    until(lambda: len(rounds._waiters) == 3)
+    until(lambda: len(committer._waiters) == 3)
     first.open()
     until(lambda: rig.write_count == 2)
     error: Any = commit("late").exception(LONG_S / 2)
@@ -526,7 +528,7 @@ async def test_entities_settle_a_round_whose_answer_is_lost(world: World, rig: D
 # -- what an operator sees --------------------------------------------------------------------------------------------
 
 
-def test_a_recorded_run_has_wakings_and_calls_but_no_restarts(world: World, tmp_path: Path) -> None:
+def test_a_recorded_run_has_activations_and_calls_but_no_restarts(world: World, tmp_path: Path) -> None:
     with RunWriter(tmp_path / "run", RunFacts(cluster_size=1, began="created")) as writer, recording_into(writer):
         for call_id in "ab":
             asyncio.run(world.call(world.host(), call_id, "add"))
@@ -544,7 +546,7 @@ def test_a_host_reports_its_status_and_metrics_while_the_plan_names_it(
     monkeypatch.setattr(Metric, "_record", lambda metric, value, tags: values.update({metric.info["name"]: value}))
     monkeypatch.setattr(reporting, "are_served", lambda: True)
     monkeypatch.setattr(reporting, "PERIOD_S", 0)
-    asyncio.run(world.call(world.host(), "a", "add", entity_id="sleeping"))
+    asyncio.run(world.call(world.host(), "a", "add", entity_id="inactive"))
     host, dispatcher = world.host(), Mock(counts=lambda: (3, 4))
     reporter = reporting.HostReporter(host, "c", host._plan, 0, "actor")
     asyncio.run(world.call(host, "b", "add"))

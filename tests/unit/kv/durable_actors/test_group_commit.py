@@ -34,9 +34,9 @@ class Counting:
     def __getstate__(self) -> dict[str, Any]:
         return self._state()
 
-    @kv.exclusive  # so it fails if a snapshot is not known to hold the mutex
+    @kv.exclusive  # so it fails if a dirty check is not known to hold the mutex
     def _state(self) -> dict[str, Any]:
-        EVENTS.append("snapshot")
+        EVENTS.append("dirty check")
         return vars(self)
 
     def _add(self, fault: str = "") -> int:
@@ -89,7 +89,7 @@ async def test_twenty_calls_share_a_commit_and_each_is_remembered(rig: DurableRi
     assert not any(each.done() for each in calls)
     gate.open()
     assert await asyncio.gather(first, *calls) == list(range(2, 23))
-    assert (EVENTS.count("snapshot"), rig.write_count) == (20, 1)
+    assert (EVENTS.count("dirty check"), rig.write_count) == (20, 1)
     restarted = Counter()
     assert [await begin(str(number), restarted.add) for number in range(20)] == list(range(3, 23))
     assert await restarted.get() == 22

@@ -111,7 +111,7 @@ def test_the_doctor_names_failed_messages_and_those_without_a_collection_or_a_me
     assert [len(each) for each in stored_findings("default", 30)] == [0, 2]
 
 
-def test_a_stopped_collection_has_only_sleeping_entities(store: kv.Client) -> None:
+def test_a_stopped_collection_has_only_inactive_entities(store: kv.Client) -> None:
     store.put(PLANS + "chat", plan(0).encode())
     assert summary(store) == ("dead", 0, 9, 9, 0)
 

@@ -462,7 +462,7 @@ class TestLiveItems:
 def board(waiting: Any = kv.List, jobs: Any = kv.Table, **settings: Any) -> Any:
     @kv.durable(**settings)
     class Board:
-        """Has only tables and lists, so its snapshots take the shortcut while nothing is shared."""
+        """Has only tables and lists, so its dirty checks take the shortcut while nothing is shared."""
 
         def __init__(self) -> None:
             self.jobs, self.index, self.waiting, self.recent = jobs(), kv.Table(), waiting(), kv.List(maxlen=2)
@@ -680,7 +680,7 @@ class TestCostlySharing:
     def test_only_the_time_of_shared_items_counts(
         self, shared_s: float, private_s: float, is_slow: bool, caplog: pytest.LogCaptureFixture
     ) -> None:
-        """One pickling takes less than the limit, and a snapshot pickles a shared item several times."""
+        """One pickling takes less than the limit, and a dirty check pickles a shared item several times."""
         self.post(actor := release(), 1, lambda self: [self.other, Costly(shared_s)])
         for _ in range(aliases.ALIASES_SLOW_COUNT):
             assert not slowed(caplog)

@@ -38,7 +38,7 @@ class Worker:
 
     def add(self, job: str = "job") -> int:
         self.jobs.append(job)
-        if job == "deadly":
+        if job == "poison":
             raise Exited
         return len(self.jobs)
 
@@ -65,7 +65,7 @@ class Worker:
 
 
 @kv.durable
-class Deadly:
+class Poison:
     @staticmethod
     def static() -> None:
         raise Exited
@@ -81,7 +81,7 @@ class Deadly:
 
 
 @kv.durable
-class AsyncDeadly:
+class AsyncPoison:
     done = 0
 
     @kv.resumable
@@ -101,16 +101,16 @@ def pauses_ms(caplog: pytest.LogCaptureFixture) -> list[float]:
 
 @pytest.mark.usefixtures("as_on_ray")
 class TestCrashes:
-    def test_each_deadly_call_runs_three_times_and_keeps_its_error(self, rig: DurableRig) -> None:
+    def test_each_poison_call_runs_three_times_and_keeps_its_error(self, rig: DurableRig) -> None:
         for _ in range(3):
             with pytest.raises(Exited):
-                call("in the body", Worker().add, "deadly")
+                call("in the body", Worker().add, "poison")
         for _ in range(3):
             worker = Worker()
             with pytest.raises(
                 kv.errors.DurableActorError, match=r"died 3 times during this call of Worker\.add"
             ) as raised:
-                call("in the body", worker.add, "deadly")
+                call("in the body", worker.add, "poison")
             assert (raised.value.outcome, call("innocent", worker.count)) == ("not_done", 0)
             rig.writes.append(die)
             with pytest.raises(Exited):
@@ -120,7 +120,7 @@ class TestCrashes:
             call("in the commit", worker.add)
         assert (call("innocent", worker.count), call("new", worker.add)) == (0, 1)
 
-    def test_a_stream_that_is_deadly_or_has_no_state_fails_as_a_whole(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_poison_stream_or_one_without_state_fails_as_a_whole(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(PlayedProcess, "failed_stream", ray_process.RayProcess.failed_stream)
         for _ in range(3):
             with pytest.raises(Exited):
@@ -149,20 +149,20 @@ class TestCrashes:
             list(getattr(cls, way)())
 
         monkeypatch.setattr(PlayedProcess, "failed_stream", ray_process.RayProcess.failed_stream)
-        cls = rays_subclass(Deadly)
+        cls = rays_subclass(Poison)
         for _ in range(3):
             with pytest.raises(Exited):
-                call("deadly", run, cls())
+                call("poison", run, cls())
         with pytest.raises(
             ray_process.StreamFailed if way == "stream" else kv.errors.DurableActorError, match="3 times"
         ):
-            call("deadly", run, cls())
+            call("poison", run, cls())
 
     @pytest.mark.long
     @pytest.mark.parametrize(("steps", "error"), [(0, kv.errors.DurableActorError), (3, kv.Interrupted)])
     def test_an_async_call_raises_after_ten_deaths_without_progress(self, steps: int, error: Any) -> None:
         async def run(call_id: str, steps: int | None) -> int:
-            actor = AsyncDeadly()
+            actor = AsyncPoison()
             try:
                 return int(await begin(call_id, actor.step_and_die, steps))
             finally:
@@ -170,9 +170,9 @@ class TestCrashes:
 
         for _ in range(max(steps - 1, 0) + 10):
             with pytest.raises(Exited):
-                asyncio.run(run("deadly", steps))
+                asyncio.run(run("poison", steps))
         with pytest.raises(error, match=r"died 10 times.*make a new call"):
-            asyncio.run(run("deadly", steps))
+            asyncio.run(run("poison", steps))
         assert asyncio.run(run("new", None)) == steps
 
     def test_an_async_actor_stops_noting_its_calls_once_it_is_stable(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -202,7 +202,7 @@ class TestCrashes:
         assert pauses_ms(caplog) == []
 
     @pytest.mark.long
-    def test_a_full_store_slows_restarts_down_and_makes_no_call_deadly(
+    def test_a_full_store_slows_restarts_down_and_blames_no_call(
         self, store: kv.Client, caplog: pytest.LogCaptureFixture
     ) -> None:
         Worker(has_resource=True)

@@ -29,7 +29,6 @@ import ray
 
 from raft_actors import ConfigError, kv
 from raft_actors.kv.durable_actors.process.interface import LocalProcess
-from raft_actors.kv.durable_actors.state.changes import tracker as snapshots
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.testing import ManualClock
 from tests.support import error_cases
@@ -119,7 +118,7 @@ def test_an_object_that_a_method_creates_of_its_own_class_is_an_ordinary_one() -
 
 
 @pytest.mark.long
-def test_a_state_of_scalars_and_tables_is_saved_although_most_snapshots_skip_its_pickles() -> None:
+def test_a_state_of_scalars_and_tables_is_saved_although_most_dirty_checks_skip_its_pickles() -> None:
     values = [0, False, 0.0, -0.0, None, 2**70, "text", 1, b"bytes", 2]
     for count in range(1, len(values) + 1):
         tracker = Tracker()
@@ -366,14 +365,14 @@ def test_without_pickles_only_built_in_data_is_saved_and_loaded(kv_store: kv.Cli
         strict().finish("a")
 
 
-def test_a_slow_snapshot_is_logged_once_with_the_largest_attribute(
+def test_a_slow_dirty_check_is_logged_once_with_the_largest_attribute(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     tracker = Tracker()
     for _ in range(10):
         tracker.set(log=list(range(100)))
     assert not caplog.text
-    monkeypatch.setattr(snapshots, "SLOW_S", -1)
+    monkeypatch.setattr("raft_actors.kv.durable_actors.state.changes.tracker.SLOW_S", -1)
     for _ in range(20):
         tracker.finish("a")
     assert caplog.text.count("of which log is the largest") == 1

@@ -112,4 +112,4 @@ def test_the_sum_stays_through_a_stall_at_every_step_of_a_transfer(
         assert balances_of(accounts, ann, bob) == [900, 1100], step
         if not has_stalled:
             break
-    assert step > 10, "a transfer wakes two entities"
+    assert step > 10, "a transfer activates two entities"

@@ -1,12 +1,13 @@
 """Tests `write_behind_s` and `kv.committed` without Ray: what answers early, what waits, and how a loss is told.
 
 The timer of most classes here never fires, so that the test decides when a commit is made. With the fixture
-`leases`, the lease never ends, so no call takes a snapshot of its own. test_lease.py has the reads after its end.
+`leases`, the lease never ends, so no call runs a dirty check of its own. test_lease.py has the reads after its end.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import pickle
 import random
@@ -26,8 +27,7 @@ from raft_actors.kv.durable_actors.process import probing
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Timers
 from raft_actors.kv.durable_actors.wrapping import ray_methods
 from raft_actors.kv.durable_actors.wrapping.wrappers import instance_of
-from raft_actors.kv.durable_actors.write_behind import answering_early
-from raft_actors.kv.durable_actors.write_behind import deferring as write_behind
+from raft_actors.kv.durable_actors.write_behind import answering_early, deferring
 from tests.support.kv.durable import (
     DurableRig,
     Exited,
@@ -139,13 +139,13 @@ def test_calls_answer_without_the_store_and_share_one_commit_with_their_ids(rig:
 
 
 @pytest.mark.usefixtures("leases")
-@pytest.mark.parametrize(("snapshot_s", "next_delay_s"), [(0.001, 0.05), (0.1, 0.3), (20, 1)])
-def test_a_slow_snapshot_delays_the_next_one_by_a_bounded_time(
-    rig: DurableRig, monkeypatch: pytest.MonkeyPatch, snapshot_s: float, next_delay_s: float
+@pytest.mark.parametrize(("dirty_check_s", "next_delay_s"), [(0.001, 0.05), (0.1, 0.3), (20, 1)])
+def test_a_slow_dirty_check_delays_the_next_one_by_a_bounded_time(
+    rig: DurableRig, monkeypatch: pytest.MonkeyPatch, dirty_check_s: float, next_delay_s: float
 ) -> None:
     timers: list[tuple[float, Any]] = []
     monkeypatch.setattr(Timers, "run_later", lambda _, loop, *timer: timers.append(timer))
-    monkeypatch.setattr(write_behind, "time", mock.Mock(monotonic=itertools.count(0, snapshot_s).__next__))
+    monkeypatch.setattr(deferring, "time", mock.Mock(monotonic=itertools.count(0, dirty_check_s).__next__))
     jobs = durable(write_behind_s=0.05)()
     jobs.add("a")
     run(timers[0][1](Blocking()))
@@ -153,12 +153,12 @@ def test_a_slow_snapshot_delays_the_next_one_by_a_bounded_time(
     assert [delay_s for delay_s, _ in timers] == pytest.approx([0.05, next_delay_s])
 
 
-def test_the_timer_lets_calls_run_after_the_slow_snapshot_of_a_call(
+def test_the_timer_lets_calls_run_after_the_slow_dirty_check_of_a_call(
     rig: DurableRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     timers: list[Any] = []
     monkeypatch.setattr(Timers, "run_later", lambda *timer: timers.append(timer[-1]))
-    monkeypatch.setattr(write_behind, "time", mock.Mock(monotonic=itertools.count(0, 0.1).__next__))
+    monkeypatch.setattr(deferring, "time", mock.Mock(monotonic=itertools.count(0, 0.1).__next__))
     (jobs := durable(write_behind_s=0.05)()).add("a")
     with mock.patch.object(Blocking, "wait", autospec=True) as wait:
         run(timers[0](Blocking()))
@@ -183,7 +183,9 @@ def test_the_timer_of_an_async_object_moves_to_the_next_event_loop(rig: DurableR
         await jobs.put("b")
         await asyncio.to_thread(until, lambda: saved() == ["a", "b"])
 
-    asyncio.run(jobs.put("a"))
+    # Not `asyncio.run`, whose shutdown keeps the loop running: on a slow machine, the timer could fire there.
+    with contextlib.closing(asyncio.new_event_loop()) as first_loop:
+        first_loop.run_until_complete(jobs.put("a"))
     asyncio.run(put_and_wait())
 
 
@@ -321,9 +323,9 @@ def test_a_retried_call_is_noted_before_it_begins(rig: DurableRig) -> None:
     for _ in range(2):
         jobs = restarted(rig, jobs)
         with pytest.raises(SystemExit):
-            call("deadly", jobs.leave, 1)
+            call("poison", jobs.leave, 1)
     with pytest.raises(kv.errors.DurableActorError, match="died 3 times"):
-        call("deadly", restarted(rig, jobs).leave, 1)
+        call("poison", restarted(rig, jobs).leave, 1)
 
 
 def test_a_crash_test_turns_write_behind_off(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
