@@ -60,6 +60,7 @@ class ObjectLifecycle:
         self._dependencies = dependencies
         self.process: Final = dependencies.process
         self.is_async: Final = construction.is_async
+        self._is_closed = False
         self._has_started = False
         """Whether `start` was called. Otherwise the first call builds the first object."""
         self._crashes = dependencies.history
@@ -124,10 +125,13 @@ class ObjectLifecycle:
         return self._rejection is not None
 
     def close(self) -> None:
-        """Ends the object and its timers. No call may be open, and none may follow."""
+        """Ends the object and its timers, and builds no further object. Open calls fail, unless they are committing."""
+        self._is_closed = True
         self._builder.timers.close()
         if self.live is not None:
-            self.live.discard()
+            # This discards the object too. Discarding alone would let an open call commit its messages, without the
+            # changes that no dirty check finds any more.
+            self.live.committer.close()
 
     def _report_start(self, failure: Exception | None = None) -> None:
         self._monitor.report_start(self._crashes.restarts_s, self._crashes.was_planned, failure)
@@ -219,6 +223,13 @@ class ObjectLifecycle:
 
         The call gets an error instead of a restart if Ray would not restart the actor, and for the first
         `FAILED_START_S` in which calls meet a failed start."""
+        if self._dependencies.before_init is not None:
+            await self._dependencies.before_init(waiter)
+        if self._is_closed:
+            raise DurableActorError(
+                f"{self._class_name} was stopped during this call: start it again, and repeat the call",
+                outcome="not_done",
+            )
         if not self.process.has_own_process:
             return
         if not (self._builder.has_left_resources or (self.live is not None and self.live.has_resources)):
@@ -252,6 +263,8 @@ class ObjectLifecycle:
         old, instance = self.live, weakref.ref(self)
         live = await self._builder.build(waiter, lambda live: _discard(live, instance), self._before_init, waits=waits)
         self._adopt(live)
+        if self._is_closed:  # during the build
+            live.committer.close()
         if old is None and (current := live.current).key.startswith(UNNAMED_OBJECTS):
             cleanup.delete_with(self, current.store, current.key)
         self._dependencies.on_built(live)

@@ -5,7 +5,7 @@ Ray holds a *facade*, an object that shares its attributes with the inner object
 
 - On the facade, as by `counter.add.remote(1)`: a new call begins, which ends with a commit (instance.py).
 - On the inner object, as by `self.add(1)`: the method is part of the running call (nested.py).
-- On a copy or a discarded object: the method runs as in the plain class.
+- On a copy or a discarded object: the method runs as in the plain class, or raises after `reject_methods`.
 
 A wrapper has one of four forms: function, coroutine, generator and async generator.
 """
@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import weakref
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextvars import ContextVar
 from typing import Any, Final
@@ -25,6 +26,8 @@ from raft_actors.kv.durable_actors.calls import nested
 from raft_actors.kv.durable_actors.calls.generators import AsyncItems, SyncItems
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.commit.live import LiveObject, live_object_of
+from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.process.advice import warn_once
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Suspending
 from raft_actors.kv.durable_actors.settings import Method
 
@@ -36,6 +39,8 @@ MARKS: Final = "_kv_durable_marks"
 
 INSTANCES: Final[dict[int, DurableInstance]] = {}
 """By the id of the facade."""
+DEACTIVATED: Final = weakref.WeakValueDictionary[int, object]()
+"""The objects whose methods raise, by id."""
 IS_INSPECTING: Final = ContextVar("Ray inspects the actor", default=False)
 """True while Ray takes the facade's `repr` or truth value. The methods that this invokes are no calls."""
 
@@ -72,11 +77,28 @@ def wrap(method: Method, *, is_async: bool) -> Callable[..., Any]:
     return wrapper
 
 
+def reject_methods(actor: object) -> None:
+    """Makes the methods of an object raise, which no `LiveObject` saves any more."""
+    with contextlib.suppress(TypeError):  # the class has `__slots__` without `__weakref__`
+        DEACTIVATED[id(actor)] = actor
+
+
+_USED_AFTER_DEACTIVATION: Final = (
+    "a callback or thread has used an object of %s that was deactivated, so nothing was done. For delayed work, use "
+    "kv.send(self.method, delay_s=...). To take the result of other work, call the entity through its collection, or "
+    "await that work in a method or task, which keeps the entity active"
+)
+
+
 def target_of(actor: object) -> DurableInstance | LiveObject | None:
     """Returns the instance if a method of this object is a new call, and the live object if it is part of one. None:
-    the object is a copy, is discarded or is being inspected, and is an ordinary object."""
+    the object is a copy, is discarded or is being inspected, and is an ordinary object. Raises `DurableActorError`
+    after `reject_methods`."""
     if (instance := INSTANCES.get(id(actor))) is None or IS_INSPECTING.get():
-        return live_object_of(actor)
+        if (live := live_object_of(actor)) is None and id(actor) in DEACTIVATED:
+            warn_once(_USED_AFTER_DEACTIVATION, type(actor).__name__)
+            raise DurableActorError(_USED_AFTER_DEACTIVATION % type(actor).__name__, outcome="not_done")
+        return live
     live = instance.live
     return live if live is not None and live.scheduler.has_scope else instance
 

@@ -156,6 +156,10 @@ class LiveObject:
         self.is_discarded = True
         self.scheduler.cancel_all(self.constructor, has_neighbours=self.has_neighbours)
 
+    def make_ordinary(self) -> None:
+        """Lets the methods of this discarded object run as in the plain class."""
+        del _BY_ID[id(self.actor)]
+
     @property
     def saved_names(self) -> list[str]:
         """The attributes that the last dirty check has pickled. Any thread may ask."""

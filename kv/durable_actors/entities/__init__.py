@@ -23,5 +23,6 @@ In a host:
 - group_commit.py: sends the commits of several entities as one store commit.
 - expiring_calls.py: remembers an entity's calls in records that expire.
 - suspects.py: bars an entity that keeps killing its host.
+- deactivation.py: how an object ends, with its `__ray_shutdown__`.
 - reporting.py: the host's status and metrics.
 """

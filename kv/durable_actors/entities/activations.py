@@ -3,7 +3,7 @@
 For example, the first call of `sessions["ann"]` creates a `DurableInstance`, as the constructor of a durable actor
 does, and that instance loads the state. From there the call takes the path of any durable call (calls/instance.py).
 The entity in memory is an *activation*. `evict` deactivates the idle activations, the least recently used first, once
-they have been unused for `idle_s`, or while the host has more than `live_max`.
+they have been unused for `idle_s`, or while the host has more than `live_max`. deactivation.py ends their objects.
 
 An async class runs on the host's event loop. A sync class runs in pool threads, so that an entity can wait for its
 neighbour. A mutex for each entity lets its calls run one at a time, in the order in which they have arrived here.
@@ -18,15 +18,17 @@ import sys
 import time
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, TypeVar
 
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls.generators import AsyncItems, SyncItems
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
+from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, state_prefix
 from raft_actors.kv.durable_actors.entities.context import NO_CALL, PRESENT_CALL, CallIdentity, EntityContext
+from raft_actors.kv.durable_actors.entities.deactivation import Deactivations
 from raft_actors.kv.durable_actors.entities.shared_parts import SharedParts
 from raft_actors.kv.durable_actors.entities.suspects import EntitySuspects
 from raft_actors.kv.durable_actors.errors import DurableActorError
@@ -63,6 +65,44 @@ class Displaced(Exception):
         """Whether the state is newer than this host's class."""
 
 
+class _Loaded:
+    """An entity's instance. It builds one object after another, and each of them goes to `deactivations` once."""
+
+    def __init__(
+        self, entity_id: str, construction: Construction, shared: SharedParts, deactivations: Deactivations
+    ) -> None:
+        objects: list[LiveObject] = []  # the latest object, even if its `__init__` or its load has failed
+        loop = asyncio.get_running_loop()
+
+        # These functions do not refer to `self`, which would make a reference cycle.
+        def new_object(*args: Any, **kwargs: Any) -> LiveObject:
+            objects.append(live := LiveObject(*args, **kwargs))
+            return live
+
+        def deactivate_object() -> None:
+            # An object that is still being built stays. If the instance is closed, its call comes to `before_init`.
+            for live in [each for each in objects.copy() if each.is_discarded]:
+                try:
+                    objects.remove(live)
+                except ValueError:  # another thread has just taken the object
+                    continue
+                deactivations.begin(entity_id, live, loop)
+
+        async def before_init(waiter: CallWaiter) -> None:
+            deactivate_object()
+            await deactivations.wait(entity_id, waiter)
+
+        self._deactivate_object = deactivate_object
+        self.context: Final = EntityContext()
+        dependencies = shared.dependencies(self.context, construction.cls.__name__, is_async=construction.is_async)
+        dependencies = replace(dependencies, new_object=new_object, before_init=before_init)
+        self.instance: Final = DurableInstance(construction, getattr(construction.cls, SETTINGS), dependencies)
+
+    def close(self) -> None:
+        self.instance.close()
+        self._deactivate_object()
+
+
 @dataclass(slots=True, eq=False)
 class _Activation:
     """An entity that is loaded, or has an open call."""
@@ -70,15 +110,16 @@ class _Activation:
     used_s: float
     open_calls: int = 0
     mutex: asyncio.Lock = field(default_factory=asyncio.Lock)
-    loaded: tuple[DurableInstance, EntityContext] | None = None
+    loaded: _Loaded | None = None
 
     @property
     def is_idle(self) -> bool:
-        return not self.open_calls and (self.loaded is None or (live := self.loaded[0].live) is None or live.is_idle)
+        live = None if self.loaded is None else self.loaded.instance.live
+        return not self.open_calls and (live is None or live.is_idle)
 
     def unload(self) -> None:
         if self.loaded is not None:
-            self.loaded[0].close()
+            self.loaded.close()
             self.loaded = None
 
 
@@ -96,6 +137,8 @@ class Activations:
         self._prefix = state_prefix(name)
         self._methods = methods_of(cls)
         self._method_pool = WorkerPool()
+        self.deactivations: Final = Deactivations(cls, self.settings.timeout_s, self._in_thread)
+        self._is_closed = False
         self._activations: OrderedDict[str, _Activation] = OrderedDict()
         """By id, the least recently used first."""
 
@@ -172,10 +215,16 @@ class Activations:
                 contextlib.nullcontext() if self._plan.is_async else activation.mutex,
                 self.suspects.watching(entity_id),
             ):
-                if activation.loaded is None or activation.loaded[1].has_ended:
+                if self._is_closed:
+                    raise DurableActorError(
+                        f"the host of the entity {entity_id!r} is being stopped: start the hosts with kv.entities, "
+                        "and read the entity's state before you call again",
+                        outcome="unknown",  # this may be a retry
+                    )
+                if activation.loaded is None or activation.loaded.context.has_ended:
                     activation.unload()
-                    activation.loaded = self._new_instance(entity_id)
-                yield activation.loaded
+                    activation.loaded = self._load(entity_id)
+                yield activation.loaded.instance, activation.loaded.context
         except (SystemExit, KeyboardInterrupt) as stop:  # either would end the event loop, and so every neighbour
             raise DurableActorError(
                 f"the entity {entity_id!r} has raised {type(stop).__name__}, but cannot exit, because it shares its "
@@ -185,12 +234,12 @@ class Activations:
         finally:
             activation.open_calls -= 1
             self._note_use(entity_id)
-            if not activation.open_calls and (activation.loaded is None or activation.loaded[0].live is None):
+            if not activation.open_calls and (activation.loaded is None or activation.loaded.instance.live is None):
                 self._activations.pop(entity_id).unload()  # the load has failed
             if len(self._activations) > self._plan.live_max:
                 self.evict(examined_max=EXAMINED_AT_A_CALL)
 
-    def _new_instance(self, entity_id: str) -> tuple[DurableInstance, EntityContext]:
+    def _load(self, entity_id: str) -> _Loaded:
         """The instance loads the state at its first call."""
         construction = Construction(
             cls=self._cls,
@@ -201,9 +250,7 @@ class Activations:
             preset={},
             key=self._prefix + entity_id,
         )
-        context = EntityContext()
-        dependencies = self.shared.dependencies(context, self._cls.__name__, is_async=self._plan.is_async)
-        return DurableInstance(construction, self.settings, dependencies), context
+        return _Loaded(entity_id, construction, self.shared, self.deactivations)
 
     async def _run(self, steps: Callable[[CallWaiter], Coroutine[Any, Any, T]]) -> T:
         if self._plan.is_async:
@@ -248,7 +295,9 @@ class Activations:
         self._activations.move_to_end(entity_id)
 
     def close(self) -> None:
-        """Deactivates all entities, busy or not, and lets the threads end."""
+        """Deactivates all entities, busy or not, rejects further calls, and lets the threads end. To wait for the
+        hooks, await `deactivations.wait_for_all` afterwards."""
+        self._is_closed = True
         for activation in self._activations.values():
             activation.unload()
         self._method_pool.stop_lingering()

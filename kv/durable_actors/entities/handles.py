@@ -193,7 +193,10 @@ class Entities:
             )
 
     def stop(self) -> None:
-        """Ends the hosts at once, so that open calls fail. The states and messages wait for the next `kv.entities`."""
+        """Ends the hosts, so that open calls fail. The states and messages wait for the next `kv.entities`.
+
+        Each entity in memory first gets its `__ray_shutdown__`. This call waits for those hooks, and for a host that
+        does not answer, for at most the store's default timeout."""
         blocking(self._route.stop)
 
     @property

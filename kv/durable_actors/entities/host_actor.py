@@ -155,6 +155,11 @@ class HostActor:
         with self._counting():
             await earlier.wait()
 
+    async def close(self) -> None:
+        """Deactivates all entities, and waits for their `__ray_shutdown__`. The caller then kills this host."""
+        self._activations.close()
+        await self._activations.deactivations.wait_for_all()
+
     # -- forwarding ---------------------------------------------------------------------------------------------------
 
     async def _successor(self, envelope: CallEnvelope, displaced: Displaced | None) -> Any:
@@ -249,6 +254,7 @@ class HostActor:
             self._dispatcher = None
         self._activations.evict(idle_s=0)
         if not self._open_count and time.monotonic() > self._needed_s + self._unused_s_max:
+            await self.close()
             ray.kill(runtime_context().current_actor, no_restart=True)
 
     async def _evict_and_watch_loop(self) -> None:

@@ -93,6 +93,7 @@ class _MemoryHost:
         started.set_result(asyncio.get_running_loop())
         await self._ended.wait()
         self.activations.close()
+        await self.activations.deactivations.wait_for_all()
 
     def begin(self, call: Coroutine[Any, Any, Any]) -> Future[Any]:
         async def run_call() -> Any:

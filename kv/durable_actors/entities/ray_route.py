@@ -11,6 +11,7 @@ import ray
 from ray import cloudpickle
 from ray.exceptions import RayError
 
+from raft_actors.client.timeouts import finite_s
 from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan
@@ -23,7 +24,7 @@ from raft_actors.kv.durable_actors.process import package_files
 from raft_actors.kv.durable_actors.process.ray_process import find_actor
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
-from raft_actors.kv.durable_actors.store import scope_of
+from raft_actors.kv.durable_actors.store import scope_of, timeout_of
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection, head_timeout
 from raft_actors.network.head import ask_head
@@ -119,6 +120,12 @@ class RayRoute(CollectionRoute):
 
     def retire_hosts(self, plan: CollectionPlan) -> None:
         """Each host notices the new plan by itself."""
+
+    def close_hosts(self, plan: CollectionPlan) -> None:
+        hosts = [host for index in range(plan.hosts) if (host := self._find(plan, index)) is not None]
+        closings = [host.close.remote() for host in hosts]
+        with ray_internals.no_blocking_get_warning():  # a host that hangs or restarts is killed without its hooks
+            ray.wait(closings, num_returns=len(closings), timeout=finite_s(timeout_of(self.store)))
 
     def end_hosts(self, plan: CollectionPlan) -> None:
         for index in range(plan.hosts):

@@ -121,6 +121,7 @@ class CollectionRoute(ABC):
             if plan is None or not plan.hosts:
                 return
             if self.write_plan(replace(plan, generation=new_generation(), hosts=0), version):
+                self.close_hosts(plan)
                 self.end_hosts(plan)
                 return
 
@@ -146,6 +147,9 @@ class CollectionRoute(ABC):
     @abstractmethod
     def retire_hosts(self, plan: CollectionPlan) -> None:
         """Lets the hosts of a replaced plan end once their calls have ended."""
+
+    def close_hosts(self, plan: CollectionPlan) -> None:  # noqa: B027
+        """Lets the hosts run the `__ray_shutdown__` of their entities, if `end_hosts` would not."""
 
     @abstractmethod
     def end_hosts(self, plan: CollectionPlan) -> None:

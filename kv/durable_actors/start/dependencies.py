@@ -9,7 +9,7 @@ entities/shared_parts.py gives an entity what it shares with the other entities 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
@@ -22,6 +22,7 @@ from raft_actors.kv.durable_actors.monitoring.measuring import ActorObserver
 from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
+from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.start.crashes import CrashHistory
 from raft_actors.kv.durable_actors.start.loading import StoredState
@@ -46,13 +47,15 @@ class Dependencies:
     """Returns the clients and the way to commit. Blocks."""
     records: type[RememberedCalls] = RememberedCalls
     """For how long calls are remembered."""
-    object_class: type[LiveObject] = LiveObject
-    """When a call's changes are found and queued."""
+    new_object: Callable[..., LiveObject] = LiveObject
+    """Takes the arguments of `LiveObject`. The result's class decides when a call's changes are found and queued."""
     pool: WorkerPool | None = None
     """The threads for loads and commits; None: the instance has its own."""
     observers: Sequence[ActorObserver] = ()
     recording: type[ActorRecording] = ActorRecording
     """The observer that is added in a recorded run."""
+    before_init: Callable[[CallWaiter], Awaitable[None]] | None = None
+    """Awaited before each run of `__init__`. Every earlier object of the instance is discarded by then."""
     before_start_commit: StartHook
     on_built: Callable[[LiveObject], None] = lambda _: None
     """Called with each new object, once it has its state."""

@@ -136,7 +136,7 @@ class ObjectBuilder:
             await self._in_store(waiter, self._admit_before_init, waits=waits)
             await before_init(waiter)
             assert self.current is not None
-            live = self._dependencies.object_class(
+            live = self._dependencies.new_object(
                 self._construction.cls, self._settings, self.current, self.timers, is_async=self._construction.is_async
             )
             live.has_neighbours = self._process.has_neighbours

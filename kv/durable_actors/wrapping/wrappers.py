@@ -32,7 +32,15 @@ from typing import Any, Final
 from raft_actors.errors import ConfigError
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
-from raft_actors.kv.durable_actors.calls.methods import INSTANCES, MARKS, WRAPPED, is_async_function, method_of, wrap
+from raft_actors.kv.durable_actors.calls.methods import (
+    DEACTIVATED,
+    INSTANCES,
+    MARKS,
+    WRAPPED,
+    is_async_function,
+    method_of,
+    wrap,
+)
 from raft_actors.kv.durable_actors.commit.live import LiveObject, live_object_of
 from raft_actors.kv.durable_actors.lists import List
 from raft_actors.kv.durable_actors.messages.own_messages import OwnMessages
@@ -316,7 +324,7 @@ def _new_instance(
     if settings.write_behind_s is None or probing.probe is not None:
         instance = DurableInstance(construction, settings, dependencies)
     else:
-        dependencies = replace(dependencies, records=WriteBehindCalls, object_class=WriteBehindObject)
+        dependencies = replace(dependencies, records=WriteBehindCalls, new_object=WriteBehindObject)
         instance = WriteBehindInstance(construction, settings, dependencies)
     messages.serve(instance)
     return instance
@@ -328,6 +336,7 @@ def _finalizer(function: Callable[[Any], None]) -> Callable[[Any], None]:
     @functools.wraps(function)
     def finalize(self: Any) -> None:
         attributes = getattr(self, "__dict__", {})
+        DEACTIVATED.pop(id(self), None)  # the finalizer may invoke `self.close()`
         if not attributes.get(FINALIZED):
             function(self)
             attributes[FINALIZED] = True

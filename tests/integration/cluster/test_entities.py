@@ -354,3 +354,26 @@ def test_the_commands_show_a_collection_and_their_advice_brings_a_lost_host_back
     eventually(lambda: row() == ["running", 1, 4, 0])
     assert get(journals["e"].read.remote()) == ["tea"]
     assert not findings("problems") + findings("risks")
+
+
+def test_a_deactivation_a_deployment_and_a_stop_each_run_the_hook(name: str, tmp_path: Path) -> None:
+    @kv.durable(store=STORE)
+    class Session:
+        def __init__(self, user: str) -> None:
+            self.user = user
+
+        def open(self) -> None:
+            (tmp_path / self.user).touch(exist_ok=False)
+
+        def __ray_shutdown__(self) -> None:
+            time.sleep(0.2)
+            (tmp_path / self.user).unlink()
+
+    sessions = kv.entities(Session, name, hosts=1, live_max=1)
+    for user in ("ann", "bob", "ann"):  # the second `open` of Ann fails unless her `__init__` has waited for the hook
+        get(sessions[user].open.remote())
+    kv.entities(Session, name, hosts=1, replace=True)
+    eventually(lambda: not any(tmp_path.iterdir()))
+    get([sessions[user].open.remote() for user in ("ann", "bob")])
+    sessions.stop()
+    assert not any(tmp_path.iterdir())

@@ -1,0 +1,114 @@
+"""Ends each object that a host no longer uses, by one procedure, whatever the reason.
+
+Suppose that the `__init__` of `sessions["ann"]` starts a sandbox process, and `__ray_shutdown__` ends that process. The
+host stops using the object when the entity is evicted, a commit is undone, a load fails, another host takes the state,
+or the host is stopped. In each case:
+
+1. The object is discarded, so it commits nothing any more, and its calls and tasks are cancelled.
+2. That code gets up to `UNWIND_S` to end.
+3. The object becomes an ordinary one, and its `__ray_shutdown__` runs. So the hook's changes are not saved, and
+   `kv.send` raises there.
+4. From then on the object's methods raise. Otherwise a late callback could change an object that nothing saves.
+
+The entity's next `__init__` on this host waits for step 4, for at most the class's `timeout_s`, so that two objects do
+not use one sandbox. No stored state depends on steps 2 to 4.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+import time
+from collections.abc import Awaitable, Callable
+from contextvars import Context
+from typing import Any, Final
+
+from raft_actors.client.timeouts import finite_s
+from raft_actors.kv.durable_actors.calls.methods import reject_methods
+from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.entities.context import NO_CALL, PRESENT_CALL
+from raft_actors.kv.durable_actors.process.advice import log_error
+from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, Suspending
+
+HOOK: Final = "__ray_shutdown__"
+UNWIND_S: Final = 1.0
+"""The most seconds that a hook waits for the object's cancelled code. A sync method cannot be cancelled at all."""
+POLL_S: Final = 0.01
+
+
+class Deactivations:
+    """The objects of one host that are between steps 1 and 4. Thread-safe."""
+
+    def __init__(self, cls: type, timeout_s: float, in_thread: Callable[[Callable[[], Any]], Awaitable[Any]]) -> None:
+        """`in_thread`: runs a job beside the event loop."""
+        self._class_name, self._has_hook = cls.__name__, hasattr(cls, HOOK)
+        self._timeout_s, self._in_thread = finite_s(timeout_s), in_thread
+        self._lock = threading.Lock()
+        self._ended: dict[str, Latch] = {}
+        """By entity id: opens at step 4 of the entity's latest object. Only classes with a hook have entries."""
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def begin(self, entity_id: str, live: LiveObject, loop: asyncio.AbstractEventLoop) -> None:
+        """Takes steps 2 to 4 for a discarded object. `loop`: the host's."""
+        if loop.is_closed() or not (self._has_hook or _has_running_code(live)):
+            live.make_ordinary()
+            reject_methods(live.actor)
+            return
+        ended = Latch()
+        if self._has_hook:
+            with self._lock:
+                self._ended[entity_id] = ended
+
+        def begin_task() -> None:
+            self._tasks.add(task := loop.create_task(self._deactivate(entity_id, live, ended)))
+            task.add_done_callback(self._tasks.discard)
+
+        # An empty context, or the task would belong to the call that happens to be running, and end with its object.
+        loop.call_soon_threadsafe(begin_task, context=Context())
+
+    async def wait(self, entity_id: str, waiter: CallWaiter) -> None:
+        """Returns when the entity's last hook has ended, or after `timeout_s`."""
+        if (ended := self._ended.get(entity_id)) is not None:
+            await waiter.wait(ended, self._timeout_s)
+
+    async def wait_for_all(self) -> None:
+        """Returns when all hooks have ended, or after `timeout_s`."""
+        await asyncio.gather(*(self.wait(entity_id, Suspending()) for entity_id in self._ended.copy()))
+
+    async def _deactivate(self, entity_id: str, live: LiveObject, ended: Latch) -> None:
+        try:
+            until_s = time.monotonic() + UNWIND_S
+            while _has_running_code(live) and time.monotonic() < until_s:
+                await asyncio.sleep(POLL_S)
+            live.make_ordinary()
+            if self._has_hook:
+                await self._run_hook(entity_id, getattr(live.actor, HOOK))
+        finally:
+            reject_methods(live.actor)
+            with self._lock:
+                if self._ended.get(entity_id) is ended:
+                    del self._ended[entity_id]
+            ended.open()
+
+    async def _run_hook(self, entity_id: str, hook: Callable[[], Any]) -> None:
+        """A slow hook is not cancelled, because it may still end the sandbox."""
+        PRESENT_CALL.set(NO_CALL)  # in a host, `kv.entities` must not start further hosts
+        name = f"{self._class_name}.{HOOK} of the entity {entity_id!r}"
+        slow = "%s has not ended within %g s, so the entity's next __init__ no longer waits for it"
+        warning = asyncio.get_running_loop().call_later(self._timeout_s, log_error, slow, name, self._timeout_s)
+        try:
+            # A sync hook may block, and a decorator may have given an async hook a sync wrapper.
+            result = hook() if inspect.iscoroutinefunction(hook) else await self._in_thread(hook)
+            if inspect.isawaitable(result):
+                await result
+        except GeneratorExit:
+            raise
+        except BaseException as failure:  # even `SystemExit`, which would end the event loop of all neighbours
+            log_error("%s has raised, and may have left its resources open: %s", name, failure, exc_info=failure)
+        finally:
+            warning.cancel()
+
+
+def _has_running_code(live: LiveObject) -> bool:
+    return bool(live.running or live.scheduler.task_starters())
