@@ -51,7 +51,7 @@ MANIFESTS: Final = ".durable/actors/"
 UNNAMED: Final = ".unnamed/"
 """The key of an actor without a name or key is this prefix, and the actor's id."""
 UNNAMED_OBJECTS: Final = UNNAMED + "object-"
-"""The prefix of the key of an object of Ray's subclass that a test has created directly."""
+"""The key of an unnamed durable object outside Ray, as in a test, is this prefix and a random id."""
 ENTITIES: Final = ".entities/"
 """The key of an entity is this prefix, its collection's name, a slash and its id."""
 MESSAGES: Final = ".durable/mail/"
@@ -60,21 +60,25 @@ KEYS_AT_ONCE: Final = 2000
 REPLACED_MAX: Final = 32
 """The number of replaced actors that a manifest lists."""
 NO_RAY_ACTOR: Final = "e" * 32
-"""Stands in the head of a state that belongs to no Ray actor."""
+"""The actor id in the head of a state that belongs to no Ray actor, such as an entity's."""
 _NO_ACTOR: Final = "-" * 32
 """Releases 1.x padded the manifest's list of replaced actors with this."""
 MARKED: Final = " h"
-"""Ends a head that a deletion or a copy holds (commit/outside.py)."""
+"""The suffix of the head's value while a deletion or a copy is at work. Starts wait until this mark is gone
+(commit/outside.py)."""
 RELEASED: Final = " o"
-"""Ends a head that a copy has written, and does not hold."""
+"""The suffix of a head's value that a copy has written, and for which no start has to wait. The suffix makes the value
+differ from all that the running instance has written, so the instance notices the copy."""
 SERIALS: Final = 2**32
 """The number of values that fit into 8 hex digits. The head's serial number and its time wrap around here."""
 RELEASE_TAG: Final = f"v{zlib.crc32(__version__.encode()) % 16**3:03x}"
-"""Begins the id of each instance of this release; the ids of 1.x have only hex digits. A separate word would make the
-head longer, and an actor could then not start in a full store after an upgrade."""
+"""The first four characters of each instance id, which show whether this release has written a head. The ids of
+releases 1.x have only hex digits, so they never begin with "v". The tag is part of the id because a separate word would
+make the head longer, and an actor could then not start in a full store after an upgrade."""
 
 DELETE_IF_UNUSED: Final = "once no actor uses the state, remove it with kv.delete_durable"
-"""The only form in which a message advises a deletion, because a running actor would start over without an error."""
+"""The words that every error or warning uses to advise deleting a state. They include the condition because an actor
+whose state is deleted while it runs starts over, without an error."""
 
 # The paths of the attributes' generation:
 INDEX: Final = "index"
@@ -113,7 +117,7 @@ class ActorKeys:
         self.messages: Final = messages_prefix(key) + "/"
         """The prefix of the messages that wait for this actor."""
         self.own_messages: Final = self.messages + "s/"
-        """The prefix of those that the actor has sent to itself. They are part of its state."""
+        """The prefix of the messages that the actor has sent to itself. They are part of its state."""
         self.others_messages: Final = self.messages + "o/"
 
     def prefix(self, generation: str) -> str:
@@ -186,10 +190,11 @@ class ActorHead(NamedTuple):
 
 
 def head_from_outside(found: Versioned[Any], ending: str, now_s: int) -> str:
-    """Returns a value for the head that names the same instance as `found`, and that no instance writes.
+    """Returns the value that a deletion or a copy writes to the head. The value names the same instance as `found`, but
+    has a suffix that no instance writes: `ending`, which is `MARKED` or `RELEASED`.
 
-    `ending` is `MARKED` or `RELEASED`. `began` loses its leading zeros, so that even a full store accepts the value. A
-    damaged head has to be deleted too, and its new value names no instance."""
+    `began` loses its leading zeros to make space for the suffix, so that even a full store accepts the value. If
+    `found` is damaged, the state must still be deletable, so the new value names no instance."""
     try:
         instance, actor, began, serial, _ = ActorHead.decode(found)
     except ValueUnreadable:
@@ -198,7 +203,7 @@ def head_from_outside(found: Versioned[Any], ending: str, now_s: int) -> str:
 
 
 def is_from_outside(head: Versioned[Any]) -> bool:
-    """Whether the head has a value of `head_from_outside`."""
+    """Whether a deletion or a copy has written this head: `head_from_outside` adds a fifth word to the usual four."""
     return bool(head.value.count(" ") > 3)
 
 
@@ -225,8 +230,8 @@ class ActorManifest:
     job: str | None = None
     """The job whose actor has last started with the state, as `Process.job` names it; None: before release 2.0.0."""
     sent_by_init: tuple[str, ...] = ()
-    """The methods to which any `__init__` of this state has sent a message (messages/init_messages.py). Unknown below
-    format 5."""
+    """The names of the methods to which `__init__` has sent a message with `kv.send`, at any start of this state
+    (messages/init_messages.py). A manifest below format 5 does not have this field."""
     format: int = FORMAT
 
     def encode(self) -> dict[str, Any]:
@@ -298,7 +303,7 @@ class RecordedEnding:
     is_stream: bool = False
     """Whether this is the ending of a generator's call, whose items may be large. This is not stored."""
     is_resumable: bool = False
-    """Whether this is the partial ending of a resumable call. This is not stored."""
+    """Whether this is the partial ending of a call of a `kv.resumable` method. This is not stored."""
 
     def encode(self) -> Any:
         """Returns one of two shapes:
@@ -369,9 +374,9 @@ class ActorNotes(NamedTuple):
     """The value of the notes key: what one Ray actor tells the command line (monitoring/notes.py)."""
 
     unsaved: dict[str, str]
-    """Why each attribute that is not saved is left out."""
+    """For each attribute that is not saved, the reason."""
     warnings: dict[str, LoggedWarning]
-    """By a name that the same warning has in every process."""
+    """The warnings, each under a name that is the same in every process, so that a restart adds no duplicate."""
 
     def encode(self, actor: str) -> list[Any]:
         return [actor, self.unsaved, {name: list(warning) for name, warning in self.warnings.items()}]
@@ -391,6 +396,7 @@ class ActorNotes(NamedTuple):
 
 
 def damaged(part: str) -> ValueUnreadable:
+    """Returns the error for a stored value that cannot be decoded. `part`: which value, such as "head"."""
     return ValueUnreadable(
         f"something else has written to the {part} of this durable actor, under .durable/: restore a backup, or "
         + DELETE_IF_UNUSED

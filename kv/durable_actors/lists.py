@@ -7,8 +7,8 @@ takes the next higher number and `appendleft` the next lower one, so the numbers
 
 Only `insert`, `sort` and the like break that order. The next *dirty check*, which finds the changes to commit, then
 adds one further entry, `ORDER`, with all numbers. Later changes at the ends, and all removals, leave that entry as it
-is: a load puts the lower numbers before the listed ones and the higher numbers after them, and skips the numbers that
-are gone.
+is. A load still finds the order. Numbers that `ORDER` does not list go to the front if they are lower than the listed
+ones, and otherwise to the end. Listed numbers that no longer have an item are skipped.
 """
 
 from __future__ import annotations
@@ -43,12 +43,15 @@ class ItemOrder:
         before, after = [x for x in others if x < lowest], [x for x in others if x >= lowest]
         self._numbers: list[int] = before + [x for x in listed if x in present] + after
         self._gap = 0
-        """So many places at the front of `_numbers` are unused, so that a change at that end moves no number."""
+        """How many slots at the front of `_numbers` are unused. `popleft` widens this gap and `appendleft` narrows it,
+        so neither has to move the other numbers."""
         self._unused_below, self._unused_from = min([0, *others, *listed]), max([-1, *others, *listed]) + 1
-        """A new item's number is outside all that `ORDER` lists, even if those items are gone."""
+        """An item at the front gets a new number below `_unused_below`, and any other item one from `_unused_from` on.
+        So no number that `ORDER` lists is used again, even if its item is gone."""
         self._is_unsaved = False
+        """Whether `save` has to write or remove the entry `ORDER`."""
         self.lock: Final = threading.RLock()
-        """Makes each change atomic for threads, as those of a list are."""
+        """Makes each change atomic for threads, as the changes of a built-in list are."""
 
     def __len__(self) -> int:
         return len(self._numbers) - self._gap
@@ -67,16 +70,20 @@ class ItemOrder:
     def replace(self, start: int, stop: int, count: int) -> tuple[list[int], range]:
         """Replaces the numbers at these positions by `count` new ones. Returns the old and the new numbers."""
         old, after = self._numbers[self._gap + start : self._gap + stop], len(self) - stop
-        if start or not after:
+        if start or not after:  # in the middle or at the end, or all items: the new items get higher numbers
             new = range(self._unused_from, self._unused_from + count)
             self._numbers[self._gap + start : self._gap + stop], self._unused_from = new, new.stop
-            self._is_unsaved |= bool(count and after) or len(self) == count  # if nothing is left, nor is `ORDER`
+            # Higher numbers in front of other items break the ascending order, so `ORDER` has to be written. If no old
+            # item is left, `ORDER` has to be removed.
+            self._is_unsaved |= bool(count and after) or len(self) == count
             return old, new
+        # At the front: the new items get lower numbers, and take their slots from the gap.
         new = range(self._unused_below - count, self._unused_below)
         numbers, gap, self._unused_below = self._numbers, self._gap + stop - count, new.start
-        if not 0 <= gap <= 2 * after:
+        if not 0 <= gap <= 2 * after:  # the gap is used up or wastes memory: make it as long as the remaining items
             numbers, gap = [0] * (after + count) + numbers[-after:], after
-        numbers[gap : gap + count], self._numbers, self._gap = new, numbers, gap  # at once: iterators take no lock
+        # One statement, because an iterator in another thread reads `_numbers` and `_gap` without the lock.
+        numbers[gap : gap + count], self._numbers, self._gap = new, numbers, gap
         return old, new
 
     def rearrange(self, numbers: list[int]) -> None:
@@ -104,8 +111,8 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
     - A slice is a plain list, and so is the result of `+` and `*`. In a call's result or arguments, a `kv.List` arrives
       as a plain list. `plain += history` makes a new list too; `plain.extend(history)` changes the old one.
     - Each item is pickled alone, so a part that two items share is two objects after a restart. The actor logs a
-      warning. An object stays one if it is a whole item or a table's whole entry, or if another attribute holds it.
-      Every call then pays for the items that hold the object.
+      warning. A shared object is still one object after a restart if it is a whole item or a table's whole entry, or if
+      another attribute holds it. Every call then pays for the items that hold the object.
 
     Example:
         @kv.durable
@@ -137,6 +144,7 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
         self.extend(deque(iterable, self._maxlen))
 
     def _use(self, table: Table[Any, Any], maxlen: int | None) -> Self:
+        """Makes `table` the storage of this list. A load calls this too, with the stored table (stored_names.py)."""
         self._table, self._maxlen = table, maxlen
         self._order = table._order = ItemOrder(table)
         return self
@@ -155,6 +163,7 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
             self._table[number] = item
 
     def _excess(self, added: int) -> int:
+        """Returns by how many items the list would exceed `maxlen` with `added` more items."""
         return 0 if self._maxlen is None else max(0, len(self) + added - self._maxlen)
 
     def __len__(self) -> int:
@@ -180,7 +189,9 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
         """Follows changes of the list, as a list's iterators do, and ends at the first position that has no item."""
         order, take, entries = self._order, self._table.__getitem__, self._table._entries
         for position in positions:
-            try:  # the lock would double the time, so it is taken only to keep two threads from unpickling one item
+            # Taking the lock for each item would double the time. So only an item that is still pickled is read through
+            # `self[position]`, whose lock keeps two threads from unpickling the same item.
+            try:
                 number = order._numbers[order._gap + position]
                 item = self[position] if type(entries[number]) is UnreadEntry else take(number)
             except LookupError:  # the end, or another thread's change is half made
@@ -206,8 +217,8 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
     def __delitem__(self, index: int | slice) -> None:
         with self._order.lock:
             if not isinstance(index, slice):
-                self._order[index]  # raises as a list does
-                index = slice(index, operator.index(index) + 1 or None)
+                self._order[index]  # only to raise `IndexError` for an index that is out of range
+                index = slice(index, operator.index(index) + 1 or None)  # the slice for -1 is [-1:], not [-1:0]
             if (positions := range(len(self))[index]).step == 1:
                 self[index] = []
             else:
@@ -237,7 +248,9 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
         Args:
             values: The items.
         """
-        # A generator sees the items that it has yielded, and they stay if it raises. It may block, so it gets no lock.
+        # An iterator's items are added one by one, as in `list.extend`: a generator finds its earlier items in the
+        # list, and they stay if it raises. A generator may block, so the lock is not held while it runs. The items of
+        # any other iterable are added at once.
         for items in ([each] for each in values) if isinstance(values, Iterator) else [deque(values, self._maxlen)]:
             with self._order.lock:
                 self._splice(end := len(self._order), end, items)

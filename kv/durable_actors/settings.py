@@ -25,7 +25,8 @@ ActorConsistency: TypeAlias = Literal["linearizable", "lease"]
 class DurableSettings:
     """The settings of a durable class. `kv.durable` describes them. Raises `ConfigError`.
 
-    Add fields last, with a default: a stored class holds them by position."""
+    Add a new field last, and with a default. A durable class may be pickled together with its settings, and such a
+    pickle lists the fields' values by position."""
 
     store: str
     key: str | Callable[..., str] | None
@@ -81,7 +82,8 @@ class DurableSettings:
 
 
 def checked_names(transient: Any) -> frozenset[str]:
-    """Raises `ConfigError`."""
+    """Returns the attribute names of `transient=` as a set. Raises `ConfigError` if they are no collection of
+    strings."""
     if not isinstance(transient, tuple | list | set | frozenset) or not all(isinstance(x, str) for x in transient):
         raise ConfigError(
             f'kv.durable: transient={transient!r:.80} must be a tuple of attribute names, as in transient=("model",)'
@@ -91,8 +93,9 @@ def checked_names(transient: Any) -> frozenset[str]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Method:
-    """A method of a durable class, with the options of its decorators. Add fields last: a stored class holds them by
-    position."""
+    """A method of a durable class, with the options of its decorators.
+
+    Add a new field last, because the pickle of a durable class lists the fields' values by position."""
 
     name: str
     function: Callable[..., Any]
@@ -102,34 +105,41 @@ class Method:
     is_stale: bool = False
     is_exclusive: bool = False
     once_by: str | None = None
-    """The argument that is the call's id; None: Ray's task id is."""
+    """With `kv.once`, the name of the argument whose value is the call's id. None: the id is Ray's task id."""
     is_resumable: bool = False
+    """Whether the method has `kv.resumable`, and is no generator (see `repeats_items`)."""
     is_generator: bool = False
     names_atomic: bool = False
-    """Whether the method's own code uses the name `atomic`. Only warnings depend on this."""
+    """Whether the method's own code uses the name `atomic`, and so probably has a `kv.atomic` block. Only warnings
+    depend on this."""
     is_internal: bool = False
-    """Whether this stands for a call of our own, which has no caller and no call id."""
+    """Whether this is no method of the user's, but the library's delivery of messages (messages/delivery.py). Such a
+    call has no caller and no call id."""
     repeats_items: bool = False
     """Whether this is a generator with `kv.resumable`: the user's promise that a second run yields the same items.
-    `is_resumable` stays false, because a generator never starts again on a part of its own changes."""
+    `is_resumable` stays false, because it lets a call run again after some of its changes were committed, which a
+    generator never does."""
 
     @property
     def may_run_again_after_items(self) -> bool:
-        """Whether a stream that has changed nothing runs again after a crash, although items have left."""
+        """Whether this generator may run again after a crash, although the caller has already got some of its items.
+        That applies only to a call that has changed nothing."""
         return self.repeats_items or self.is_stale
 
     @property
     def runs_alone(self) -> bool:
-        """Whether the method keeps the mutex from its beginning to its end, or to its next commit."""
+        """Whether the method keeps the actor's mutex from its beginning to its end, so that no other call runs in
+        between. If the method commits midway (`may_commit_midway`), this holds from one commit to the next."""
         return not self.is_async or self.is_all_or_nothing
 
     @property
     def is_all_or_nothing(self) -> bool:
-        """Whether a decorator demands that no commit holds a part of a call."""
+        """Whether the method has `kv.exclusive` or `kv.once`. All changes of such a call are committed together."""
         return self.is_exclusive or self.once_by is not None
 
     @property
     def can_be_resumable(self) -> bool:
+        """Whether a warning may advise `kv.resumable` for this method."""
         return not (self.is_all_or_nothing or self.is_generator)
 
     @property

@@ -1,8 +1,8 @@
 """Gives durable actors what they need from the store beyond its public calls.
 
-For example, a commit in a full store may have to use the overdraft, and `Client.commit` has no argument for that. No
-other file of this package uses a client's private members. So if the client's internals change, only this file has to
-follow. A rule in tests/repository/rules.py keeps it so.
+For example, a commit in a full store may have to exceed the store's quota (use the *overdraft*), and `Client.commit`
+has no argument for that. No other file of this package uses a client's private members. So if the client's internals
+change, only this file has to follow. A rule in tests/repository/rules.py keeps it so.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def value_bytes_max(store: Client) -> int:
 
 
 def checked_store_key(store: Client, key: str) -> str:
-    """Raises `InvalidArgument` now, instead of at the commit, if the store would not take the key."""
+    """Returns the key. Raises `InvalidArgument` now, instead of at the commit, if the store would not take the key."""
     return store._requests.key(key)
 
 
@@ -68,7 +68,7 @@ def scope_of(store: Client) -> StoreScope | None:
 
 
 def stand_in_of(store: Client) -> StandIn | None:
-    """Returns None unless the store is in memory."""
+    """Returns the in-memory store that a test uses in place of a real one; None for a real store."""
     return None if store._scope is None else store._scope.stand_in
 
 
@@ -93,7 +93,7 @@ class Expiring(NamedTuple):
 
 
 def add_changes(transaction: Transaction, changes: Mapping[str, Any]) -> None:
-    """`changes` may hold `MISSING` and `Expiring`."""
+    """Adds a write of each key to the transaction. `MISSING` removes the key, and an `Expiring` value gets a TTL."""
     for key, value in changes.items():
         if value is MISSING:
             transaction.delete(key)
@@ -116,7 +116,8 @@ class EncodedCommit:
 
     @staticmethod
     def of(store: Client, versions: Mapping[str, int], changes: Mapping[str, Any]) -> EncodedCommit:
-        """`changes` may hold `MISSING` and `Expiring`. Raises `SizeLimitExceeded` for a value that is too large."""
+        """Encodes a commit of `changes`, which are as in `add_changes`, on the condition that the keys in `versions`
+        have those versions. Raises `SizeLimitExceeded` for a value that is too large."""
         commit = EncodedCommit(list(versions.items()))
         for key, change in changes.items():
             value = change
@@ -153,7 +154,7 @@ def allow_overdraft(transaction: Transaction) -> None:
 
 
 def read_together(store: Client, keys: list[str]) -> list[Versioned[Any] | None]:
-    """Reads the keys at one moment, and opens no pickle. None: the key is missing."""
+    """Reads the keys at one moment, and unpickles no value. None: the key is missing."""
     found = store._calls.wait(store._requests.get_encoded(keys))
     return [each and Versioned(decode_listed(each.value, False), each.version) for each in found.values()]
 
@@ -181,11 +182,12 @@ def measure(store: Client, prefixes: list[str]) -> tuple[dict[str, int], dict[st
             quota_bytes[prefix] += of_quota
         if page.last is None:
             return value_bytes, quota_bytes
+        # The page has ended inside the last prefix that it has measured, so continue with that prefix.
         prefixes, after = prefixes[len(page.sizes) - 1 :], page.last.decode()
 
 
 def read_at_one_moment(store: Client, prefix: str) -> PointInTimeRead:
-    """Returns a `with` block that reads any number of keys as they were at one write."""
+    """Returns a `with` block that reads any number of keys as they all were at one moment."""
     return PointInTimeRead(store._waiter, prefix)
 
 
@@ -195,8 +197,8 @@ def follow_writes(store: Client, prefix: str, until_s: float) -> ReadSubscriptio
 
 
 def writes_so_far(store: Client, subscription: ReadSubscription) -> dict[str, Encoded] | None:
-    """Returns the last value of each key that was written since the previous call, and still exists. None: the
-    subscription has missed writes."""
+    """Returns the last value of each key that was written since the previous call of this function, and still exists.
+    None: the subscription has missed writes."""
     if (news := store._calls.run(subscription.until_fresh())) is None:
         return None
     last_values = {key: value for each in news for _, key, _, _, value in each.changes}

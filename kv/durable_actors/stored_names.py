@@ -2,6 +2,11 @@
 
 For example, an attribute that holds a `kv.Table` is pickled as the call `load_table(3)`, and every later release has to
 find that function here. kv/pickling/renamed.py has the names that release 1.0.0 wrote.
+
+The `load_` functions rebuild what a pickle cannot hold itself: the actor, tables and lists, `ObjectRef`s, the locks and
+queues of `__init__`, actor handles and placement groups. They learn about the load in progress from `LOAD_CONTEXT`,
+which state/objects/pickling.py sets. The last section makes stand-ins for the threads, futures and tasks of an earlier
+process.
 """
 
 from __future__ import annotations
@@ -27,14 +32,16 @@ class LoadContext:
     """What the functions below need to know about the load that calls them."""
 
     actor: object
+    """The durable object that is being loaded. None if a reader outside the actor loads the state."""
     table_of: Callable[[int], Any]
     """Returns the table with this number."""
     is_trial: bool
     """Whether the load only checks that the pickle loads, and so makes no request to Ray."""
     reference_to: Callable[[bytes, Any], Any]
-    """Returns the `ObjectRef` for a token and an outcome."""
+    """Returns an `ObjectRef`, given the `token` and the pair `(kind, content)` of `load_outcome`."""
     resolve: Callable[[str, Any], Any] | None
-    """Returns the object that stands for a loaded one of this attribute (state/objects/in_place.py)."""
+    """Takes an attribute's name and the event, lock or queue that was loaded for it. Returns the object to use,
+    normally the one that `__init__` has made (state/objects/in_place.py). None unless a start loads the attributes."""
 
 
 LOAD_CONTEXT: Final[ContextVar[LoadContext]] = ContextVar("durable unpickler")
@@ -60,19 +67,23 @@ def load_reference(value: Any) -> Any:
 
 
 def load_outcome(token: bytes, kind: str, content: Any) -> Any:
-    """Returns an `ObjectRef` with the saved value or error (state/objects/references.py)."""
+    """Returns an `ObjectRef` with the saved value or error (state/objects/references.py). `token` identifies the saved
+    reference. `kind` says whether `content` is a value, an error, or the reason why the reference was lost."""
     context = LOAD_CONTEXT.get()
     return None if context.is_trial else context.reference_to(token, (kind, content))
 
 
 def load_in_place(name: str, loaded: Any) -> Any:
-    """Returns the event, lock or queue that was directly in this attribute (state/objects/in_place.py)."""
+    """Returns the event, lock or queue for the attribute `name`. A start keeps the object that `__init__` has made,
+    because a thread may already wait on it (state/objects/in_place.py). Any other load gets the copy, `loaded`."""
     context = LOAD_CONTEXT.get(None)
     return loaded if context is None or context.resolve is None else context.resolve(name, loaded)
 
 
 def load_unnamed_handle(cluster: str, actor_id: str, data: bytes) -> object:
-    """Returns the handle of an actor without a name. Ray must not see the bytes of another cluster."""
+    """Returns the handle of an actor without a name. `data`: the handle as Ray has serialized it, which is decoded only
+    on the cluster that has saved it. Where no handle results, returns a `DeadHandle`: a stand-in whose calls fail, and
+    which is pickled as this same call again."""
     if (context := LOAD_CONTEXT.get(None)) and context.is_trial:
         return None
     handle = ray_objects.decode_handle(actor_id, data) if cluster == ray_objects.cluster_name() else None
@@ -80,13 +91,17 @@ def load_unnamed_handle(cluster: str, actor_id: str, data: bytes) -> object:
 
 
 def load_handle(name: str, namespace: str | None) -> object:
-    """Releases up to 2.0.0 wrote this call, without the actor's id."""
+    """Returns the handle of a named actor. Only releases up to 2.0.0 wrote this call, which lacks the actor's id."""
     return load_named_handle(name, namespace, None, None)
 
 
 def load_named_handle(name: str, namespace: str | None, actor_id: str | None, cluster: str | None) -> object:
-    """Returns a handle whose calls reach the actor that has this name now. `actor_id` and `cluster`: of the actor whose
-    handle was saved. On that cluster, `==` and `ray.kill` tell the saved actor from a later one of its name."""
+    """Returns a handle whose calls reach the actor that has this name now. `actor_id` and `cluster` identify the actor
+    whose handle was saved.
+
+    If no actor has the name, or another actor has taken the name on the same cluster, the result is a `DeadHandle`.
+    That stand-in passes calls on to the actor with the name, if there is one. For `==` and `ray.kill`, it still means
+    the saved actor."""
     if (context := LOAD_CONTEXT.get(None)) and context.is_trial:
         return None
     found = None
@@ -95,15 +110,18 @@ def load_named_handle(name: str, namespace: str | None, actor_id: str | None, cl
     if found is not None:
         if actor_id is None or cluster != ray_objects.cluster_name() or ray_internals.actor_id_of(found) == actor_id:
             return found
-        # When a start loads the attributes, only its `__init__` can have created a child. That replaces the saved one.
+        # Another actor has the name. If this is a start (`resolve` is set) and that actor is a child of this one
+        # (`is_owned`), then `__init__` has just created the child in place of the saved one. So use the real handle.
         if context and context.resolve is not None and ray_objects.identify(found).is_owned:
             return found
     return DeadHandle(actor_id, (name, namespace), (load_named_handle, (name, namespace, actor_id, cluster)), found)
 
 
 def load_group(position: int, group_id: str) -> object:
-    """Returns the placement group that this process's `__init__` has made in place of the saved one. A reader from
-    outside, and an `__init__` that makes fewer groups, get the saved one."""
+    """Returns the placement group that this process's `__init__` has made in place of the saved group `group_id`.
+
+    `position`: the saved group's index among the groups that the earlier `__init__` made. If this `__init__` has made
+    fewer groups, or a reader outside the actor loads the state, the result is the saved group."""
     made = placement_groups.MADE if (context := LOAD_CONTEXT.get(None)) and context.actor is not None else []
     return ray_internals.placement_group_with(made[position] if position < len(made) else group_id)
 
@@ -115,7 +133,7 @@ def new_primitive(cls: Any, base: Any, *arguments: Any) -> Any:
     return primitive
 
 
-# -- what has ended with an earlier process (state/objects/ended.py) ---------------------------------------------------
+# -- threads, futures and tasks of an earlier process (state/objects/ended.py) -----------------------------------------
 
 
 def ended_thread(cls: Any, name: str, is_daemon: bool) -> Any:
@@ -131,14 +149,17 @@ def ended_thread(cls: Any, name: str, is_daemon: bool) -> Any:
 def cancelled_future() -> concurrent.futures.Future[Any]:
     future = concurrent.futures.Future[Any]()
     future.cancel()
-    future.set_running_or_notify_cancel()  # or `concurrent.futures.wait` would not count it as done
+    future.set_running_or_notify_cancel()  # without this, `concurrent.futures.wait` would not count it as done
     return future
 
 
 class EndedTask(asyncio.Future[Any]):
-    """Stands for an asyncio task. A load may run outside the actor's event loop, so this belongs to any loop."""
+    """Stands for an asyncio task of an earlier process. It is done: it has the task's saved result or exception, or is
+    cancelled. A load may run outside the actor's event loop, so this future is bound to no loop, and uses the loop of
+    whichever code awaits it."""
 
     def __init__(self, name: str) -> None:
+        # A future's constructor needs a loop, but only calls its `get_debug()`. `bool()` returns False.
         no_loop: Any = SimpleNamespace(get_debug=bool)
         super().__init__(loop=no_loop)
         self._name = name

@@ -1,8 +1,9 @@
 """`kv.Table`, a mapping in a durable actor whose entries are saved one by one.
 
-For example, a call runs `self.tasks["a"].done = True`. The table notes in its `TableUses` that "a" was taken. So the
-*dirty check*, which pickles the state to find its changes, pickles only that entry (state/changes/entries.py). After a
-restart, each entry is unpickled at its first use (`UnreadEntry`).
+For example, a call runs `self.tasks["a"].done = True`. The table notes in its `TableUses` that "a" was taken, which
+means that the table has handed the entry's value to some code. So the *dirty check*, which pickles the state to find
+its changes, pickles only that entry (state/changes/entries.py). After a restart, each entry is unpickled at its first
+use (`UnreadEntry`).
 """
 
 from __future__ import annotations
@@ -75,7 +76,8 @@ class Table(MutableMapping[K, V]):
         """
         self._entries: dict[K, Any] = {}
         self._uses: TableUses | None = None
-        """None: the table is not part of a durable actor's state."""
+        """The record of uses, which state/changes/entries.py sets and reads. None: the table is not part of a durable
+        actor's state, and notes nothing."""
         self._order: Any = None
         """The `ItemOrder`, if the table holds the items of a `kv.List` (lists.py)."""
         self.update(entries)
@@ -84,6 +86,7 @@ class Table(MutableMapping[K, V]):
         value = self._entries[key]
         if type(value) is UnreadEntry:
             value = self._entries[key] = value.read(key)
+        # The caller may change the value in place, unless it is a scalar such as a number or a string.
         if self._uses is not None and type(value) not in SCALARS:
             self._uses.touched[key] = None
         return value  # type: ignore[no-any-return]
@@ -118,7 +121,9 @@ class Table(MutableMapping[K, V]):
 
     def popitem(self) -> tuple[K, V]:
         """Removes and returns the entry that was added last, as a dict does. Raises `KeyError` if there is none."""
-        key, unchanged = self._entries.popitem()  # unlike `reversed`, this does not walk over removed entries
+        # `popitem` only finds the last key here. `reversed` would be slow, because it walks over the dict's removed
+        # entries. The entry is put back, so that `pop` unpickles the value and notes the removal.
+        key, unchanged = self._entries.popitem()
         self._entries[key] = unchanged
         return key, self.pop(key)
 

@@ -3,21 +3,23 @@
 For example, an operator copies "jobs/counter" from a restored backup over the state of the running actor. That actor
 must see either its old state or the whole copy, although a large copy takes many commits.
 
-A *generation* is a key prefix, and the *manifest* is the key that names a state's two generations. The *head* is the
-key without which no process of the actor can commit (layout.py). A copy reads the source at one moment, and then takes
-these steps:
+A state is stored under two key prefixes, one for its attributes and one for the records of its calls. Each prefix is
+called a generation, and the state's manifest names both (layout.py). A copy reads the source as it was at one moment,
+and then takes these steps on the target:
 
-1. Write the target's key `guard`, which says that a copy is under way, and remove what an earlier copy has left.
+1. Write the guard key, which says that a copy is under way, and remove what an earlier copy has left.
 2. Write the source's keys under two new generations, in several commits. The target's actor keeps running on the old
    generations.
-3. Mark the head, and wait for the actor's lease (commit/outside.py). In one commit, write a manifest that names the new
-   generations, release the head, and replace the messages that the target has sent to itself by the source's. The copy
-   has now taken effect, and a running actor loads the copy, because the actor's next comparison of the head fails.
-4. Remove the old generations, and the key `guard`.
+3. Write a mark into the head key, and wait until the actor's lease has expired (commit/outside.py). Then make the
+   switch: one commit writes a manifest that names the new generations, rewrites the head key as released, and replaces
+   the messages that the target has sent to itself by the source's. The copy has now taken effect. A running actor's
+   next comparison of the head key fails, and so the actor loads the copy.
+4. Remove the old generations, and the guard key.
 
-Every commit after the first compares `guard` and the manifest, and from the mark on also the head. A start or a
-deletion that removes keys of the target removes `guard` too. docs/internals/design/durable-actors.md has the safety
-argument.
+A start or a deletion of the target removes all keys that the manifest does not name, including those of an unfinished
+copy. But it then removes the guard key too. Every commit of the copy after the first compares the guard key and the
+manifest, and from the mark on also the head key. So an incomplete copy never takes effect, and the copy starts over.
+docs/internals/design/durable-actors.md has the safety argument.
 """
 
 from __future__ import annotations
@@ -60,7 +62,8 @@ from raft_actors.kv.errors import Conflict, HistoryGone, InvalidArgument, SizeLi
 from raft_actors.kv.protocol.conditions import MISSING
 
 ATTEMPTS: Final = 5
-"""An actor that is still loading the previous copy can interrupt two attempts."""
+"""How often the whole copy is tried. If two copies follow each other, an actor that is still loading the first can
+interrupt two attempts of the second."""
 SWITCH_ATTEMPTS: Final = 10
 """How often the commit of step 3 is tried while the target's messages keep changing."""
 _FINAL_REJECTIONS: Final = (StoreFull, NotFound, DurableActorError, SizeLimitExceeded, InvalidArgument)
@@ -100,7 +103,9 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
     for _ in range(ATTEMPTS):
         with contextlib.suppress(*INTERFERENCE):
             copy = _Copy(store, target, manifest)
-            copy.begin()  # a store's clock advances only with its writes, so this write precedes the expiries
+            # Begin before `_with_expiries` asks how long the records have left. A store's clock advances only with its
+            # writes, so an idle store would otherwise answer by an outdated time.
+            copy.begin()
             try:
                 copy.complete(_with_expiries(origin, source, manifest, stored), messages)
             except _FINAL_REJECTIONS:
@@ -115,9 +120,11 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
 
 
 def _read_source(store: Client, key: str) -> tuple[ActorManifest, Changes, Changes]:
-    """Returns the manifest, the keys as "generation/path", and the own messages by path, in commit order.
+    """Returns the source's manifest, its stored values by "generation/path", and its messages to itself, by path and in
+    the order of their commits.
 
-    All are read at one write. Otherwise a timer's effect could be copied with the timer, or neither of the two."""
+    All are read as they were at one write of the store. Suppose instead that a timer fired between two reads. The copy
+    could then have both the timer and its effect, or neither."""
     keys, attempts_left = ActorKeys(key), ATTEMPTS
     while True:
         try:
@@ -133,7 +140,9 @@ def _read_source(store: Client, key: str) -> tuple[ActorManifest, Changes, Chang
 
 
 def _require_only_own(key: str, messages: Iterable[str]) -> None:
-    """Another sender's message belongs to two states. A copy would repeat it or lose it."""
+    """Raises if one of these messages comes from another sender. Such a message was committed with a change of its
+    sender, which is not copied. For example, Ann has paid 10, and the message credits Bob. Copying the message would
+    credit twice, and replacing it would lose the credit."""
     others_messages = ActorKeys(key).others_messages
     if any(name.startswith(others_messages) for name in messages):
         raise DurableActorError(
@@ -144,13 +153,17 @@ def _require_only_own(key: str, messages: Iterable[str]) -> None:
 
 
 def _with_expiries(store: Client, source: str, manifest: ActorManifest, stored: Changes) -> Changes:
-    """Gives the records and results in `stored` their remaining time, and leaves out the results that the source has
-    dropped since. A record that has gone since is kept, because the copy's attributes hold the effect of its calls.
+    """Returns `stored`, in which each expiring record and result has the time to live that it has left in the source.
 
-    Raises `NotFound` if the whole source has gone meanwhile, because the copy would lack the removed keys."""
+    A key may have vanished from the source since `stored` was read. A vanished result is left out. A vanished record is
+    kept, because the copied attributes contain the effect of its calls, which must not run again.
+
+    Raises `NotFound` if the source was deleted or replaced meanwhile, because the copy would then lack results that had
+    not expired."""
     keys, records = ActorKeys(source), f"{manifest.records_generation}/"
     left_ms = _expiries_ms(store, keys.data + records, [keys.data + x for x in stored if x.startswith(records)])
-    # The clean-up of an unnamed actor's state begins with the head, and any other deletion with the manifest.
+    # A deletion first removes the manifest, so a missing manifest reveals it. But the automatic clean-up of an unnamed
+    # actor's state first marks or removes the head key, so check that key too.
     is_cleaned_up = source.startswith(UNNAMED) and (
         (head := store.get_versioned(keys.head, consistency="linearizable")) is None or is_marked(head)
     )
@@ -162,14 +175,17 @@ def _with_expiries(store: Client, source: str, manifest: ActorManifest, stored: 
     kept: Changes = {}
     for path, value in stored.items():
         is_result = path.startswith(records + RESULTS) and not path.startswith(records + LARGE_CALLS)
+        # None leaves a vanished result out, and 0 keeps a key without an expiry.
         if (ttl_ms := left_ms.get(keys.data + path, None if is_result else 0)) is not None:
             kept[path] = Expiring(value, ttl_ms / 1000) if ttl_ms else value
     return kept
 
 
 def _expiries_ms(store: Client, prefix: str, keys: list[str]) -> dict[str, int]:
-    """Returns the milliseconds until each of the keys expires, if it exists; 0: never. Each page begins just before a
-    wanted key, so the reading does not chase the new records of a busy actor."""
+    """Returns the milliseconds until each of the keys expires, if it exists; 0: never.
+
+    Each page begins just before the next wanted key (`key[:-1]`), and the reading ends at the last wanted key. A plain
+    scan of the prefix might never end, because a busy actor keeps adding records."""
     left_ms: dict[str, int] = {}
     last = ""
     for key in sorted(keys):
@@ -182,7 +198,8 @@ def _expiries_ms(store: Client, prefix: str, keys: list[str]) -> dict[str, int]:
 
 
 class _Copy(OutsideWriter):
-    """One attempt to write a copy."""
+    """One attempt to write a copy. Each `commit` of the base class compares the keys in `versions`, and raises one of
+    `INTERFERENCE` if another writer has changed them."""
 
     def __init__(self, store: Client, key: str, source: ActorManifest) -> None:
         """Checks that the target may be replaced, and changes nothing."""
@@ -201,8 +218,9 @@ class _Copy(OutsideWriter):
             )
 
     def begin(self) -> None:
-        """Step 1. A first start may be writing generations that no manifest names yet, so a write of the head stops
-        that start."""
+        """Step 1. If the target has no manifest, its actor's first start may be writing generations that no manifest
+        names yet, which `_remove_unused` would remove. So this commit then also rewrites the head key, which makes the
+        later commits of that start fail."""
         written = self.commit({self.keys.guard: True} | (self._released_head() if self._stored is None else {}))
         self.versions[self.keys.guard] = written[self.keys.guard]
         self._remove_unused()
@@ -215,10 +233,11 @@ class _Copy(OutsideWriter):
         values = ((self.keys.prefix(prefixes[old]) + path, x) for old, _, path, x in parts if old in prefixes)
         new = replace(source, fields_generation=fields, records_generation=records, replaced=())
         if (old := self._stored) is not None:
+            # The target keeps its list of replaced actors, its cluster and its job, which say who may load it.
             new = replace(new, replaced=old.replaced, cluster=old.cluster, job=old.job)
         for step in in_steps(values):
             self.commit(step)
-        if self._timing.wait_s:
+        if self._timing.wait_s:  # entities and in-memory stores have no leases to wait for
             self.mark()
         self._switch(new, messages)
         self._stored = new
@@ -226,13 +245,14 @@ class _Copy(OutsideWriter):
     def clean_up(self) -> None:
         """Step 4. After a failure of step 2 or 3, it removes the unfinished copy instead."""
         with contextlib.suppress(OperationError):  # the target's next start, copy or deletion removes the rest
-            if self.mark_change:
+            if self.mark_change:  # the head key still has this copy's mark, for which the target's actor waits
                 self.commit(self._released_head())
             self._remove_unused()
             self.commit({self.keys.guard: MISSING})
 
     def _switch(self, manifest: ActorManifest, messages: Changes) -> None:
-        """Step 3. Messages may arrive for the target, so the commit requires that they are unchanged."""
+        """Makes the commit of step 3. The transaction fails if the target's messages change between its scan and its
+        commit, and is then repeated."""
         keys = self.keys
         changes = {keys.manifest: manifest.encode(), keys.head: MISSING} | self._released_head()
         changes |= {keys.own_messages + path: value for path, value in messages.items()}
@@ -248,8 +268,11 @@ class _Copy(OutsideWriter):
         self.mark_change = {}
 
     def _released_head(self) -> Changes:
-        """The head still names the actor's instance, which has not lost. But the value is one that no instance writes,
-        so an instance that looks for the outcome of its own commit cannot take this write for that commit."""
+        """Returns the write that releases the head key, if that key exists.
+
+        The new value still names the actor's instance, so the instance loads again, and does not conclude that another
+        instance has replaced it. But the value also has the word `RELEASED`, which no instance writes. Otherwise an
+        instance whose commit got no answer could mistake this write for that commit, and continue on the old state."""
         if self.head is None:
             return {}
         return {self.keys.head: head_from_outside(self.head, RELEASED, time_of_day_s(self._store))}

@@ -1,11 +1,19 @@
 """`kv.read_durable` and `kv.delete_durable`: read or delete a durable actor's stored state from any process.
 
-Both work on the store's keys (layout.py), and need neither the actor nor its class. The *manifest* is the key that
-names the prefix, or *generation*, under which the attributes are stored. A read fetches all keys of that prefix at one
-moment, and starts over if the manifest has changed meanwhile. A deletion waits for the lease of a running actor
-(commit/outside.py). One commit then removes the manifest, the *head* (the key without which no running actor can
-commit), and as many messages and data keys as fit. So a killed deletion of a small state leaves nothing. Further
-commits remove the rest.
+Both work on the store's keys (layout.py), and need neither the actor nor its class.
+
+A state's attributes are stored under a key prefix, which is called a generation. The state's manifest names that
+prefix. A read fetches all keys of the prefix as they were at one moment, and starts over if the manifest has changed
+meanwhile.
+
+A running actor may answer reads from its memory for as long as its lease lasts. So a deletion takes these steps:
+
+1. Write a mark into the head key, and wait until the actor's lease has expired (commit/outside.py). Entities and
+   in-memory stores have no leases, and skip this step.
+2. In one commit, remove the manifest, the head key, and as many messages and data keys as fit. The state is now
+   deleted, and no commit that was built on it can apply. If the state is small, nothing is left, even if the deleting
+   process is killed.
+3. Remove the remaining keys in further commits.
 """
 
 from __future__ import annotations
@@ -53,6 +61,7 @@ def read_durable(store: Client, key: str) -> dict[str, Any]:
         NotFound: The store has no state with this key.
     """
     attributes, tracker, _ = _read(store, key)
+    # Replace each `Table` and `List` by its plain contents. A `List` keeps its items in an inner table.
     tables = {id(entries.table): entries.readable() for entries in tracker.tables()}
     return {name: tables.get(id(inner_table(value)), value) for name, value in attributes.items()}
 
@@ -71,7 +80,9 @@ def _read(store: Client, key: str) -> tuple[dict[str, Any], ChangeTracker, dict[
 
 
 def read_state(store: Client, key: str, *, with_records: bool = False) -> StateAtWrite:
-    """Repeats `read_generation` until its result belongs to the manifest. Raises `NotFound`."""
+    """Returns the state's manifest and stored keys as they were at one write of the store, and that write's number.
+    `with_records`: whether to include the records of its calls. Starts over if the manifest changes during the read.
+    Raises `NotFound`."""
     keys = ActorKeys(checked_key(key))
     while (manifest := read_manifest(store, keys)) is not None:
         if (state := read_generation(store, keys, manifest, with_records=with_records)) is not None:
@@ -100,48 +111,58 @@ def delete_durable(store: Client, key: str) -> bool:
 
 
 def delete_state(store: Client, key: str, *, unchanged_s: float = 0) -> bool:
-    """Does what `delete_durable` describes. `unchanged_s` is for entities: a state that may have had a commit within
-    so many seconds is kept, and the result is False."""
+    """Does what `delete_durable` describes. `unchanged_s` is for `Entities.delete` and `Entities.prune`: a state that
+    may have had a commit within so many seconds is kept, and the result is False."""
+    # Two lists of conditions. `is_unchanged` guards step 2 against a commit after the check of the state's age.
+    # `is_unused` guards step 3 against a new state under the same key.
     keys, is_unchanged = ActorKeys(checked_key(key)), []
     is_unused = [version_of(keys.head) == 0, version_of(keys.manifest) == 0]
     if unchanged_s:
         head = store.get_versioned(keys.head, consistency="linearizable")
-        # The head has the time in whole seconds, rounded down.
+        # The head key has the time of the last commit in whole seconds, rounded down. Hence the added second.
         if head is not None and time_of_day_ms(store) / 1000 < ActorHead.decode(head).committed_s + 1 + unchanged_s:
             return False
-        # A new copy has a manifest and no head, so its age is unknown.
+        # A state that `copy_durable` has just created has a manifest but no head key, so its age is unknown.
+        # `is_unused` then fails, and the state is kept.
         is_unchanged = is_unused if head is None else [version_of(keys.head) == head.version]
-    with discovery.connect_again(store, allow_pickle=False) as reader:  # the values' classes need not be here
-        # A message that another sender commits after this scan is for the next state, and stays.
+    with discovery.connect_again(store, allow_pickle=False) as reader:  # so the scans unpickle no user's class
+        # A message that another sender commits after this scan stays, and goes to the next state under this key.
         received = {
             name: StoredMessage.summary_of(x) for name, x in reader.scan_iter(keys.others_messages, limit=KEYS_AT_ONCE)
         }
         first = next(_removals(reader, keys, received), {})
+        # Removing the guard key makes an unfinished copy to this state fail, since its keys are deleted too
+        # (copying.py).
         first |= dict.fromkeys([keys.manifest, keys.head, keys.guard], MISSING)
-        if timing_of(store, key).wait_s:
+        if timing_of(store, key).wait_s:  # whether an actor of this state may hold a lease
             removed = _commit_after_lease(store, key, first)
         elif (deletion := store.commit(compare=is_unchanged, then=first)).held:
             removed = deletion.versions
         else:
             return False
         _log_lost(key, received, removed)
-        # The actor may have written further keys since the first scan, so even a small state is scanned again.
+        # Step 3. The actor may have added keys between the first scan and step 2, so even a small state is scanned
+        # again.
         for step in _removals(reader, keys, (name for name in received if name not in first)):
             if not (removal := store.commit(compare=is_unused, then=step | {keys.guard: MISSING})).held:
-                break  # an instance has started or a copy has taken effect, and removes the state's own keys itself
+                break  # a start or a copy has made a new state here, and removes the old state's keys itself
             _log_lost(key, received, removal.versions)
     return bool(removed[keys.manifest])
 
 
 def _removals(reader: Client, keys: ActorKeys, received: Iterable[str]) -> Iterator[Changes]:
-    """Yields the steps that remove the `received` messages and the state's own keys. The messages come first, because a
-    leftover message can create the state again, and leftover data only takes space."""
+    """Yields the removals of the `received` messages of other senders, of the state's messages to itself, and of its
+    data, in batches that each fit into one commit.
+
+    The messages come first in case the deletion is interrupted. The delivery of a leftover message can create the state
+    again, whereas leftover data only takes space."""
     own = (name for each in (keys.own_messages, keys.data) for name, _ in reader.scan_iter(each, limit=KEYS_AT_ONCE))
     return in_steps((name, MISSING) for name in chain(received, own))
 
 
 def _commit_after_lease(store: Client, key: str, changes: dict[str, Any]) -> dict[str, int]:
-    """Marks the head, waits, and commits a deletion's first changes. Returns their versions."""
+    """Takes steps 1 and 2 of a deletion, and starts over if another writer interferes. Returns the commit's `versions`,
+    in which a removed key has 0 if it did not exist."""
     for _ in range(DELETION_ATTEMPTS):
         with contextlib.suppress(*INTERFERENCE):
             writer = OutsideWriter(store, key)

@@ -1,12 +1,18 @@
 """`kv.list_durable` and `raft-kv actors`: list a store's durable actors without calling one or downloading its state.
 
-`listed_actors` scans three small keys of each actor (layout.py). The *manifest* names the state's class and key
-prefixes. The *head* names the state's Ray actor, and has the time of the last commit. The *notes* hold that actor's
-warnings. `describe_actors` then asks the store for the sizes, and Ray's head for each actor's status and restarts.
-Both work in pages of `ACTORS_AT_ONCE` actors.
+`listed_actors` reads three small keys of each actor (layout.py):
 
-A collection of entities is one row, whatever its size. `listed_collections` reads its *plan*, which names its hosts,
-and the status that each host has written (entities/collection_keys.py).
+- The manifest names the state's class and key prefixes.
+- The head key names the state's Ray actor, and has the time of the last commit. In the code, `head` always means this
+  key, which is unrelated to Ray's head node.
+- The notes hold that actor's warnings.
+
+`describe_actors` then asks the store for the sizes, and Ray for each actor's status and restarts. Both functions work
+in pages of `ACTORS_AT_ONCE` actors. `running_other_releases` finds the actors that still run another release.
+
+The entities of one `kv.entities` call form a collection, and run in Ray actors that are called hosts. A collection is
+one row of the listing, whatever its size. `listed_collections` reads the collection's plan, which is the key that names
+its hosts, and the status that each host has written (entities/collection_keys.py).
 """
 
 from __future__ import annotations
@@ -79,8 +85,8 @@ class DurableState:
     fields: tuple[str, ...]
     """The names of the saved attributes."""
     status: Literal["running", "restarting", "dead", "unknown"] = field(default="unknown", compare=False)
-    """What Ray says of the actor that most recently started with this state. "unknown": Ray's head does not answer, or
-    the state may belong to an object outside Ray."""
+    """What Ray says of the actor that most recently started with this state. "unknown": Ray's head node does not
+    answer, or the state may belong to an object outside Ray."""
     restarts: int | None = field(default=None, compare=False)
     """How often Ray has restarted that actor. None: Ray does not know the actor, as on a new cluster."""
     size_bytes: int = field(default=0, compare=False)
@@ -89,7 +95,8 @@ class DurableState:
     """How much of the store's quota the actor uses: for its attributes, its remembered calls, its waiting messages,
     and their keys."""
     last_commit: datetime | None = field(default=None, compare=False)
-    """When the state was created or last changed, to the second, by the actor's clock. None: by release 1.0.0."""
+    """When the state was created or last changed, to the second, by the actor's clock. None: release 1.0.0 has written
+    the state, and stored no time."""
     runs_other_release: bool = field(default=False, compare=False)
     """Whether the actor is still running with another release of raft-actors, because it has outlived an upgrade."""
     live: int | None = field(default=None, compare=False)
@@ -125,6 +132,7 @@ class ListedCollection(NamedTuple):
     dead_count: int
     """How many of the plan's hosts are dead."""
     overdue: int
+    """How many messages of `kv.send` have been due for over a minute."""
 
     @property
     def key(self) -> str:
@@ -157,6 +165,7 @@ def listed_actors(store: Client, prefix: str = "", until_s: float | None = None)
     prefix, after = MANIFESTS + prefix, None
     while manifests := store.scan(prefix, start_after=after, limit=ACTORS_AT_ONCE, timeout_s=_left_s(until_s)):
         *_, after = manifests  # the next page begins after this page's last key
+        # A store may have millions of entities. If the page ends among them, jump past them all.
         if not has_entities and after.startswith(MANIFESTS + ENTITIES):
             after = max(after, _AFTER_ENTITIES)
         every = (name.removeprefix(MANIFESTS) for name in manifests)
@@ -175,15 +184,15 @@ def _left_s(until_s: float | None) -> float | UseDefault:
 
 
 def describe_actors(store: Client, actors: list[ListedActor]) -> list[DurableState]:
-    """Adds the sizes, and what Ray knows."""
+    """Describes the actors of `listed_actors`, with their sizes from the store and their status from Ray."""
     rows = _ask_ray(store.group, (each.head.actor for each in actors if each.head))
     pages = (actors[at : at + ACTORS_AT_ONCE] for at in range(0, len(actors), ACTORS_AT_ONCE))
     return [state for page in pages for state in _describe(store, page, rows)]
 
 
 def running_other_releases(group: str, actors: list[ListedActor]) -> list[str]:
-    """Returns the keys of those actors that have outlived an upgrade. Asks Ray only about the states that another
-    release has written last."""
+    """Returns the keys of the actors that still run another release of raft-actors, as after an upgrade. Asks Ray only
+    about the actors whose head key was last written by another release."""
     suspects = {each.key: each.head for each in actors if each.head and not each.head.is_of_this_release}
     rows = _ask_ray(group, (head.actor for head in suspects.values()))
     return [key for key, head in suspects.items() if _runs_other_release(head, rows.get(head.actor))]
@@ -194,7 +203,10 @@ def _runs_other_release(head: ActorHead, row: ActorTableRow | None) -> bool:
 
 
 def _ask_ray(group: str, actor_ids: Iterable[str]) -> dict[str, ActorTableRow | None]:
-    """Returns nothing if Ray's head does not answer. The store works without that head, and so must the listing."""
+    """Returns the row of Ray's actor table for each id, or None for an actor that Ray does not know.
+
+    The result is empty for a test's in-memory store, without a connection to Ray, and if Ray's head node does not
+    answer. The store works without the head node, and so must the listing."""
     if stand_ins.find(group) is None and connection() is not None:
         with contextlib.suppress(HeadUnreachable, UnsupportedEnvironment), head_timeout(silence_s=HEAD_SILENCE_S):
             return actor_rows(set(actor_ids))
@@ -202,7 +214,8 @@ def _ask_ray(group: str, actor_ids: Iterable[str]) -> dict[str, ActorTableRow | 
 
 
 def _status_of(actor_id: str, rows: Mapping[str, ActorTableRow | None]) -> _Status:
-    """An actor without a row was on an earlier cluster, or Ray has forgotten it."""
+    """`rows`: the result of `_ask_ray`. An actor that Ray does not know is dead: it ran on an earlier cluster, or ended
+    so long ago that Ray has forgotten it."""
     if actor_id not in rows:
         return "unknown"
     if (row := rows[actor_id]) is None or row.state == "DEAD":
@@ -215,6 +228,7 @@ def _describe(
 ) -> Iterator[DurableState]:
     """Describes one page of actors with two calls of the store, and one more for each 10,000 of their keys."""
     manifests = [ActorManifest.decode(each.stored_manifest) for each in actors]
+    # The prefix of each actor's attributes. The key `INDEX` under that prefix lists the attributes' names.
     prefixes = [each.keys.prefix(manifest.fields_generation) for each, manifest in zip(actors, manifests, strict=True)]
     indexes = store.get_many([prefix + INDEX for prefix in prefixes])
     value_bytes, quota_bytes = measure(
@@ -223,7 +237,9 @@ def _describe(
     for actor, manifest, prefix in zip(actors, manifests, prefixes, strict=True):
         head, index = actor.head, indexes.get(prefix + INDEX)
         row = None if head is None else rows.get(head.actor)
-        may_be_object = row is None and manifest.cluster is None  # which Ray would never know
+        # A manifest without a cluster may belong to a durable object outside Ray. Ray has no row for such an object
+        # even while it runs, so the missing row does not mean "dead".
+        may_be_object = row is None and manifest.cluster is None
         yield DurableState(
             actor.key,
             manifest.class_name,
@@ -251,11 +267,14 @@ def listed_collections(store: Client, prefix: str = "", until_s: float | None = 
 def _read_collection(store: Client, name: str, plan: CollectionPlan, until_s: float | None) -> ListedCollection:
     stored = store.scan(status_prefix(name), timeout_s=_left_s(until_s))
     decoded = (HostStatus.decode(stored.get(f"{status_prefix(name)}{index}")) for index in range(plan.hosts))
+    # A status of another generation was written by a host that a deployment has replaced.
     hosts = {index: x for index, x in enumerate(decoded) if x is not None and x.generation == plan.generation}
     rows = _ask_ray(store.group, (host.actor for host in hosts.values()))
     statuses = {index: _status_of(host.actor, rows) for index, host in hosts.items()}
     reporting = {index: host for index, host in hosts.items() if statuses[index] != "dead"}
     dead_count, overdue = len(hosts) - len(reporting), sum(host.overdue for host in reporting.values())
+    # A running host reports its own overdue messages. Those of dead hosts, or of a stopped collection, which has no
+    # hosts, are counted here from the stored messages. Each True below adds 1.
     if dead_count or not plan.hosts:
         for entity_id in _overdue_targets(store, name, until_s):
             overdue += not plan.hosts or plan.host_of(entity_id) not in reporting
@@ -269,7 +288,8 @@ def _read_collection(store: Client, name: str, plan: CollectionPlan, until_s: fl
 
 
 def _overdue_targets(store: Client, name: str, until_s: float | None) -> Iterator[str]:
-    """Yields an entity's id for each overdue message among the collection's first ones."""
+    """Yields the target entity's id for each overdue message. Reads only the collection's first `KEYS_AT_ONCE`
+    messages, so that a large backlog does not delay the listing."""
     prefix, overdue_ms = state_prefix(name), time_of_day_ms(store) - OVERDUE_MS
     messages = store.scan_iter(messages_prefix(prefix), limit=KEYS_AT_ONCE, timeout_s=_left_s(until_s))
     for key, value in islice(messages, KEYS_AT_ONCE):

@@ -3,8 +3,12 @@
 For example, the method of a message to Bob keeps raising. The operator lists the message with its last error, and then
 removes the message, or deploys a fix and repeats it.
 
-All three work on the store's keys (messages/stored.py), and need neither the target nor its class. Each change is one
-commit, on the condition that the message's key is unchanged. A delivery's commit has the same condition
+A stored message is either waiting or failed. A waiting message will run, or run again if its method has raised without
+changing the state. If the method has raised after a change, the change stays, and the message is kept as failed. Failed
+messages with the same method, arguments and sender share one key, with a count.
+
+All three functions work on the store's keys (messages/stored.py), and need neither the target nor its class. Each
+change is one commit, on the condition that the message's key is unchanged. A delivery's commit has the same condition
 (messages/delivery.py), so a message either takes effect or is returned by a removal, and never both.
 """
 
@@ -53,18 +57,18 @@ class DurableMessage:
     sender: str | None
     """The sender's key; None: the target has sent the message to itself."""
     due: datetime | None
-    """When the message is or was due, in UTC. None: release 2.0.0 has sent it without a delay."""
+    """When the message is or was due, in UTC. None: release 2.0.0 has sent it without a delay, and stored no time."""
     is_failed: bool
     """Whether the method has raised after a change. Such a message runs again only after `repeat_message`."""
     count: int
-    """For how many equal failed messages this one stands; 1 for a waiting message."""
+    """The number of equal failed messages that this item represents; 1 for a waiting message."""
     attempts: int
     """How often the method has raised, or had changes that could not be saved."""
     last_error: str | None
     """The class of the last exception, with its file and line. The target's log has the exception's text."""
     arguments: tuple[tuple[Any, ...], dict[str, Any]] | Encoded | None = field(default=None, repr=False)
     """The pair of the positional and the keyword arguments, or a `kv.types.Encoded` if this process cannot unpickle
-    them, or may not. None: they were not requested, or are damaged."""
+    them, or has `allow_pickle=False`. None: they were not requested, or are damaged."""
 
 
 def list_messages(store: Client, key: str | None = None, *, with_arguments: bool = False) -> list[DurableMessage]:
@@ -104,7 +108,8 @@ def repeat_message(store: Client, target: str, message_id: str) -> None:
     """Lets a failed message run once more, or ends the pause of a waiting message whose method has raised.
 
     The changes of the failed run have stayed, so the method makes them a second time. The `count` of equal failed
-    messages drops by one. The message runs as soon as its target does, and replaces no timer.
+    messages drops by one. The message is due at once, and runs if its target's actor or host is running. A failed timer
+    is repeated as a message without a name, so it does not replace a timer that has that name now.
 
     Args:
         store: A client of the store.
@@ -165,6 +170,8 @@ def remove_message(store: Client, target: str, message_id: str) -> DurableMessag
 
 
 def _change(store: Client, target: str, message_id: str, changes: Callable[[str, StoredMessage], Changes]) -> None:
+    """Reads the message, and commits what `changes` returns for its key and value, on the condition that the message is
+    unchanged. Starts over if the message has changed."""
     if not isinstance(message_id, str):
         raise InvalidArgument(f"the id of a message is a str, not {type(message_id).__name__}: pass message.id")
     if _is_collection(target):
@@ -181,7 +188,8 @@ def _change(store: Client, target: str, message_id: str, changes: Callable[[str,
         commit = EncodedCommit.of(
             store, {key: found.version}, changes(key, StoredMessage.decode_leniently(found.value))
         )
-        if commit.send(store, may_overdraw=True).held:  # a full store may need just this repair
+        # The commit may exceed the quota, because removing or repeating a message may be what frees a full store.
+        if commit.send(store, may_overdraw=True).held:
             return
     raise Conflict(
         f"the message {message_id!r:.80} has changed {ATTEMPTS} times during this call, so nothing was done: try again",
@@ -190,10 +198,12 @@ def _change(store: Client, target: str, message_id: str, changes: Callable[[str,
 
 
 def _is_collection(key: str) -> bool:
+    """Whether the key names a whole collection, like ".entities/wallets", and not one of its entities."""
     return checked_key(key).startswith(ENTITIES) and not key.removeprefix(ENTITIES).partition("/")[2]
 
 
 def _without_one(key: str, stored: StoredMessage) -> Changes:
+    """Returns the change that lowers the count of equal messages by one, or removes the key of the last message."""
     return {key: stored._replace(equal_count=stored.equal_count - 1).encode() if stored.equal_count > 1 else MISSING}
 
 
@@ -215,6 +225,7 @@ def _described(store: Client, key: str, stored: StoredMessage, *, with_arguments
 
 
 def _arguments(data: bytes, *, allow_pickle: bool) -> Any:
+    """Returns the decoded arguments, or else their bytes as an `Encoded`, or None if the bytes are damaged."""
     try:
         return StateCodec(None, allow_pickle=allow_pickle, timeout_s=0).decode(data)
     except Exception:  # a pickle runs its writer's code, which may raise anything

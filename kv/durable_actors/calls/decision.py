@@ -1,4 +1,4 @@
-"""Decides what becomes of a call, from the call and the record of an earlier run. Reads no clock, and changes nothing.
+"""Decides whether a durable actor's call runs, is answered from the record of an earlier run, or is rejected.
 
 Ray repeats a call after a crash, so a call that arrives may have run before:
 
@@ -9,7 +9,12 @@ Ray repeats a call after a crash, so a call that arrives may have run before:
     an exception that this process has raised   `RunMethod`, because the repeat is Ray's `retry_exceptions`
     any other                                   `ReplayRecord`
 
-A call that was undone in this process, and cannot run again, is rejected too. instance.py carries the decision out.
+A failed commit can also undo a call within one process, and the call then runs again. Such a call is rejected instead
+if its arguments were not copied, or if it has no id and a commit may hold some of its changes.
+
+`needs_record` makes a second decision, after the method has run: whether a call without changes gets a record.
+
+The functions read no clock, and change nothing. instance.py carries their decisions out.
 """
 
 from __future__ import annotations
@@ -22,8 +27,11 @@ from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding, interrupted_stream
 
 RecordLoss: TypeAlias = Literal["expired", "deleted"] | None
-"""How the record of an earlier run may have been lost. "expired": the call was sent long ago. "deleted": the call is
-the retry of a stream, and a deletion or a copy has replaced the state."""
+"""How the record of an earlier run may have been lost.
+
+- "expired": the call of an entity was first sent so long ago that its record may have expired.
+- "deleted": the call is Ray's retry of a stream, and a deletion or a copy has replaced the state with its records.
+- None: there is no sign of a loss."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +39,7 @@ class RunMethod:
     """Run the user's method."""
 
     resumes: bool
-    """Whether the state holds some changes of this call."""
+    """Whether an earlier run of this `kv.resumable` call has left some of its changes in the state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,14 +64,21 @@ _RUN: Final = RunMethod(resumes=False)
 def decide(
     call: ActorCall, record: RecordedEnding | None, loss: RecordLoss, *, has_arguments: bool
 ) -> RunMethod | ReplayRecord | RejectCall:
-    """`has_arguments`: False if an undone run may have changed the arguments, and there is no copy of them."""
+    """Applies the table at the top of this file.
+
+    `has_arguments`: False if an undone run may have changed the arguments, and there is no copy of them."""
+    # Only a `kv.once` call has `call.arguments`, and the user chooses that call's id. Any other id is like Ray's task
+    # id: it is the same only in the retries of one call.
     has_task_id = call.id is not None and call.arguments is None
     if record is None and has_task_id and loss == "expired":
         return RejectCall(_too_late(call.name), checks_owner=True)
     if record is None and loss == "deleted" and call.method is not None and not call.method.may_run_again_after_items:
         return RejectCall(interrupted_stream(call.name), checks_owner=True)
     resumes = record is not None and record.kind == "partial" and call.is_resumable
-    # Only the process that has raised an exception knows that a repeat is a retry, and does not follow a lost answer.
+    # Suppose that the record holds an exception. If this process has already raised it (`was_raised`), the repeat comes
+    # from `retry_exceptions`, and has to run. Otherwise the answer may have been lost in a crash, so the record
+    # answers. The record also answers a duplicate, which arrived while the first run was open and so is no reaction to
+    # the exception.
     if record is not None and not (resumes or (record.was_raised and has_task_id and not call.is_duplicate)):
         return ReplayRecord(record)
     # Without an id, no record could tell whether an undone run has left changes in the store.
@@ -73,8 +88,11 @@ def decide(
 
 
 def needs_record(call: ActorCall, earlier: RecordedEnding | None, ending: BodyEnding) -> bool:
-    """Whether a call that has run gets a record even if it has changed nothing: it has to replace an earlier record, or
-    is a `kv.once` call that has returned."""
+    """Whether a call that has run gets a record even if it has changed nothing. There are three such cases:
+
+    - The call's id has a record of an `earlier` run, which has to be replaced.
+    - The call is a stream that wrote a partial record before its first item, which has to be replaced too.
+    - The call is a `kv.once` call that has returned, and so must never run again."""
     has_partial_record = call.items is not None and call.items.is_recorded
     return earlier is not None or has_partial_record or (call.arguments is not None and ending.failure is None)
 

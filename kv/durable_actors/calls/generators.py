@@ -2,9 +2,11 @@
 
 Every call runs as one coroutine (instance.py). But if the user's method is a generator, Ray expects a generator. So the
 coroutine runs `reply = await emit(item)` for each item, and `SyncItems` or `AsyncItems` drives the coroutine and yields
-`item`. The reply is the value that the consumer sends, or the exception that it throws in, held in a `BodyEnding`.
+`item`. The reply is the value that the consumer sends, or the exception that it throws in, held in a `BodyEnding`. In
+this file, a `BodyEnding` is any value or exception that is passed on, and not only the end of a method.
 
-The coroutine has context variables of its own, or the consumer's code would count as part of the call.
+Context variables say to which call the running code belongs (scheduling/scheduler.py). So the coroutine runs in a
+context of its own. Otherwise the consumer's code between two items would count as part of the call.
 """
 
 from __future__ import annotations
@@ -27,16 +29,19 @@ class _Emitted(NamedTuple):
 
 @types.coroutine
 def emit(item: Any) -> Generator[Any, BodyEnding, BodyEnding]:
+    """Suspends the call's coroutine, and hands the item to the consumer. Returns the consumer's reply."""
     return (yield _Emitted(item))
 
 
 _SUSPENDED: Final[set[object]] = set()
-"""The coroutines that wait for a reply. The garbage collector must not close one before its generator has ended it."""
+"""Keeps the coroutines alive that wait in `emit`. If a consumer drops a stream, the garbage collector must close only
+the generator, which then ends the call in the regular way. It must not close the call's coroutine first."""
 _COLLECTING: Final[set[int]] = set()
 """The id of the thread in which the garbage collector is running, if any."""
 
 
 def _note_collection(phase: str, _: object) -> None:
+    """The garbage collector calls this when it starts and when it stops."""
     (_COLLECTING.add if phase == "start" else _COLLECTING.discard)(threading.get_ident())
 
 
@@ -88,7 +93,8 @@ class SyncItems(_Driver):
 
 
 class AsyncItems(_Driver):
-    """Has the methods of an async generator."""
+    """Offers the items of a coroutine through the methods of an async generator. The coroutine may also await other
+    things."""
 
     async def asend(self, value: Any) -> Any:
         return await self._next(BodyEnding(value))
@@ -102,6 +108,8 @@ class AsyncItems(_Driver):
 
     @types.coroutine
     def _next(self, reply: BodyEnding) -> Generator[Any, None, Any]:
+        """Runs the coroutine up to its next item. Whatever else the coroutine awaits is passed up to the asyncio
+        task."""
         outcome = self._reply(reply)
         while not isinstance(outcome, _Emitted | BodyEnding):
             try:

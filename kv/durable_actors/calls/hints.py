@@ -23,8 +23,10 @@ _CHECKED: Final = weakref.WeakSet[type]()
 
 
 def warn_of_loop_timers(cls: type) -> None:
-    """Warns of each method that sets a timer of the event loop. `__init__` and `__setstate__` run again after a crash,
-    so a class with `__setstate__` may well restore its timers."""
+    """Warns of each method that sets a timer of the event loop.
+
+    `__init__` and `__setstate__` run again after a crash, and can set a timer again. So there is no warning for
+    `__init__`, and none for a class that has `__setstate__`."""
     if cls in _CHECKED or hasattr(cls, "__setstate__"):
         return
     _CHECKED.add(cls)
@@ -46,10 +48,11 @@ class ConcurrencyHint:
         self._waited_s = 0.0
 
     def note_wait(self, began_s: float, ended_s: float) -> None:
-        """Takes one call's wait for its commit. Both times are of one monotonic clock."""
+        """Adds the time for which one call has waited for its commit. Both times are of one monotonic clock."""
         if self._window_began_s is None:
             self._window_began_s, self._waited_s = began_s, 0.0
-        # One long wait is an outage, which overlapping calls would not shorten.
+        # A wait counts for at most 1 % of the window. A longer wait is an outage, which overlapping calls would not
+        # shorten.
         self._waited_s += min(ended_s - began_s, WINDOW_S / 100)
         if (window_s := ended_s - self._window_began_s) < WINDOW_S:
             return

@@ -13,6 +13,9 @@ If a checkpoint cannot be committed, the instance discards the user's object, an
 (lifecycle.py). `_call` then repeats steps 2 and 3 for each call that was not at fault. An async call may have some of
 its changes in an earlier commit, with a *partial* record, and then runs again only if it is `kv.resumable`.
 
+In the code, `live` is the `LiveObject` that holds the user's object (commit/live.py), `waiter` is the way in which the
+call waits (scheduling/waiting.py), and `measured` collects the call's metrics. A method's body is the user's own code.
+
 The safety argument is in docs/internals/design/durable-actors.md.
 """
 
@@ -47,7 +50,8 @@ from raft_actors.kv.errors import InvalidArgument
 
 
 class DurableInstance(ObjectLifecycle):
-    """What makes one object durable. Thread-safe."""
+    """Runs the calls of one durable actor or entity. The base class builds the object on which they run.
+    Thread-safe."""
 
     def __init__(self, construction: Construction, settings: DurableSettings, dependencies: Dependencies) -> None:
         super().__init__(construction, settings, dependencies)
@@ -90,7 +94,8 @@ class DurableInstance(ObjectLifecycle):
         call_id = None if method.is_internal else self.process.call_id(method.name)
         call = ActorCall(name, call_id, None, method, items, measured)
         measured.identified(call.id, is_once=False)
-        # A call without an id has no repeats. If a call keeps the mutex to its end, the mutex makes a repeat wait.
+        # A repeat must not run while its first run is open. Two kinds of call need no latch for that: a call without an
+        # id has no repeats, and a call that keeps the mutex to its end makes its repeat wait for the mutex.
         if call.id is None or (method.runs_alone and not method.may_commit_midway):
             return await self._call(waiter, method, call, arguments)
         ended = Latch()
@@ -120,7 +125,10 @@ class DurableInstance(ObjectLifecycle):
 
     @contextlib.contextmanager
     def counting_deaths(self, name: str, *, is_stream: bool) -> Iterator[None]:
-        """Applies the limit on deaths to a block that Ray has invoked and that is no call, such as a static method."""
+        """Protects the actor from code that Ray runs outside any durable call, such as a static method.
+
+        If that code kills the process, Ray would retry it forever. So the code is noted in the crash history like a
+        call, and this block raises once the code has killed the process too often (start/crashes.py)."""
         call = ActorCall(f"{self._class_name}.{name}")
         if (poison := self._poison_error(call, name, has_progress=False)) is not None:
             raise self.process.failed_stream(poison) if is_stream else poison
@@ -130,16 +138,18 @@ class DurableInstance(ObjectLifecycle):
             call.close()
 
     async def _call(self, waiter: CallWaiter, method: Method, call: ActorCall, arguments: Arguments) -> BodyEnding:
-        """Runs the call until it is committed, or fails. A pass whose checkpoint is not committed ends in the first of
-        these ways that applies:
+        """Runs the call until it is committed, or fails. Each pass of the loop is one attempt on one object. If the
+        attempt's checkpoint is not committed, the first of these cases applies:
 
         1. The caller has cancelled the call, or the actor exits: that exception is the ending.
-        2. The call is a repeat of a committed call, and only this pass has failed: the recorded ending leaves.
-        3. The call was given the commit's error, or is a generator that has sent an item: the call raises. But a
-           resumable call with a committed part outlasts a store that is down or gone, and continues with 4.
+        2. The call is a repeat of a committed call, and only the check that this process still owns the state has
+           failed, as in an outage: the recorded ending is returned.
+        3. The committer has blamed this call (`call.failure`), or the call is a stream that has sent an item: the call
+           raises. But for a resumable call with a committed part, if the store is down or gone, case 4
+           applies.
         4. The call was undone through no fault of its own: the next pass runs it on a new object."""
         next_arguments: Arguments | None = arguments
-        """The arguments for the next run of the body; None: there can be none."""
+        """The arguments for the next run of the body. None: they could not be copied, so the body cannot run again."""
         while True:
             live = await (self.ready_to_resume if method.is_resumable else self.ready)(waiter, call)
             given = next_arguments
@@ -156,7 +166,8 @@ class DurableInstance(ObjectLifecycle):
             if call.failure is not None and call.commit.has_part and not call.stage.has_run:
                 return ending  # a repeat of a committed call, which must not fail as not done
             if live.is_outgoing_error(call.failure) and not call.has_committed_part:
-                return ending  # it has that error, with the method's traceback
+                # `kv.send` or `kv.enqueue` has failed. The ending is that same error, with the method's traceback.
+                return ending
             resumes = method.is_resumable and call.commit.has_part and isinstance(call.failure, NO_STORE)
             if (call.failure is not None and not resumes) or call.has_sent_items:
                 raise _final_error(call)
@@ -165,11 +176,13 @@ class DurableInstance(ObjectLifecycle):
             call = call.next_run()
 
     def _prepare(self, live: LiveObject, method: Method, call: ActorCall, given: Arguments | None) -> Arguments | None:
-        """Returns the arguments for another run, if there can be one. The body may change those that it is given."""
+        """Returns a copy of the arguments, in case the call has to run again, because the body may change the `given`
+        ones. Returns None if no copy is possible. Write-behind extends this method."""
         return given and copy_arguments(given, may_pickle=method.is_resumable)
 
     async def _commit(self, waiter: CallWaiter, live: LiveObject, call: ActorCall, checkpoint: StateCheckpoint) -> bool:
-        """Returns whether the call's last checkpoint is committed. Either way, `call.commit` is then final."""
+        """Waits for the call's last checkpoint, and returns whether it was committed. Either way, `call.commit` then
+        says what the store holds of this run, and no longer changes."""
         call.measured.awaits_commit()
         began_s = time.monotonic()
         is_committed = await live.committer.wait(waiter, checkpoint)
@@ -187,13 +200,14 @@ class DurableInstance(ObjectLifecycle):
         """Decides what becomes of the call on this object (decision.py), and does that under the mutex. Returns the
         ending, and the checkpoint that has to be committed before the ending may leave. Even a checkpoint without
         changes checks that this process owns the state, because a restore may have undone a record."""
+        # Only a `kv.once` call has `call.arguments`. Its id enters the scope, so that a nested `super().pay(id)` runs.
         once_ids = frozenset[str]() if call.arguments is None else frozenset({str(call.id)})
         with live.scheduler.scoped(Scope(call, None, once_ids)):
             await _begin_first_step(waiter, live, call)
             try:
                 record, is_committed = (None, False) if call.id is None else live.find(call.id)
                 if live.is_discarded:
-                    return BodyEnding(), live.checkpoint(call)  # fails, so this empty ending never leaves
+                    return BodyEnding(), live.checkpoint(call)  # cannot commit, so no caller sees this empty ending
                 if record is None:
                     self._before_new_call(call, method)
                 decision = decide(call, record, self._record_loss(live, method), has_arguments=arguments is not None)
@@ -217,15 +231,19 @@ class DurableInstance(ObjectLifecycle):
                 live.scheduler.leave()
 
     def _record_loss(self, live: LiveObject, method: Method) -> RecordLoss:
+        """Returns how a record of the running call may have been lost, if at all. `sent_s` is the time at which the
+        call was first sent, which only an entity knows."""
         if (sent_s := self.process.sent_s()) is not None and live.committer.may_have_forgotten(sent_s):
             return "expired"
         return "deleted" if method.is_generator and live.current.may_lack_records and self.process.is_retry() else None
 
     def _before_new_call(self, call: ActorCall, method: Method) -> None:
-        """A subclass may raise here, instead of running a call that has no record."""
+        """Called before a call that has no record. Write-behind raises `ChangesLost` here, if answered calls were
+        lost."""
 
     def _poison_error(self, call: ActorCall, name: str, *, has_progress: bool) -> Exception | None:
-        """Notes that a body begins, or returns the error of a call that has killed the process too often."""
+        """Returns an error if this call has killed the process too often. Otherwise lets the crash history note that
+        the body begins (start/crashes.py). `has_progress`: whether an earlier run of the call has left a record."""
         return self._crashes.before_body(call, name, has_progress=has_progress) if self._crashes.is_restarted else None
 
     async def _run_body(
@@ -249,7 +267,8 @@ class DurableInstance(ObjectLifecycle):
                     result = await live.scheduler.run_body(result)
             if type(result) in SCALARS:
                 return BodyEnding(result)
-            if discard_coroutine(result):  # it would run after the commit, and beside other calls
+            # A coroutine that the method has returned would run after the commit, and beside other calls.
+            if discard_coroutine(result):
                 raise InvalidArgument(
                     f"{call.name} has returned a coroutine, which has not run: give its decorator an `async def` "
                     "wrapper that awaits the method"
@@ -263,10 +282,10 @@ class DurableInstance(ObjectLifecycle):
             return BodyEnding(failure=call.error())
         except BaseException as failure:
             if isinstance(failure, Exception) and live.is_outgoing_error(failure):
-                live.undo(call, failure)
+                live.undo(call, failure)  # `kv.send` or `kv.enqueue` has failed, so the other changes must not stay
             if not is_a_crash(failure):
                 return BodyEnding(failure=failure).copy()
-            live.committer.close()
+            live.committer.close()  # the body was stopped half-way, as by a SIGTERM, so its changes are not saved
             raise
         finally:
             call.measured.body_ended()
@@ -278,9 +297,11 @@ _STOPS: Final = (asyncio.CancelledError, KeyboardInterrupt, SystemExit, Generato
 
 
 async def _begin_first_step(waiter: CallWaiter, live: LiveObject, call: ActorCall) -> None:
+    """Acquires the actor's mutex for the call, and tells the scheduler that the call's code runs from now on."""
     await live.scheduler.mutex.acquire(waiter, call.name, call)
     try:
-        # A call that runs again waits for an empty queue, so no other call's rejection can undo it twice.
+        # A call that was undone once waits until no other call's checkpoint is queued, including those that
+        # write-behind has deferred. Otherwise the rejection of such a checkpoint could undo this call a second time.
         if call.earlier_runs.exist:
             with live.scheduler.as_holder():
                 live.queue_deferred()
@@ -292,6 +313,7 @@ async def _begin_first_step(waiter: CallWaiter, live: LiveObject, call: ActorCal
 
 
 def _rejected(live: LiveObject, call: ActorCall, rejection: RejectCall) -> tuple[BodyEnding, StateCheckpoint]:
+    """Raises the rejection's error at once, or returns it with a checkpoint that checks who owns the state."""
     if not rejection.checks_owner:
         call.log_final_error(rejection.error)
         raise rejection.error
@@ -299,8 +321,10 @@ def _rejected(live: LiveObject, call: ActorCall, rejection: RejectCall) -> tuple
 
 
 def _note_raised(live: LiveObject, call: ActorCall) -> None:
-    """Marks the call's committed record, because this process is about to raise its exception (decision.py)."""
+    """Notes in the call's committed record that this process is about to raise the recorded exception. A later repeat
+    then comes from `retry_exceptions`, and runs the method again (decision.py)."""
     record, is_committed = (None, False) if call.id is None else live.committer.find(call.id)
+    # A replay of a record without `data` raises `Interrupted`, and not the method's own exception.
     if record is not None and is_committed and record.kind == "raised" and (call.stage.has_run or record.data):
         record.was_raised = True
 

@@ -6,8 +6,10 @@ build runs `__init__`, and loads the stored state (start/starting.py). The actor
 way.
 
 Most builds that fail are tried again by the next call. If the store is missing, a timer tries too, so background work
-needs no call. An object that has left threads or child actors behind is replaced in a new process, because a second
-`__init__` would start new ones beside them.
+restarts without a call.
+
+A discarded object may have left threads or child actors behind, and a second `__init__` would start new ones beside
+them. In that case the process exits, and Ray restarts the actor (`_before_init`).
 """
 
 from __future__ import annotations
@@ -41,9 +43,11 @@ LOG: Final = logging.getLogger("raft_actors.kv")
 REBUILD_S: Final = 1.0
 """Seconds between the timer's attempts to build an object, if no call does so."""
 EXIT_AFTER_S: Final = 1.0
-"""Seconds that the last answers get to leave before a planned exit. Ray does not say when an answer has left."""
+"""Seconds to wait before the process exits on purpose, so that Ray can send the last answers. Ray does not say when it
+has sent an answer."""
 FAILED_START_S: Final = 5.0
-"""Seconds for which calls get the error of a failed start, if trying again takes a new process."""
+"""If a start has failed and another try needs a new process: the seconds for which calls get the start's error, before
+the process exits."""
 NO_STORE: Final = (*OUTAGES, UnknownStore, Superseded)
 """The errors which mean that the store is down, gone or superseded."""
 MAY_BE_COMMITTED: Final = "an earlier attempt of this call may have been committed"
@@ -61,21 +65,22 @@ class ObjectLifecycle:
         self.process: Final = dependencies.process
         self.is_async: Final = construction.is_async
         self._has_started = False
-        """Whether `start` was called. Otherwise the first call builds the first object."""
+        """Whether `start` was called. An entity is not started: its first call builds its first object."""
         self._crashes = dependencies.history
         self._builder = ObjectBuilder(construction, settings, dependencies)
         self._monitor = ActorMonitor(settings, self.process, self._class_name, construction.key, self._builder.meter)
         self._build_mutex = BodyMutex(is_used_on_a_loop=construction.is_async)
         """Lets one call at a time build an object."""
         self._outage: tuple[float, Exception] | None = None
-        """When a build last failed because the store was down, and how."""
+        """The monotonic time and the error of the last build that failed because the store was down."""
         self._start_failure: Exception | None = None
         """Why the start has failed. After `start`, this stays set only if `__init__` has left threads, tasks or child
         actors behind, so that another try needs a new process."""
         self._first_raised_s: float | None = None
-        """When a call first got that failure."""
+        """When a call first got `_start_failure`, by the monotonic clock."""
         self._rejection: StateRejected | None = None
-        """Why the actor has ended. Its process may answer calls for a few more seconds."""
+        """Set if the actor has ended because its class may not use the stored state. The process may live for a few
+        more seconds, and calls get this error meanwhile."""
 
     async def start(self, waiter: CallWaiter) -> None:
         """Builds the first object. Ray never restarts an actor whose constructor has raised, so most failures are not
@@ -88,7 +93,8 @@ class ObjectLifecycle:
             the class's code raises an error of ours at a restart    the next call tries again
             the class's code raises anything else                    raised here, as by the plain class
 
-        The class's code is `__init__` and `__setstate__`. At a restart without a store, a timer tries again too."""
+        The class's code is `__init__` and `__setstate__`, and an error of ours is a `RaftActorsError`. If a restarted
+        actor finds the store down or gone, a timer tries again too."""
         self._has_started = True
         if self._crashes.is_restarted:
             self._report_start()
@@ -130,6 +136,7 @@ class ObjectLifecycle:
             self.live.discard()
 
     def _report_start(self, failure: Exception | None = None) -> None:
+        """Reports a restart or a failed start, so that an operator can see it (monitoring/monitor.py)."""
         self._monitor.report_start(self._crashes.restarts_s, self._crashes.was_planned, failure)
 
     async def ready(self, waiter: CallWaiter, call: ActorCall) -> LiveObject:
@@ -142,10 +149,11 @@ class ObjectLifecycle:
             if (old := self.live) is not None and not old.is_discarded:
                 return old
             if old is not None:
-                await old.committer.drain(waiter)
+                await old.committer.drain(waiter)  # the load must follow the discarded object's last commit
             may_have_run = self._may_have_run(call)
-            # Any call that builds the first object may be a repeat, and most are not. So it keeps to `timeout_s`, and
-            # fails with an unknown outcome.
+            # A call that may be committed already waits through any outage (`waits`), except for the call that
+            # builds an entity's first object. No records are loaded yet, so every such call may be a repeat, but few
+            # are. That call therefore gives up after `timeout_s`, and fails with an unknown outcome.
             waits = may_have_run and (self._has_started or old is not None)
             if not waits and self._outage is not None and self._outage[0] > arrived_s:
                 # Another call's build has met an outage while this call waited. Do not wait for a second timeout.
@@ -175,12 +183,16 @@ class ObjectLifecycle:
         return isinstance(failure, NO_STORE) and (self._start_failure is None or self.process.will_restart())
 
     def _may_have_run(self, call: ActorCall) -> bool:
-        """Whether a commit may hold this call, which must then not fail as not done."""
+        """Whether an earlier run of this call may be committed. The call's error must then not say that nothing was
+        done."""
         if self.live is None:  # no records are loaded yet, so after a restart any call may be a repeat
             return self.process.is_restarted()
+        # `find(...)[1]`: whether the id has a committed record.
         return call.earlier_runs.may_have_part or (call.id is not None and self.live.committer.find(call.id)[1])
 
     async def _build_for_a_call(self, waiter: CallWaiter, *, may_have_run: bool, waits: bool) -> LiveObject:
+        """Builds an object, and turns a failure into the error that the call gets. If the call `may_have_run`, that
+        error has an unknown outcome. `waits`: whether to wait through any outage of the store."""
         try:
             if self._rejection is not None:
                 raise own_copy(self._rejection)
@@ -217,8 +229,8 @@ class ObjectLifecycle:
         The builder calls this just after the store has answered. During an outage, calls therefore fail in this
         process, instead of waiting for a new process that could not start.
 
-        The call gets an error instead of a restart if Ray would not restart the actor, and for the first
-        `FAILED_START_S` in which calls meet a failed start."""
+        In two cases the process stays, and the call gets an error: if Ray would not restart the actor, and if the start
+        has failed and calls have got its error for less than `FAILED_START_S`."""
         if not self.process.has_own_process:
             return
         if not (self._builder.has_left_resources or (self.live is not None and self.live.has_resources)):
@@ -249,16 +261,22 @@ class ObjectLifecycle:
         self.live = live
 
     async def _build(self, waiter: CallWaiter, *, waits: bool) -> LiveObject:
+        """Builds an object, makes it the one on which calls run, and hands it to the watchdog and the monitor."""
         old, instance = self.live, weakref.ref(self)
         live = await self._builder.build(waiter, lambda live: _discard(live, instance), self._before_init, waits=waits)
         self._adopt(live)
+        # `live.current` is this instance's access to the stored state (commit/owner.py). An object that a test has
+        # created directly from Ray's subclass has a generated key, so its state is deleted with the object.
         if old is None and (current := live.current).key.startswith(UNNAMED_OBJECTS):
             cleanup.delete_with(self, current.store, current.key)
         self._dependencies.on_built(live)
+        # Only a test's store has a scope. The object ends when that test ends.
         if (scope := scope_of(live.current.store)) is not None:
             scope.at_end(live, _end_with_test)
         watchdog.watch(live)
         self._monitor.follow(live)
+        # Warn if a restore, a deletion or a copy has replaced the state under the running actor. Either a commit has
+        # found another head key, or the load has found this instance's last write undone (`has_gone_back`).
         has_gone_back, live.current.has_gone_back = live.current.has_gone_back, False
         if old is not None and (old.committer.has_head_changed or has_gone_back):
             self._dependencies.succession.note_state_replaced(live.current.key)
@@ -272,7 +290,8 @@ def _end_with_test(live: LiveObject) -> None:
 
 
 def _discard(live: LiveObject, instance: weakref.ref[ObjectLifecycle]) -> None:
-    """Discards the object. Its background work would stay cancelled until the next call, so a timer builds the next."""
+    """Discards the object, which cancels its tasks. If the object had background work, a timer builds the next object,
+    because otherwise that work would restart only with the next call."""
     has_background_work = live.has_background_work
     live.discard()
     if has_background_work:

@@ -8,6 +8,9 @@ Ray holds a *facade*, an object that shares its attributes with the inner object
 - On a copy or a discarded object: the method runs as in the plain class.
 
 A wrapper has one of four forms: function, coroutine, generator and async generator.
+
+The file also has two helpers. `method_of` describes a user's function as a `Method`. `within` runs a function of any of
+the four forms inside a `with` block.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ MARKS: Final = "_kv_durable_marks"
 `Method`."""
 
 INSTANCES: Final[dict[int, DurableInstance]] = {}
-"""By the id of the facade."""
+"""The instance of each durable object in this process, by the `id()` of its facade."""
 IS_INSPECTING: Final = ContextVar("Ray inspects the actor", default=False)
 """True while Ray takes the facade's `repr` or truth value. The methods that this invokes are no calls."""
 
@@ -49,7 +52,8 @@ def is_async_function(function: object) -> bool:
 
 
 def method_of(name: str, definition: Any, function: Callable[..., Any] | None = None) -> Method:
-    """`definition`: the function that the user wrote. `function`: what a call invokes, if that is another one."""
+    """Describes a method. `definition`: the function that the user wrote. `function`: the function that a call invokes
+    instead, such as one that forwards to an inherited `definition` (wrapping/wrappers.py)."""
     return Method(
         name=name,
         function=function or definition,
@@ -62,8 +66,8 @@ def method_of(name: str, definition: Any, function: Callable[..., Any] | None = 
 
 
 def wrap(method: Method, *, is_async: bool) -> Callable[..., Any]:
-    """Returns the wrapper of a method. `is_async`: whether the wrapper is async, which in an async Ray actor also holds
-    for the wrapper of a sync method."""
+    """Returns the wrapper of a method. `is_async`: whether the wrapper is async. That can differ from
+    `method.is_async`, because in an async Ray actor a sync method gets an async wrapper too."""
     if method.is_generator:
         wrapper = _suspending_stream(method) if is_async else _blocking_stream(method)
     else:
@@ -73,11 +77,15 @@ def wrap(method: Method, *, is_async: bool) -> Callable[..., Any]:
 
 
 def target_of(actor: object) -> DurableInstance | LiveObject | None:
-    """Returns the instance if a method of this object is a new call, and the live object if it is part of one. None:
-    the object is a copy, is discarded or is being inspected, and is an ordinary object."""
+    """Returns where a method that was invoked on `actor` has to run:
+
+    - A `DurableInstance`: the method is a new call.
+    - A `LiveObject`: the method is part of the running call, or of background work.
+    - None: the method runs as in the plain class, for example on a copy, or while Ray takes the facade's `repr`."""
     if (instance := INSTANCES.get(id(actor))) is None or IS_INSPECTING.get():
         return live_object_of(actor)
     live = instance.live
+    # The actor's own code may reach the facade too, as through a global variable. That begins no new call.
     return live if live is not None and live.scheduler.has_scope else instance
 
 

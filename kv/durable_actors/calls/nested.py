@@ -5,7 +5,10 @@ committed with those of `transfer`. The decorators of `withdraw` still apply. Wi
 actor's mutex until it returns (a *hold*), and with `@kv.once` a repeated id returns the recorded result.
 
 *Background work* is code that belongs to no open call, such as a task that outlives one. It commits with `kv.atomic`:
-`AtomicBlock` takes the mutex, and commits when the block ends.
+`AtomicBlock` takes the mutex, and commits when the block ends. Code that has the mutex already, such as a sync method,
+gets an `InnerBlock` instead.
+
+`enqueue` serves `kv.enqueue` and `kv.send`: it adds the queue item or the message to the changes of the running code.
 """
 
 from __future__ import annotations
@@ -37,17 +40,20 @@ def run_sync(live: LiveObject, method: Method, args: tuple[Any, ...], kwargs: di
         return run(_run_alone(live, Blocking(), method, args, kwargs)).unwrap()
     if live.scheduler.holds_mutex():
         return method.function(live.actor, *args, **kwargs)
+    # The method runs in a thread or as a callback of the event loop, and so without the mutex (commit/live.py).
     with live.unscheduled():
         return method.function(live.actor, *args, **kwargs)
 
 
 async def run_async(live: LiveObject, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Runs an async method that the actor's own code has invoked."""
     if method.once_by is not None:
         return (await _run_once(live, Suspending(), method, args, kwargs)).unwrap()
     if method.is_exclusive:
         return (await _run_alone(live, Suspending(), method, args, kwargs)).unwrap()
     if live.scheduler.holds_mutex():
         return await method.function(live.actor, *args, **kwargs)
+    # The scheduler does not drive the awaiting task, so the method has to take the mutex for each of its steps.
     with live.scheduler.scoped(live.scheduler.scope):
         return await live.scheduler.run_task(method.function(live.actor, *args, **kwargs))
 
@@ -92,15 +98,18 @@ async def _run_once(
 ) -> BodyEnding:
     """Runs a nested `kv.once` method, unless its id has a record. The new record joins the running call's changes."""
     call_id, arguments = identify(method, args, kwargs)
-    if call_id in live.scheduler.scope.once_ids:  # as in `super().pay(id)`
+    # The running code is already inside a `once` method with this id, as when `pay(id)` invokes `super().pay(id)`.
+    if call_id in live.scheduler.scope.once_ids:
         return await _invoke(live, method, args, kwargs)
     with await _begin_hold(live, waiter, method.name):
-        while method.is_async and call_id in live.running_once:  # another task of the same hold
+        # The tasks of one hold share the mutex, so another of them may be running this id now. Wait for its record.
+        while method.is_async and call_id in live.running_once:
             await live.running_once[call_id].wait()
         if (recorded := live.find(call_id)[0]) is not None:
-            live.require_commit()  # the first run may not be committed yet
+            live.require_commit()  # the record may be uncommitted, so the running call must not answer early
             return replay(recorded, live.codec, method.name, arguments)
         has_changed(live)  # a dirty check, so that the next one shows only this method's changes
+        # `unsent` collects the next checkpoint. No dirty check shows its queue items and records, so count them.
         scope, unsent = live.scheduler.scope, live.unsent
         count_before = len(unsent.items) + len(unsent.endings)
         live.running_once[call_id] = ended = asyncio.Event()
@@ -143,7 +152,10 @@ async def enqueue(live: LiveObject, build: Callable[[], Outgoing], name: str) ->
 
 
 class InnerBlock:
-    """One use of `with kv.atomic` by code that has the mutex already. Only a sync resumable call commits there."""
+    """One use of `with kv.atomic` by code that has the mutex already.
+
+    In a sync resumable call, the end of the outermost block commits (progress.py). Any other such block commits
+    nothing: its changes are committed with those of the surrounding call or block."""
 
     def __init__(self, live: LiveObject) -> None:
         self._live = live
@@ -155,8 +167,11 @@ class InnerBlock:
         call.open_blocks += 1
 
     async def end(self, failure: BaseException | None) -> None:
-        """Commits if this block has to, even after an ordinary exception, but not after one such as Ctrl-C, or after an
-        error of `kv.send`. Raises `ObjectDiscarded`."""
+        """Ends the block, and commits if it is the outermost block of a sync resumable call. Raises `ObjectDiscarded`.
+
+        `failure`: the exception with which the block has ended, if any. The block commits after an `Exception` too,
+        unless that is an error of `kv.send` or `kv.enqueue`. It does not commit after other exceptions, such as
+        Ctrl-C."""
         try:
             may_commit = isinstance(failure, Exception | None) and not self._live.is_outgoing_error(failure)
             if self._commits and self._call.is_open and may_commit:
@@ -166,7 +181,7 @@ class InnerBlock:
 
 
 class AtomicBlock:
-    """One use of `kv.atomic` that begins a hold."""
+    """One use of `kv.atomic` that takes the actor's mutex, keeps the mutex to the block's end, and then commits."""
 
     _hold: contextlib.ExitStack
 
@@ -177,7 +192,7 @@ class AtomicBlock:
         self._name = name
 
     async def begin(self) -> None:
-        """Raises `Conflict` if the object is discarded."""
+        """Takes the mutex. Raises `Conflict` if the object is discarded."""
         self._hold = await _begin_hold(self._live, self._waiter, self._name)
         self._live.scheduler.call.has_blocks = True
         if self._live.is_discarded:
@@ -189,7 +204,8 @@ class AtomicBlock:
 
         - No exception, or an ordinary one: a failed commit raises the store's error, or `Conflict`.
         - A cancellation, Ctrl-C or an exit: the block commits too, but a failed commit does not hide that exception.
-        - An error of `kv.send`: no commit. Background work is undone at once, and a call unless it catches the error.
+        - An error of `kv.send` or `kv.enqueue`: no commit. The changes of background work are undone at once. Those of
+          a call are undone at the call's end, unless the call catches the error.
         - Anything else, such as `GeneratorExit`: the block makes no commit."""
         block = ActorCall(self._name)
         with self._hold:
@@ -199,8 +215,9 @@ class AtomicBlock:
                 if (call := self._live.scheduler.call).is_background:
                     self._live.undo(call, failure)
                 return
-            # A dirty check can see the open `async with` blocks of a task only while the task is suspended. So another
-            # task runs the dirty check.
+            # To save a lock, a dirty check has to know which tasks are inside an `async with` of that lock
+            # (state/objects/primitives.py). Python shows that only for a suspended task. So this task suspends, and a
+            # new task runs the dirty check.
             if isinstance(self._waiter, Suspending):
                 checkpoint = await asyncio.create_task(self._checkpoint(block))
             else:

@@ -21,15 +21,18 @@ from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaite
 
 
 class ObjectDiscarded(BaseException):
-    """Ends a sync body whose changes can no longer be saved. A loop's `except Exception` must not catch this."""
+    """Stops a sync method whose object was discarded, so that its changes can no longer be saved.
+
+    This is no `Exception`, because an `except Exception` in the user's loop must not catch it."""
 
 
 async def commit_block(live: LiveObject, call: ActorCall) -> None:
     """Commits what a sync resumable call has changed so far. Raises `ObjectDiscarded`."""
-    # The block waits as a call of its own. An outage then fails only the block, and the real call can resume later.
+    # If the store is down, the call that waits for the checkpoint gets the error. So a separate `ActorCall` waits here,
+    # and the resumable call can run again once the store is back.
     block, waiter = ActorCall(call.name), Blocking()
     live.find_changes(block)
-    checkpoint = live.checkpoint(block, is_stale=True)  # stale: with nothing to save, the store is not asked
+    checkpoint = live.checkpoint(block, is_stale=True)  # `is_stale`: without changes, do not contact the store
     # A sync method on the actor's event loop keeps the mutex: no other call could run while it blocks that loop.
     blocks_the_loop = live.is_async and not waiter.may_call_store
     async with contextlib.nullcontext() if blocks_the_loop else letting_others_run(live, waiter, call):
@@ -43,8 +46,9 @@ async def commit_block(live: LiveObject, call: ActorCall) -> None:
 async def letting_others_run(live: LiveObject, waiter: CallWaiter, call: ActorCall) -> AsyncIterator[None]:
     """Releases the actor's mutex during the `with` block. Call this directly after a dirty check.
 
-    Sync code keeps the mutex if one of the actor's `threading` locks is held. Otherwise another call could take the
-    mutex, wait for that lock, and never give the mutex back."""
+    There is one exception. Suppose that a sync method holds one of the actor's `threading` locks. Another call could
+    take the mutex, block on that lock, and never give the mutex back. So a method that runs alone keeps the mutex while
+    such a lock is held."""
     scheduler = live.scheduler
     if scheduler.is_alone() and live.has_held_lock():
         if scheduler.mutex.is_contended_for_long():
@@ -56,7 +60,9 @@ async def letting_others_run(live: LiveObject, waiter: CallWaiter, call: ActorCa
         try:
             yield
         finally:
-            scheduler.begin_step()  # another thread may have asked for a stream's next item
+            # A stream continues in the thread that has asked for its next item. Tell the scheduler which thread that
+            # is.
+            scheduler.begin_step()
         return
     hold = scheduler.pause()
     try:
@@ -66,5 +72,7 @@ async def letting_others_run(live: LiveObject, waiter: CallWaiter, call: ActorCa
             with call.in_phase(WAIT):
                 await scheduler.resume(waiter, hold)
         finally:
-            if not scheduler.holds_mutex():  # the rest of the body would run beside another call
+            # If the mutex could not be acquired again, the rest of the method runs beside another call. Closing the
+            # committer discards the object, so that none of those changes is saved.
+            if not scheduler.holds_mutex():
                 live.committer.close()

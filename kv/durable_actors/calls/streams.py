@@ -27,7 +27,8 @@ COMPARE_EVERY_S: Final = 1.0
 
 
 class StreamBody:
-    """Runs one generator, sync or async. The call has the mutex at the beginning and at the end."""
+    """Runs the user's generator, sync or async. The call holds the actor's mutex when `run` begins and when `run`
+    ends."""
 
     def __init__(self, live: LiveObject, waiter: CallWaiter, call: ActorCall, generator: Any) -> None:
         assert call.method is not None
@@ -38,10 +39,10 @@ class StreamBody:
         """From this time on, by the monotonic clock, the next item checks that this process still owns the state."""
 
     async def run(self) -> BodyEnding:
-        """Returns the generator's result, or the `GeneratorExit` of a consumer that has left. Raises what the generator
-        does."""
+        """Delivers all items, and returns the generator's result. If the consumer closes the stream early, the returned
+        ending holds the `GeneratorExit`. An exception of the generator is raised."""
         self._live.scheduler.generators[self._call] = self._generator
-        self._items.is_recorded = False  # the record of an undone run is gone
+        self._items.is_recorded = False  # if an earlier run was undone, so was its partial record
         try:
             reply = BodyEnding()
             while not isinstance(reply.failure, GeneratorExit):
@@ -71,15 +72,20 @@ class StreamBody:
                 f"{call.name} yields inside a kv.atomic block, so the item would show changes that are not committed: "
                 "move the `yield` after the block"
             )
+        # The item may refer to the actor's state, which other calls can change before the item leaves.
         item = BodyEnding(item).copy().result
+        # Only the first item needs the partial record. A call without an id is never repeated, and a `kv.resumable` or
+        # `kv.stale` generator promises that a second run yields the same items.
         needs_record = not (call.id is None or self._items.has_sent or self._method.may_run_again_after_items)
         if needs_record:
             self._items.is_recorded = True
             live.record_part(call)
         live.find_changes(call)
+        # `compares`: whether this item checks the head key even without changes, to see if this process owns the state.
         compares = not self._method.is_stale and time.monotonic() >= self._compare_at_s
         if compares:
             self._compare_at_s = time.monotonic() + COMPARE_EVERY_S
+        # Only write-behind can let an item leave without a checkpoint.
         waits = needs_record or not live.may_send_uncommitted(call, is_stale=not compares)
         checkpoint = live.checkpoint(call, is_stale=not compares) if waits else None
         reply = None  # stays None if the commit fails, so that the item does not leave

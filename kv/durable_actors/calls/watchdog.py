@@ -1,6 +1,8 @@
 """Warns of work that a crash would lose: a long call without a commit, and a task or thread that nothing restarts.
 
 One thread for each process checks the durable objects from time to time, so that a call need not start a timer.
+
+The thread also runs the check of a call that gives its own warning (`ActorCall.on_check`).
 """
 
 from __future__ import annotations
@@ -40,11 +42,12 @@ class _Stopwatches(Generic[K]):
 
 
 class _Watch:
-    """What the thread has seen of one object."""
+    """The stopwatches of one durable object, which the watchdog's thread keeps between its checks."""
 
     def __init__(self) -> None:
         self._calls = _Stopwatches[tuple[ActorCall, int]]()
-        """By call and its number of checkpoints, so that each checkpoint starts the call's time again."""
+        """The running calls. The key includes the call's number of checkpoints, so each checkpoint starts the call's
+        time again."""
         self._starters = _Stopwatches[ActorCall]()
         """The calls that have ended, and whose tasks or threads still run."""
 
@@ -60,8 +63,11 @@ class _Watch:
                 suspended.append(call)
             else:
                 _warn_of_long_call(call)
+        # An async call may be merely waiting. Only a dirty check can tell, so a timer runs one where the actor's code
+        # runs.
         if suspended:
             live.timers.run_later(live.scheduler.loop, 0, partial(_warn_if_changed, live, suspended))
+        # `__setstate__` runs after a crash, so a class that has one may restart its tasks and threads there.
         if not hasattr(type(live.actor), "__setstate__"):
             ended = [call for call in live.starters() if call.method is not None and not call.is_open]
             for call in self._starters.overdue(ended, now_s):
@@ -74,6 +80,8 @@ class _Watch:
 
 
 def _could_commit_sooner(call: ActorCall) -> bool:
+    """Whether the warning's advice applies: the method could be a resumable loop with `kv.atomic` blocks, and is not
+    one."""
     return call.method is not None and call.method.can_be_resumable and not call.commits_in_steps
 
 
@@ -84,7 +92,7 @@ async def _warn_if_changed(live: LiveObject, calls: list[ActorCall], waiter: Cal
     try:
         # In the middle of a body an attribute may hold what cannot be saved, and a warning must not fail the call.
         with live.scheduler.as_holder(), contextlib.suppress(Exception):
-            live.queue_deferred()
+            live.queue_deferred()  # first the changes of calls that write-behind has already answered
             live.try_find_changes()
         for call in live.unsent.authors.intersection(calls):
             _warn_of_long_call(call)
@@ -102,7 +110,7 @@ def _warn_of_long_call(call: ActorCall) -> None:
 
 _CHANGED: Final = threading.Condition()
 _WATCHES: Final[dict[weakref.ref[LiveObject], _Watch]] = {}
-"""The thread runs for as long as this is not empty. Only the thread removes a watch."""
+"""The watched objects. The watchdog thread runs while this is not empty, and only that thread removes an entry."""
 
 
 def watch(live: LiveObject) -> None:
@@ -126,7 +134,7 @@ def _run() -> None:
 
 
 def _check_all() -> bool:
-    """Returns whether any object is left."""
+    """Checks each watched object, and forgets those that are discarded or freed. Returns whether any object is left."""
     for reference, each in list(_WATCHES.items()):
         if (live := reference()) is None or live.is_discarded:
             del _WATCHES[reference]

@@ -3,12 +3,13 @@
 A *checkpoint* is all that must be committed before a call may answer. An *instance* is one process of the actor.
 
 - live.py: collects the object's changes, and the calls that made them, into checkpoints.
-- committer.py: the queue of checkpoints, and their commits. gathering.py: a commit waits for further callers.
+- committer.py: the queue of checkpoints, and their commits. gathering.py: delays a commit so that more calls share it.
 - remembered_calls.py: the results of recent calls, so that a repeated call does not run twice.
 - large_calls.py: the calls that Ray may repeat much later, to rebuild a lost result.
 - staging.py: changes that are too large for one commit.
 - owner.py: the head key, which names the current instance and keeps older instances from writing.
-- lease.py: for how long an instance answers reads alone. outside.py: how a deletion or a copy waits for that lease.
+- lease.py: for how long an instance may answer reads without asking the store.
+- outside.py: how a deletion or a copy of the state waits for the end of that lease.
 - connection.py: the clients through which an instance reaches its store.
 - reading.py: reads a state's keys at one moment, while an instance may be writing.
 """

@@ -15,7 +15,9 @@ thread commits until the queue is empty, and before each commit waits briefly fo
 
 Each commit checks the *head*, the key that names the one process which may write the state (owner.py). If no checkpoint
 of a commit writes anything, that check is the whole commit. Under a lease, a read needs no check (lease.py).
-A call's *ending* is its result or exception.
+
+A call's *ending* is its result or exception. With write-behind, a call may be answered before its commit. The committer
+then tracks the time of the oldest such answer (`answered_s`), and reports if such calls are lost (`on_loss`).
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ class StateCheckpoint:
     """All that has changed since the last checkpoint. It may hold parts of calls that are still open."""
 
     changes: Changes = field(default_factory=dict)
-    """The changed keys of the attributes, by path (layout.py)."""
+    """The new stored values of the attributes, by path: the key without its prefix, such as "a/count" (layout.py)."""
     growth_bytes: int = 0
     """How much larger the changes make the attributes; negative for smaller."""
     items: list[Outgoing] = field(default_factory=list)
@@ -68,7 +70,7 @@ class StateCheckpoint:
     answered_s: float | None = None
     """When the first of its calls was answered before the commit, as with write-behind, by the monotonic clock."""
     number: int = 0
-    """Counts the checkpoints of this process, so that a recorded call finds its commit."""
+    """Counts the checkpoints of this process. A recorded run uses the number to match a call with its commit."""
     cost: DirtyCheckCost | None = None
     """In a recorded run: the time and the bytes of this checkpoint's dirty checks."""
 
@@ -88,7 +90,9 @@ class StateCheckpoint:
     def blame(self, failure: Exception) -> None:
         """Gives the error to the calls that have caused it. If only background work has, the waiting call gets it.
 
-        Calls that have shared a dirty check get no error. Each runs again alone, which shows the cause."""
+        With write-behind, one dirty check may cover several calls (`sharing.has_happened`), and cannot tell which of
+        them has made the rejected change. Those calls get no error here. Each runs again with a dirty check of its own,
+        which shows the call that is at fault."""
         calls = [author for author in self.authors if not author.is_background]
         if len(calls) < len(self.authors):
             log_error("the changes of a durable actor's background work were undone: %s", failure)
@@ -127,7 +131,8 @@ class Committer:
         self.on_loss: Callable[[Exception | None], None] = lambda _: None
         """Called with the cause, before `on_close`, if calls that were answered cannot be committed."""
         self.answered_s: float | None = None
-        """When the oldest call was answered whose checkpoint is not queued yet. None: no such call."""
+        """With write-behind, a call may be answered before its checkpoint is queued. This is the time of the oldest
+        such answer, by the monotonic clock. None: there is no such call."""
         self._is_store_full = False
         """Whether the store had no space for the last records, so that the calls' results were not kept
         (remembered_calls.py)."""
@@ -156,7 +161,9 @@ class Committer:
         return bool(self._queue) and any(each.changes for each in self._queue.copy())
 
     def expects_rejection(self) -> bool:
-        """Whether a full queue or a full store may well reject a commit, and so undo the calls that end now."""
+        """Whether a commit is at risk of being rejected, which would also undo the calls that end now. The risk exists
+        if the store was full at the last commit of records, or if a waiting checkpoint has `items`: the queue that
+        `kv.enqueue` adds to may be full."""
         return self._is_store_full or (bool(self._queue) and any(each.items for each in self._queue.copy()))
 
     def unsaved_age_s(self) -> float:
@@ -182,7 +189,8 @@ class Committer:
             return found, found is not None
 
     def may_have_forgotten(self, sent_s: float) -> bool:
-        """Whether a call that was sent at this time of day may have taken effect, although `find` has not found it."""
+        """Whether a call may have taken effect although `find` has not found it, because its record may have expired.
+        `sent_s`: when the caller sent the call, in seconds since 1970."""
         with self._lock:
             return self._remembered.may_have_forgotten(sent_s)
 
@@ -192,7 +200,7 @@ class Committer:
             return any(checkpoint.changes_key(key) for checkpoint in self._queue)
 
     def admit_answer(self, age_s_max: float) -> bool:
-        """Returns whether a call may answer before its commit, and if so counts the call as part of
+        """For write-behind: returns whether a call may answer before its commit, and if so counts the call as part of
         the next checkpoint. A call may not if an earlier answer has waited for its commit for more than `age_s_max`."""
         now_s = time.monotonic()
         with self._lock:
@@ -226,7 +234,8 @@ class Committer:
         `cause`: None if a method or a commit was abandoned half-way, as at Ctrl-C."""
         with self._lock:
             was_closed, self.is_closed = self.is_closed, True
-            # Answered calls lose nothing if their dirty checks have found no change.
+            # Answered calls are lost if a queue with changes is dropped, or if their checkpoint is not queued yet. A
+            # dropped queue without changes loses nothing.
             drops_changes = with_queue and self.has_queued_changes and self._oldest_answer_s() is not None
             has_loss, self.answered_s = drops_changes or self.answered_s is not None, None
         if has_loss:
@@ -297,7 +306,7 @@ class Committer:
             return self._is_committing
 
     def _commit_next(self) -> None:
-        """Commits the front of the queue, and decides the outcome of at least the first checkpoint. The endings:
+        """Commits the front of the queue, and decides the outcome of at least the first checkpoint. The possible cases:
 
         - The commit succeeds, perhaps after halving. Its calls answer, and the other checkpoints stay in the queue.
         - The store rejects even the first checkpoint alone. Its authors get the error, and the queue is dropped.
@@ -322,7 +331,7 @@ class Committer:
             self._undo_all(changed, in_doubt=checkpoints if changed.is_in_doubt else ())
         except (*OUTAGES, UnknownStore) as outage:
             self._fail_all(outage)
-        except BaseException as failure:  # Ctrl-C, or a bug of ours: only another load can find out what was applied
+        except BaseException as failure:  # Ctrl-C, or a bug here: only another load can find out what was applied
             for checkpoint in checkpoints if isinstance(failure, Exception) else ():
                 checkpoint.blame(failure)  # type: ignore[arg-type]
             self._undo_all(failure if isinstance(failure, Exception) else None, in_doubt=checkpoints)
@@ -348,6 +357,7 @@ class Committer:
             self._remembered.apply(update)
             if update.endings:
                 self._is_store_full = update.is_for_full_store
+            # The callers of this commit will probably call again, so the next commit waits for them too.
             self._gathering.expected_count = min(len(self._queue), CALLS_AT_ONCE)
             if self.current.has_lease:  # the reads that have waited only for this commit need no check of their own
                 later = islice(self._queue, len(checkpoints), None)
@@ -365,6 +375,7 @@ class Committer:
         return None
 
     def _write(self, checkpoints: Sequence[StateCheckpoint]) -> RecordsUpdate:
+        """Writes the checkpoints' changes, items and records atomically. Returns what that has done to the records."""
         changes = {self._fields_prefix + path: x for each in checkpoints for path, x in each.changes.items()}
         items = [item for each in checkpoints for item in each.items]
         endings = {call_id: ending for each in checkpoints for call_id, ending in each.endings.items()}
@@ -393,7 +404,7 @@ class Committer:
         # ids, a diff or staged values. So try again without the results, and let such a commit use the overdraft.
         except StoreFull:
             growth_bytes = sum(each.growth_bytes for each in checkpoints) + sum(x.size_bytes for x in items)
-            if growth_bytes > 0 and not endings:
+            if growth_bytes > 0 and not endings:  # no result to leave out and no overdraft, so a retry would fail too
                 raise
             update = self._remembered.prepare_for_full_store(endings, time.monotonic())
             return write_with(update, may_overdraw=growth_bytes <= 0)

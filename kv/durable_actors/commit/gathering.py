@@ -1,9 +1,12 @@
 """Delays a commit briefly, so that concurrent callers share it.
 
-A commit costs ten times what Ray spends on a call. Without this wait, 16 callers would fall into a commit for the
-quickest caller and one for the other 15. So the owner of a queue of callers, such as committer.py, calls
-`Gathering.wait` before a commit. The wait ends when as many callers have arrived as the last commit has seen, or when
-no further caller comes. The wait decides only speed.
+Suppose that 16 callers each call an actor in a loop. A commit answers all 16, and their next calls arrive one by one.
+Without a delay, the first call to arrive would get a commit of its own, and the other 15 would wait for a second
+commit. That is slow, because a commit costs ten times what Ray spends on a call.
+
+So the code that keeps the queue of waiting callers, such as committer.py, calls `Gathering.wait` before a commit. The
+wait ends when the queue is as long as it was at the end of the previous commit, or when callers stop arriving. The wait
+affects only speed, and never correctness.
 """
 
 from __future__ import annotations
@@ -20,14 +23,14 @@ GAPS: Final = 6
 
 
 class Gathering:
-    """Watches a queue that has an item for each waiting caller. Its owner holds `lock` to change the queue, and to call
+    """Watches a queue that has an item for each waiting caller. Hold `lock` to change the queue, and to call
     `note_arrival` and `wait`."""
 
     def __init__(self, queue: Sized, lock: threading.Lock) -> None:
         self._queue, self._complete = queue, threading.Condition(lock)
         self.expected_count = 1
-        """The number of callers for which the next commit waits. The owner sets it to the length of the queue at the
-        end of a commit, that commit's own callers included. So a single caller never waits."""
+        """The number of callers for which the next commit waits. The code that commits sets this to the length of the
+        queue at the end of a commit, that commit's own callers included. So a single caller never waits."""
         self._gap_s = 0.0
         """The seconds for which `wait` waits for one further caller."""
         self._last_arrival_s = 0.0

@@ -1,8 +1,12 @@
 """Remembers the calls whose results may be in Ray's object store, long after their records are gone.
 
 When a node dies, Ray rebuilds each result that was stored there by running its call again, even days after the call was
-answered. Such a call must not change the state twice. So a hash of the call's id is stored. The hashes are split into
-numbered pages of `PAGE_CALLS`, each with its own key, so that a commit need not write the older hashes again.
+answered. Such a call must not change the state twice, but its record has probably been removed by then
+(remembered_calls.py). So an 8-byte hash of the call's id is stored too, and is kept much longer than the record. Only
+calls whose results may be large need a hash, because Ray sends a small result directly to the caller.
+
+The hashes are split into numbered *pages* of `PAGE_CALLS` hashes. Each page has its own key, so that a commit need not
+write the older hashes again.
 """
 
 from __future__ import annotations
@@ -17,7 +21,7 @@ from raft_actors.kv.protocol.conditions import MISSING
 HASH_BYTES: Final = 8
 PAGE_CALLS: Final = 128
 REMOVED_AT_ONCE: Final = 64
-"""The most pages that one commit removes, after the user has lowered the limit."""
+"""The most pages that one commit removes, of the many that are surplus if the user lowers `keep_large_calls`."""
 
 
 def hash_of(call_id: str) -> bytes:
@@ -25,7 +29,8 @@ def hash_of(call_id: str) -> bytes:
 
 
 def hashes_in(data: bytes) -> list[bytes]:
-    """Splits a stored value into its hashes, and leaves out the zeros with which releases 1.x padded a reserve."""
+    """Splits a stored value into its hashes, and leaves out those that are all zeros. remembered_calls.py also uses
+    this for the reserve key, which releases 1.x padded with zeros."""
     return [each for start in range(0, len(data), HASH_BYTES) if any(each := data[start : start + HASH_BYTES])]
 
 
@@ -33,7 +38,8 @@ class LargeCalls:
     """Holds at least the last `keep` hashes, and less than one page more. Not thread-safe."""
 
     def __init__(self, stored: Mapping[str, Any], keep: int) -> None:
-        """`stored`: the records' generation, by path. Raises `ValueUnreadable`."""
+        """`stored`: the values under the key prefix of the actor's records, by the rest of the key. Raises
+        `ValueUnreadable`."""
         self._keep = keep
         self._pages: dict[int, bytes] = {}
         """By number, oldest first. All but the last are full."""

@@ -4,13 +4,17 @@ A successor can take the *head*, the key that names the one process which may wr
 reaching the old process. So the old process trusts its memory only for a short *lease*, and the successor waits longer:
 
     0 ms     A sends a commit or a comparison, which finds the head unchanged. A's lease counts from here.
-    5 ms     B takes the head. The store cannot answer B before it has seen A's request.
+    5 ms     B takes the head. The store applies this write after A's request, so B's wait begins later.
     100 ms   A's lease ends. A's next call asks the store, and finds B.
     155 ms   B's wait ends. Only now does B change anything.
 
-Each process measures a duration on its own clock. Everyone who takes a head waits in full, because the last holder may
-have ended within its own wait, while the holder before it still has a lease. A deletion or a copy marks the head and
-waits (outside.py), and a restore waits too (raft_actors/cluster/restore/restorer.py).
+Each process measures a duration on its own clock.
+
+Whoever takes a head waits the full time, even if the previous holder is known to be dead. Suppose that B dies at 10 ms,
+and C takes the head from B at 20 ms. A's lease is then still valid, so C has to wait too.
+
+A deletion or a copy of the state waits in the same way, after writing a mark into the head (outside.py). So does a
+restore of the whole store (raft_actors/cluster/restore/restorer.py).
 """
 
 from __future__ import annotations
@@ -43,16 +47,18 @@ class LeaseTiming:
 
 NO_LEASE: Final = LeaseTiming(0, 0)
 ON_RAY = LeaseTiming(ACTOR_LEASE_S if COUNTS_SLEEP else 0, ACTOR_LEASE_WAIT_S)
-"""A process whose clock stops while its machine sleeps takes no lease, but waits for the leases of others."""
+"""The timing with a real store. If this system's clock stops while the machine sleeps, a process could overrun its
+lease without noticing. Such a process takes no lease, but still waits for the leases of others."""
 IN_MEMORY = NO_LEASE
-"""The waits would slow down every test that restarts an object. The tests of the lease replace this."""
+"""The timing with a test's in-memory store. The waits would slow down every test that restarts an object. The tests of
+the lease replace this."""
 
 
 def timing_of(store: Client, key: str) -> LeaseTiming:
     """Returns the timing for the state with this key.
 
-    The holder of a head and its successor must agree on the timing, and a deletion knows only the key. So the key
-    decides, and not the kind of object."""
+    Actors have leases, and entities do not. The holder of a head and whoever replaces that holder must agree on the
+    timing, but a deletion knows only the state's key. So the key's prefix decides, and not the class of the object."""
     if key.startswith(ENTITIES):
         return NO_LEASE
     return ON_RAY if stand_in_of(store) is None else IN_MEMORY

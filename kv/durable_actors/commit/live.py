@@ -53,7 +53,8 @@ AUTOSAVE_S: Final = 1.0
 """Seconds after which the changes of background work are committed, if no call has ended before."""
 
 _BY_ID: Final = weakref.WeakValueDictionary[int, "LiveObject"]()
-"""The `LiveObject` of each object of a user's class, by `id()`. An attribute of ours on the user's object would show in
+"""The `LiveObject` of each object of a user's class, by `id()`. Storing the link as an attribute of the user's object
+would make it show in
 `vars(self)` and `__getstate__`."""
 
 
@@ -79,21 +80,23 @@ class LiveObject:
         self.is_async: Final = is_async
         self.scheduler: Final = Scheduler(self.actor, self, is_async=is_async)
         self.constructor: Final = ActorCall(f"{cls.__name__}.__init__")
-        """The call that stands for `__init__` and the load. It is open until the object has its state."""
+        """A pseudo-call that stands for `__init__` and the load. It is open until the object has its state."""
         self._primitives = PrimitiveReducer(self.scheduler.coroutines, self._call_that_ran, self.has_threads)
         self.codec: Final = StateCodec(
             self.actor, allow_pickle=settings.allow_pickle, timeout_s=settings.timeout_s, primitives=self._primitives
         )
         self.is_discarded = False
         self.has_neighbours = False
-        """Whether other durable objects share the process, and perhaps tasks that this object has started."""
+        """True for an entity, which shares its process with other entities. Those may rely on a task that this object
+        has started, so `discard` then cancels fewer tasks."""
         self.has_blocks_in_threads = False
         """Whether a thread of the actor has entered a `kv.atomic` block."""
         self.made_again = resources.ResourceAttributes(cls.__name__, {})
         """The attributes that hold only resources, such as threads. They are not saved: each `__init__` makes them
         again."""
         self.kept_alive: list[Any] = []
-        """Objects of `__init__` that a load has replaced, and whose end would kill a named child or delete a folder."""
+        """Objects that `__init__` has created, and that the load has replaced by saved ones. They are kept here because
+        freeing them would do harm, such as killing a named child actor or deleting a temporary folder."""
         self.unsent = StateCheckpoint()
         """Collects the changes, records and queue items for the next checkpoint."""
         self.running: Final[set[ActorCall]] = set()
@@ -119,7 +122,8 @@ class LiveObject:
         self._last_call = self.constructor
         """The call whose step has begun most recently."""
         self._pool_starters: dict[int, ActorCall] = {}
-        """For the same threads: `_last_call` when the method began, as the best guess for a warning (`starters`)."""
+        """For each thread in `_possible_callers`: the value of `_last_call` when the method began. That call has most
+        likely started the method. Only `starters` uses this guess, for a warning."""
         self._unscheduled: set[ActorCall] = set()
         """The calls for which code has run without the mutex since the last dirty check."""
         self._is_autosave_scheduled = False
@@ -140,8 +144,8 @@ class LiveObject:
         """Ends the start, so that calls can run.
 
         `deferred`: changes that the start could not write because the store was full, as when a loaded attribute now
-        pickles to other bytes. The next dirty check compares with the new bytes, so they are committed with the first
-        real change."""
+        pickles to other bytes. Dirty checks compare with the new bytes, and would never find these changes again. So
+        they are kept, and committed with the first change that a dirty check does find."""
         self._tracker, self.committer, self._deferred_changes = tracker, committer, deferred
         self._class_containers = ClassContainers(type(self.actor))
         self.unsent, self._author = StateCheckpoint(), None
@@ -181,7 +185,8 @@ class LiveObject:
 
     @cached_property
     def has_resources(self) -> bool:
-        """Whether the successor of this discarded object needs a new process. The first use walks the attributes."""
+        """Whether this discarded object has resources, such as threads, so that the object which replaces it must be
+        built in a new process. The answer is cached, because finding it walks through all attributes."""
         if self.made_again.names or any(thread.is_alive() for thread in self._threads.running):
             return True
         saved = all_attributes(self.actor)
@@ -189,6 +194,7 @@ class LiveObject:
         return resources.needs_a_new_process(self.actor, saved.values(), [*unsaved, *self.kept_alive])
 
     def has_threads(self) -> bool:
+        """Whether a thread uses the object now, or has ever entered a `kv.atomic` block on it."""
         return bool(self._in_threads or self._threads.running) or self.has_blocks_in_threads
 
     def starters(self) -> set[ActorCall]:
@@ -283,6 +289,7 @@ class LiveObject:
             # Ask again, because a thread may have begun a method during the pickling.
             for author in authors | self._authors():
                 self._note_change(author)
+            # If no call has run, the change must be a thread's, made outside `kv.atomic`.
             if had_threads and not self._has_call_run() and not self._only_signals(changes):
                 self._warn_of_threads()
         if self.codec.references.met or self._is_poll_due:
@@ -328,8 +335,8 @@ class LiveObject:
         self._release_references()
 
     def _release_references(self) -> None:
-        """Ends the dirty check for the `ObjectRef`s, and sets the timer if one is pending or background work is
-        unsaved."""
+        """Tells the codec that the dirty check is over. Sets the timer if an `ObjectRef` of the state is not ready yet,
+        or if background work has unsaved changes."""
         self.codec.references.end_dirty_check()
         if self.codec.references.pending or self.scheduler.background in self.unsent.authors:
             self._schedule_autosave()
@@ -341,9 +348,9 @@ class LiveObject:
         return all(path.removeprefix(ATTRIBUTES) in signals for path in changes)
 
     def _call_that_ran(self) -> ActorCall | None:
-        """Returns the call that has run since the last dirty check, for the saving of locks
-        (state/objects/primitives.py). The start does not count: a lock that the start has loaded as acquired is part of
-        the state."""
+        """Returns the call that has run since the last dirty check. state/objects/primitives.py asks this when it
+        pickles a lock that is held. Returns None during the start, because a lock that the start has loaded as acquired
+        is part of the state, and is not held by the start."""
         return None if self.constructor.is_open else self._author
 
     def _has_call_run(self) -> bool:
@@ -351,8 +358,9 @@ class LiveObject:
         return self._author is not None
 
     def _authors(self, earlier: Collection[ActorCall] = ()) -> set[ActorCall]:
-        """Returns the calls that may have changed the state since the last dirty check. `earlier`: further calls with
-        unscheduled code. Unscheduled code of a call that has ended counts as background work."""
+        """Returns the calls that may have changed the state since the last dirty check. `earlier`: calls that the
+        caller has just taken out of `_unscheduled`, and that still count. Unscheduled code of a call that has ended
+        counts as background work."""
         if not (earlier or self._unscheduled):
             return set() if self._author is None else {self._author}
         authors = {call if call.is_open else self.scheduler.background for call in self._unscheduled.union(earlier)}
@@ -375,13 +383,13 @@ class LiveObject:
             )
 
     def _note_own_change(self) -> None:
-        """Notes a change by the running code that no dirty check shows: an outgoing write such as a queue item, or a
-        nested `once` method's record."""
+        """Notes that the running code has made a change outside the attributes, which no dirty check would find: an
+        outgoing write such as a queue item, or the record of a `once` method that another method has invoked."""
         for call in self.require_commit():
             self._note_change(call)
 
     def require_commit(self) -> list[ActorCall]:
-        """Makes the calls of the running code wait for their commit, even if other calls answer early. Returns these
+        """Makes the calls of the running code wait for their commit, even with write-behind. Returns these
         calls."""
         calls = [x for x in (self.scheduler.call, *self._possible_callers.get(threading.get_ident(), ())) if x.is_open]
         for call in calls:
@@ -454,7 +462,8 @@ class LiveObject:
         return self.checkpoint(call, is_stale=is_stale)
 
     def may_send_uncommitted(self, stream: ActorCall, *, is_stale: bool) -> bool:
-        """Whether the stream's next item needs no checkpoint. Asked directly after a dirty check. `is_stale`: as in
+        """Whether a generator's next item may be sent without waiting for a checkpoint. Only the subclass for
+        write-behind ever allows that (write_behind/deferring.py). Asked directly after a dirty check. `is_stale`: as in
         `end_call`."""
         return False
 
@@ -478,7 +487,8 @@ class LiveObject:
         return checkpoint
 
     def queue_deferred(self) -> None:
-        """Queues the checkpoints of calls that have ended without one. Only a subclass defers any."""
+        """Queues the checkpoints of calls that have ended without one. Only the subclass for write-behind has such
+        calls."""
 
     # -- background work ----------------------------------------------------------------------------------------------
 

@@ -1,16 +1,18 @@
 """Lets a deletion, a copy or a clean-up replace a state whose actor may be answering reads under its lease (lease.py).
 
 For example, `kv.delete_durable` removes a state while the actor's process (its *instance*) is running. The instance
-must not answer a read from the old state afterwards. So the writer stops the instance for a moment, without ending it:
+must not answer a read from the old state afterwards. So the process that deletes (the *writer*, an `OutsideWriter`)
+stops the instance for a moment, without ending it:
 
 1. The writer adds a mark to the *head*, the key that names the instance (owner.py). The instance can now neither commit
-   nor renew its lease. The marked head still names the instance, which has therefore not lost.
+   nor renew its lease. The marked head still names the instance, so the instance does not conclude that a successor has
+   replaced it.
 2. The writer waits until that lease has ended.
 3. The writer commits its change, on the condition that the head still has the mark. Its last commit removes the mark.
 
-A start or another writer that finds a mark waits until the mark is gone. If the mark's writer has died, the mark is
-overwritten after at most `ABANDONED_S`. Safety does not depend on that patience: step 3 then fails, and the process
-that has overwritten the mark waits for the lease too.
+A starting actor or another writer that finds a mark waits until the mark is gone (`HeadReader`). The mark's writer may
+have died, so a mark that stays unchanged is overwritten after at most `ABANDONED_S`. That is safe even if the first
+writer is only slow: its step 3 then fails, and the process that has overwritten the mark waits for the lease too.
 """
 
 from __future__ import annotations
@@ -53,6 +55,7 @@ class HeadReader:
         self._mark: Versioned[Any] | None = None
         """The last mark that was found."""
         self._abandoned_at_s = 0.0
+        """From when that mark counts as abandoned by its writer, unless the mark changes."""
 
     def read(self, timeout_s: float) -> tuple[Versioned[Any] | None, Versioned[Any] | None]:
         """Returns the head and the manifest; None for a missing key. Waits until the head has no mark, or an abandoned
@@ -84,22 +87,26 @@ class OutsideWriter:
         """Changes nothing. `waits_for_mark`: False if this writer may overwrite another writer's mark at once."""
         self.keys: Final = ActorKeys(key)
         self._store, self._timing = store, timing_of(store, key)
-        # A later call does not remember how long this one has watched a mark, so each must be able to outwait it.
+        # Suppose that a dead writer has left a mark, and the client's timeout is below `ABANDONED_S`. Each new attempt
+        # watches the mark afresh, so every attempt would time out. So a mark counts as abandoned after at most half of
+        # the timeout.
         timeout_s = timeout_of(store)
         abandoned_s = min(ABANDONED_S, timeout_s / 2) if waits_for_mark else 0
         self.head, self.manifest = HeadReader(store, key, abandoned_s).read(timeout_s)
         self.versions = {self.keys.manifest: 0 if self.manifest is None else self.manifest.version}
+        """The version that each of these keys must have at the next commit; 0: the key must be missing."""
         # A busy instance changes the head with each commit, so the head is not compared. Each start and each mark
-        # rewrites the manifest, so while that is unchanged, the head names the same instance. Only the first start of
-        # a state writes the head alone.
+        # rewrites the manifest, so while that is unchanged, the head names the same instance. The exception is a state
+        # without a manifest: its first start writes only the head, so the head has to be compared.
         if self.manifest is None:
             self.versions[self.keys.head] = 0 if self.head is None else self.head.version
         self.mark_change: dict[str, Any] = {}
-        """The head with this writer's mark, once that is written. Writing it again keeps it from being abandoned."""
+        """The write of the marked head, once `mark` has made it. A slow writer adds this write to each of its commits.
+        That gives the mark a new version, so other processes do not take the mark for abandoned."""
         self._lease_end_s = 0.0
 
     def mark(self) -> None:
-        """Step 1. A missing head needs no mark, because its remover has waited for the last lease."""
+        """Step 1. A missing head needs no mark, because whoever removed the head has waited for the last lease."""
         if self.head is None:
             return
         mark = {self.keys.head: head_from_outside(self.head, MARKED, time_of_day_s(self._store))}

@@ -99,7 +99,8 @@ class KeyChange(NamedTuple):
 
 
 Outgoing: TypeAlias = OutgoingItem | KeyChange
-"""What a commit writes outside the actor's own state. It is never staged: it joins the commit that takes effect."""
+"""What a commit writes outside the actor's own state. If a large change needs several commits, these writes are part of
+the one commit at which the change takes effect (staging.py)."""
 
 
 class OutageWait:
@@ -129,8 +130,8 @@ class CurrentInstance:
         actor_id: str,
         step_down: Callable[[str, ActorHead], ActorReplaced],
     ) -> None:
-        """`actor_id`: the Ray actor that the head names. `step_down`: ends this instance, because the later one in
-        that head has taken the state with that key. It returns the error for all further calls."""
+        """`actor_id`: the Ray actor that the head names. `step_down(key, head)`: called when the later instance in
+        `head` has taken the state. It ends this instance, and returns the error for all further calls."""
         self.key: Final = key
         self.meter: Final = meter
         self.keys: Final = ActorKeys(key)
@@ -139,8 +140,8 @@ class CurrentInstance:
         self._step_down = step_down
         self._connection = connection
         self.store: Final = connection.store
-        """The client for all reads and writes. It leaves pickles unopened: only the call that takes a value opens
-        it."""
+        """The client for all reads and writes. It never unpickles a stored value, so that the user's code does not run
+        during a read of the store."""
         self.head_reader: Final = HeadReader(self.store, key)
         self._timing = timing_of(self.store, key)
         self._lease_s = self._timing.lease_s if settings.consistency == "lease" else 0
@@ -156,7 +157,7 @@ class CurrentInstance:
         self._last_applied = Versioned("", 0)
         """The head's value and version after the last write of this instance that is known to be applied."""
         self.last_op_id: str | None = None
-        """In a recorded run, the operation that carried the changes of the last `write`."""
+        """In a recorded run, the id of the client's operation that carried the changes of the last `write`."""
         self.has_gone_back = False
         """Whether `require_latest` has found that a restore or a deletion has undone this instance's last applied
         write. Only a warning depends on this (calls/lifecycle.py)."""
@@ -164,7 +165,8 @@ class CurrentInstance:
         """Returns a true value if giving up in an outage would lose calls that have been answered, as with
         write-behind. The default, `bool`, returns False."""
         self.may_lack_records = False
-        """Whether a load has found that a deletion or a copy may have replaced a state which this actor had loaded."""
+        """Whether a deletion or a copy may have replaced the state since this actor first loaded it. The records of the
+        actor's earlier calls are then gone, so a retry without a record may have run before (calls/instance.py)."""
         self._first_attempt_version = 0
         """Stands in for `began` if this instance has tried to take the head, and failed (`note_attempt`). 0: no such
         failure."""
@@ -245,9 +247,10 @@ class CurrentInstance:
     def take(self, head_version: int | None, manifest: Versioned[Any] | None) -> None:
         """Writes this instance's id to the head. Raises `HeadChanged` if a key that the write compares has changed.
 
-        `head_version` is the result of `require_latest`, or else the version that the start has read; None:
-        this instance has never held the head. `manifest` has the value to write, and the version that the caller has
-        read; None: no state is stored.
+        `head_version`: the version that the head must still have, usually the result of `require_latest`. It is None
+        only if this instance has never held the head. An entity passes a version even then (start/loading.py).
+
+        `manifest`: the value to write, and the version that the caller has read. None: no state is stored.
 
         The write always compares the manifest's version, and rewrites a stored manifest. Suppose that B reads the
         manifest at version 11, and B's write is delayed. C takes the head, which moves the manifest to version 21. B's
@@ -276,13 +279,14 @@ class CurrentInstance:
                 version_after_head = (head_version or 0) + 1
                 self.note_attempt(_version(manifest) or version_after_head)
             raise
-        if manifest is not None or head_version:  # otherwise there was no head, and its remover has waited
+        if manifest is not None or head_version:  # else no head existed, so all leases have ended (outside.py)
             self._earlier_leases_end_s = self._timing.now_s() + self._timing.wait_s
         # The first successful take sets `began`, and later ones keep it.
         self._last_sent = self._last_sent._replace(began=self._last_sent.began or self._last_applied.version)
 
     def outwait_earlier_leases(self) -> None:
-        """Returns when no earlier holder of the head can answer a read alone. No change may be seen before that."""
+        """Returns when no earlier holder of the head can answer a read under its lease. No change of this instance may
+        become visible before that."""
         self._timing.sleep_until(self._earlier_leases_end_s)
 
     def _next_head(self) -> str:
@@ -300,7 +304,8 @@ class CurrentInstance:
         may_overdraw: bool = False,
         may_share: bool = False,
     ) -> None:
-        """Commits if the keys have these `versions`. `may_share`: whether the connection may join it with others."""
+        """Commits if the keys have these `versions`. `may_share`: whether the connection may join this commit with
+        those of other entities (connection.py). Raises `HeadChanged` if any version differs."""
         commit = EncodedCommit.of(self.store, versions, {self.keys.head: head, **changes})
         began_s = self._timing.now_s()
         if may_share and not may_overdraw:
@@ -330,7 +335,8 @@ class CurrentInstance:
         self._lease_end_s = began_s + self._lease_s
 
     def _pause_or_raise(self, failure: OperationError, outage: OutageWait | None) -> OutageWait:
-        """Pauses before another attempt if answered calls depend on it. Otherwise raises the failure."""
+        """Raises the failure, unless the store is unavailable and giving up would lose calls that write-behind has
+        answered. In that case, pauses before the caller's next attempt, and returns the `outage` to pass next time."""
         if not (isinstance(failure, ServiceUnavailable) and self.has_unsaved_answers()):
             raise failure
         self.require_store()
@@ -430,7 +436,8 @@ class CurrentInstance:
 
 
 def _last_changes(outgoing: Sequence[Outgoing]) -> dict[str, Any]:
-    """Returns the last change of each key. They keep their order, which decides the versions that the keys get."""
+    """Returns the last change of each key. The keys are in the order of those changes, because the store assigns
+    versions in that order."""
     last: dict[str, Any] = {}
     for each in outgoing:
         if isinstance(each, KeyChange):

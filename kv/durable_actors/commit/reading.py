@@ -1,8 +1,11 @@
 """Reads a state's keys as they were at one moment, while its actor may be writing.
 
 For example, a new actor reads the keys to try its class on the state, before it replaces the running actor. An operator
-reads the keys to look at the state, or to copy it. If the read meets a change that is half written (staging.py), the
-reader completes or drops that change in its own copy of the keys.
+reads the keys to look at the state, or to copy it.
+
+A change that is too large for one commit is written in several (staging.py), so a reader may find such a change half
+written. If the change has taken effect, the reader completes it, and otherwise drops it. The reader does so only in its
+own memory, and writes nothing.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ class StateAtWrite(NamedTuple):
 
     manifest: ActorManifest
     stored: dict[str, Any]
+    """The values, by key without the prefix that was read."""
     write_number: int
     """The number of the store's last write at that moment."""
 
@@ -27,8 +31,12 @@ class StateAtWrite(NamedTuple):
 def read_generation(
     store: Client, keys: ActorKeys, manifest: ActorManifest, *, with_records: bool = False
 ) -> StateAtWrite | None:
-    """Returns the attributes' generation by path, all from one moment, even while an instance writes. Returns None if
-    the manifest has changed meanwhile. `with_records`: returns all generations, by "generation/path"."""
+    """Returns the keys of the attributes, all from one moment, even while the actor writes. Returns None if the stored
+    manifest no longer equals `manifest`, because the prefix that was read may then be the wrong one.
+
+    The attributes and the call records each have a key prefix with a random name, a *generation* (layout.py). The
+    returned keys lack the prefix, as in "a/count". `with_records`: returns all generations instead, and each key begins
+    with its generation, as in "5f0c1d2e3a4b/a/count"."""
     prefix = keys.data if with_records else keys.prefix(manifest.fields_generation)
     with read_at_one_moment(store, prefix) as read:
         stored, write_number = read.values(), read.write_number

@@ -15,9 +15,11 @@ A call is remembered in up to three places, all under one key prefix, the record
 Each commit removes old records, as long as `keep_calls` calls remain. But a record stays for at least
 `keep_after_start_s` after the first start that has loaded it, because Ray's repeats may still be on their way.
 
-Calls are remembered by id and never by a highest number, because Ray repeats them in any order. Time here is the
-actor's *age*: for how long the actor's processes have run, each *instance* up to its last record. So no wall clock is
-compared, and time in which the actor was down does not count.
+Calls are remembered by id and never by a highest number, because Ray repeats them in any order.
+
+Time here is the actor's *age*: the sum of the times for which the actor's processes (*instances*) have run. An earlier
+instance counts up to the last record that it has committed. So no wall clocks are compared, and time in which the actor
+was down does not count. The `keep_` names are arguments of `@kv.durable` (settings.py).
 """
 
 from __future__ import annotations
@@ -42,8 +44,9 @@ SMALL_RESULT_BYTES: Final = 256
 RESULT_TTL_S_MIN: Final = 60.0
 """The shortest time after which the separate keys of a result expire."""
 RECORD_CALLS_MAX: Final = 200
+"""The most calls in one record. A commit with more calls writes several records."""
 FORGOTTEN_AT_ONCE: Final = 16
-"""The most records that a commit removes for each record that it adds, so a backlog shrinks."""
+"""The most records that a commit removes for each record that it adds, so that a backlog of old records shrinks."""
 RESERVE_CALLS: Final = 1024
 
 
@@ -52,7 +55,7 @@ class RecordsUpdate:
     """What one commit does to the records."""
 
     changes: Changes = field(default_factory=dict)
-    """By path."""
+    """The writes, by path: the key without the prefix of the records' generation."""
     endings: Mapping[str, RecordedEnding] = field(default_factory=dict)
     """The endings that the commit was asked to record, by the call's id."""
     added: list[CallsRecord] = field(default_factory=list)
@@ -94,7 +97,8 @@ class _Records:
 
 
 class Series:
-    """Records that count towards one `keep_calls`.
+    """The records of one kind of call: either the `kv.once` calls, or all others. Each series keeps its own last
+    `keep_calls` calls, loaded and new ones together.
 
     Suppose that `keep_calls` is 10,000, and this instance has recorded 4,000 calls since the load. Then 6,000 of the
     loaded calls stay even when their time is over."""
@@ -103,7 +107,7 @@ class Series:
         """`calls_max`: beyond so many calls, this instance's records are removed even before their time is over."""
         self._calls_max = calls_max
         self.found = _Records()
-        """The loaded records. Their repeats may still be on their way."""
+        """The records that this instance has loaded. Ray's repeats of their calls may still be on their way."""
         self.own = _Records()
         """The records that this instance has committed since the load."""
 
@@ -115,20 +119,22 @@ class Series:
 class RememberedCalls:
     """The endings of the committed calls, by id. Not thread-safe."""
 
+    # write_behind/records.py and entities/expiring_calls.py override some of these rules in their subclasses.
     _KEEP_S_MIN = 0.0
     """Seconds for which a new record stays, even if `keep_calls` later calls are recorded."""
     _KEEP_FACTOR = math.inf
-    """But no more than this many times `keep_calls` calls stay for that reason."""
+    """Limits `_KEEP_S_MIN`: a record may go early once the later records hold this many times `keep_calls` calls."""
     _DROPS_ONCE_RESULTS_LAST = False
-    """Whether the results of `once` calls outlast newer results in `keep_bytes`."""
+    """When the results exceed `keep_bytes`: whether those of `once` calls are dropped last, instead of by age alone."""
     _AGES_WHILE_INACTIVE = False
     """Whether the time between the last commit and the load counts as age."""
 
     def __init__(
         self, settings: DurableSettings, stored: Mapping[str, Any], now_s: float, committed_s: int | None, loaded_s: int
     ) -> None:
-        """`stored`: the records' generation, by path. `now_s`, here and below: a monotonic clock. The others are times
-        of day: of the state's last commit (None if new), and of now. Raises `ValueUnreadable`."""
+        """`stored`: the records' generation, by path. `now_s`, here and in the other methods: the time by a monotonic
+        clock. `committed_s`: when the state was last committed, in seconds since 1970; None for a new state.
+        `loaded_s`: the present time, in seconds since 1970. Raises `ValueUnreadable`."""
         inactive_s = max(0, loaded_s - committed_s) if self._AGES_WHILE_INACTIVE and committed_s is not None else 0
         names = sorted(path for path in stored if path != RESERVE and not path.startswith(RESULTS))
         found = [CallsRecord.decode(name, stored) for name in names]
@@ -148,14 +154,16 @@ class RememberedCalls:
         """The calls for which a full store took no record, by the hash of their id, oldest first."""
         self._large_calls = LargeCalls(stored, settings.keep_large_calls)
         self._inline_bytes = inline_limits()[0] // 2
-        """A result up to this size is surely not in Ray's object store, although Ray encodes it in another way."""
+        """A result up to this size is surely not in Ray's object store. This is only half of Ray's limit, because Ray's
+        encoding of a result may be larger than the one that is measured here."""
         self._pending_large_hashes = deque(self._reserve, maxlen=settings.keep_large_calls)
         """The hashes of the calls that may have large results, and that a full store has kept out of `_large_calls`.
         The next commit with a record adds them. A loaded reserve does not say which results were large, so all its
         hashes count."""
         self._series = [Series(calls_max=self._KEEP_FACTOR * settings.keep_calls) for _ in range(2)]
-        """First the ordinary calls, then the `once` calls. Streams that only read have records too, and with
-        write-behind all reads do. In a single series, they would push the `once` ids out."""
+        """Index 0 has the calls that are identified by Ray's task id, and index 1 has the `once` calls. The former can
+        be very many: a generator's call has a record even if it only reads, and with write-behind every read has one.
+        In a single series, those records would push out the records of the `once` calls."""
         # Suppose that instances have loaded at the ages 0 and 50, and this one at 90. `keep_after_start_s` then counts
         # from 50 for the first instance's records, and from 90 for the second's: `next_start_ms` is {0: 50, 50: 90}.
         # If it always counted from the latest load, frequent restarts would keep a record for ever.
@@ -178,7 +186,8 @@ class RememberedCalls:
         return max(self._settings.keep_after_start_s, RESULT_TTL_S_MIN)
 
     def may_have_forgotten(self, sent_s: float) -> bool:
-        """Whether a call that was sent at this time of day may have lost its record to expiry."""
+        """Whether a call that its caller sent at `sent_s`, in seconds since 1970, may have lost its record to expiry.
+        Only the records of entities expire in that way (entities/expiring_calls.py)."""
         return False
 
     def find(self, call_id: str) -> RecordedEnding | None:
@@ -277,14 +286,15 @@ class RememberedCalls:
 
     def prepare_for_full_store(self, endings: Mapping[str, RecordedEnding], now_s: float) -> RecordsUpdate:
         """Returns an update that takes little space: it only writes the ids' hashes into the reserve. If the calls are
-        too many, the update has records without results instead."""
+        too many, the update has records without results instead, because the reserve would soon push their hashes
+        out."""
         bare = {each: replace(ending, data=None) for each, ending in endings.items()}
         # Open calls that are in the reserve become its newest entries, so they are not pushed out. The other open calls
         # are not added: after a restart, their partial records say more than a hash does.
         newest = {
             hash_of(each): ending for each, ending in self._open_endings.items() if hash_of(each) in self._reserve
         }
-        # An open resumable call is left out. A restart takes a hash for a finished call, and would not resume it.
+        # An open resumable call is left out. After a restart, a hash means a finished call, which would not be resumed.
         newest |= {hash_of(each): ending for each, ending in bare.items() if not ending.is_resumable}
         if len(newest) > RESERVE_CALLS // 2:
             return replace(self.prepare(bare, now_s), is_for_full_store=True)

@@ -4,17 +4,17 @@
 three steps:
 
 1. The new values are written under a staging prefix, in several commits. So are lists of the keys to remove.
-2. One commit writes a marker, with the writes outside the state, such as queue items. From here on the change has taken
-   effect.
+2. One commit writes a *marker* key, and also makes the writes outside the state, such as queue items. From here on the
+   change has taken effect.
 3. Each value moves to its place, the listed keys are removed, and the marker is removed last. None of this grows the
    store, so a full store cannot reject it.
 
-A start that finds the marker does step 3 before anything else, and otherwise removes what step 1 has left. A reader
-from outside does the same to its own copy of the keys.
+A start that finds the marker does step 3 before anything else, and otherwise removes what step 1 has left. A process
+that only reads the state does the same in its own memory (reading.py).
 
-The *head* is the key that names the one process which may write the state; `HeadChanged` makes this process load the
-state again. The *manifest* is the key that names the state's class and each of its key prefixes (a *generation*, see
-layout.py).
+Each of these commits requires that the *head* key still names this process as the state's writer (owner.py). If not,
+the commit raises `HeadChanged`, after which this process loads the state again. The *manifest* is the key that names
+the state's class and its key prefixes. Each such prefix is a *generation* (layout.py).
 """
 
 from __future__ import annotations
@@ -35,10 +35,11 @@ from raft_actors.kv.protocol.commands import CALL_KEYS_MAX
 from raft_actors.kv.protocol.conditions import MISSING
 
 STEP_BYTES: Final = 2 * 1024 * 1024
+"""The size at which `in_steps` ends one commit, and begins the next."""
 COMMIT_KEYS_MAX: Final = CALL_KEYS_MAX - 100
-"""The keys and items of one commit, with a margin for the head and the marker."""
+"""The most keys and items in one commit, with a margin for the head and the marker."""
 LIST_KEYS_MAX: Final = 20_000
-"""The keys in one list of removals."""
+"""The most keys in one list of removals."""
 
 
 class StagingArea:
@@ -77,6 +78,7 @@ class StagingArea:
 
 
 def apply_changes(stored: dict[str, Any], changes: Changes) -> None:
+    """Does to the dict `stored` what a commit of the changes does to the store."""
     for key, value in changes.items():
         if value is MISSING:
             stored.pop(key, None)
@@ -99,7 +101,7 @@ def in_steps(changes: Iterable[tuple[str, Any]]) -> Iterator[Changes]:
 
 
 def _size_bytes(value: Any) -> int:
-    """An estimate, which is enough because a step is a quarter of what a commit may hold."""
+    """An estimate, which is enough because `STEP_BYTES` is only a quarter of what a commit may hold."""
     if isinstance(value, dict):
         return _size_bytes([*value, *value.values()])
     if isinstance(value, list | tuple):
@@ -113,7 +115,7 @@ def write_atomically(
     """Commits changes of any size and the `items`, all or nothing, provided that this process still owns the state.
     `may_overdraw`: see `CurrentInstance.write`. Raises `HeadChanged`, or an `OperationError` after which the change has
     not taken effect."""
-    if probing.probe is not None:
+    if probing.probe is not None:  # only in a crash test, which kills the process just before or after a commit
         probing.probe.before_commit()
     _write(current, area, changes, items, may_overdraw=may_overdraw)
     if probing.probe is not None:
@@ -144,12 +146,14 @@ def _commit_staged(
     removals = [key for key, value in changes.items() if value is MISSING]
     # The results of calls need no staging: nobody reads a result until the record of its call is committed.
     results = {key: x for key, x in changes.items() if type(x) is Expiring and _is_result(current.keys, key)}
-    # The manifest and records that expire are not staged either. They are written in the same commit as the
-    # marker: after a crash, an earlier record would answer the retry of a call whose changes are lost.
+    # The manifest is not staged either, and neither are an entity's records, which expire. They are written in the same
+    # commit as the marker. If a record were written before the marker, and the process crashed in between, the record
+    # would answer the retry of a call whose changes are lost.
     direct = {key: x for key, x in changes.items() if key == current.keys.manifest or type(x) is Expiring}
     values = {key: x for key, x in changes.items() if x is not MISSING and key not in direct}
     with_marker = {key: x for key, x in direct.items() if key not in results}
     staged = area.stage(values, removals)
+    # The last part of step 1 shares its commit with the marker.
     *steps, last = list(in_steps({**results, **staged}.items())) or [{}]
     # The marker's commit also removes as many keys as fit. In a full store, that frees space for the lists of removals.
     early_removals = dict.fromkeys(islice(removals, max(0, COMMIT_KEYS_MAX - len(last) - len(items))), MISSING)
@@ -173,7 +177,8 @@ def _is_result(keys: ActorKeys, key: str) -> bool:
 
 
 def _remove(current: CurrentInstance, keys: list[str]) -> None:
-    """Removes the staged keys of a change that has failed, which the next marker would otherwise commit."""
+    """Removes the staged keys of a change that has failed. If they stayed, the marker of a later change would make them
+    take effect too."""
     try:
         for step in in_steps((key, MISSING) for key in keys):
             current.write(step)

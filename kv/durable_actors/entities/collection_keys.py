@@ -1,13 +1,15 @@
-"""Names the keys that describe a *collection* of entities, and encodes their values.
+"""Names the keys that describe a collection of entities, and encodes their values.
 
-For example, the collection "chat" with two hosts has these keys, beside the ordinary state of each entity (layout.py):
+A collection is the set of entities that `kv.entities(Session, "chat")` returns. The entities run in Ray actors, which
+are called hosts. With two hosts, "chat" has these keys, beside the ordinary state of each entity (layout.py):
 
     .durable/
-      collections/chat          the *plan*: names the present hosts, and describes their class
+      collections/chat          the plan (`CollectionPlan`): names the present hosts, and describes the entities' class
       hosts/chat/0              what each host reports about itself, for listings (`HostStatus`)
       hosts/chat/1
 
-A reader ignores what it does not know. docs/internals/formats.md#durable-actors has the exact formats.
+Decoding ignores unknown fields, so that a later release can add some. docs/internals/formats.md#durable-actors has the
+exact formats.
 """
 
 from __future__ import annotations
@@ -39,18 +41,20 @@ class CollectionPlan:
     """The value of the plan key."""
 
     generation: str
-    """A random name for one deployment's hosts."""
+    """A random string that is part of the hosts' actor names. Each deployment of new hosts has a new one."""
     hosts: int
     """The number of hosts. 0: the collection is stopped."""
     class_name: str
     version: int
     code: str
-    """A hash of the class's methods. Only a warning depends on it."""
+    """A hash of the class's methods. It serves only to warn that a caller's class differs from the deployed class."""
     is_async: bool
     methods: dict[str, MethodKind]
     """The methods that a handle may call."""
     idle_s: float
+    """Seconds without a call after which a host removes an entity from its memory."""
     live_max: int
+    """The number of entities in memory above which idle entities are removed before `idle_s` has passed."""
 
     def host_of(self, entity_id: str) -> int:
         """Returns the index of the entity's host, which is the same in every process."""
@@ -69,13 +73,14 @@ class CollectionPlan:
 
 
 _PLAN_FIELDS: Final = {name: name.removesuffix("_name") for name in CollectionPlan.__dataclass_fields__}
-"""The stored name of each field."""
+"""The stored name of each field. Only `class_name` differs: it is stored as "class"."""
 
 
 class HostStatus(NamedTuple):
     """The value of a status key."""
 
     generation: str
+    """The `generation` of the plan that the host was started for."""
     actor: str
     """The id of the host's Ray actor."""
     live: int
@@ -85,6 +90,7 @@ class HostStatus(NamedTuple):
     failing: int
     """The number of messages that will run again, because their last delivery has raised."""
     notes: ActorNotes
+    """The latest warnings of the host."""
 
     def encode(self) -> list[Any]:
         return [*self[:-1], self.notes.encode(self.actor)]

@@ -1,8 +1,11 @@
 """Tells an entity about its process and its present call: the `Process` (process/interface.py) of an entity.
 
-Suppose that a replaced host forwards a call of `sessions["ann"]` to a new host. Ray gives the forwarded task a new id,
-but the entity must recognise a repeat by the first id. So the host puts the call's id and time into `PRESENT_CALL`, and
-`EntityContext` answers from there.
+An ordinary durable actor asks Ray for the id of the running task, and recognises a retry by that id. An entity cannot
+do so. It runs in a host, a Ray actor that holds many entities, and a deployment may replace that host. The old host
+then forwards a call of `sessions["ann"]` to a new host, and Ray gives the forwarded task a new id.
+
+So the host puts the call's original id, and the time at which the call was sent, into `PRESENT_CALL`. `EntityContext`
+reads them from there.
 """
 
 from __future__ import annotations
@@ -18,7 +21,8 @@ class CallIdentity(NamedTuple):
 
     id: str | None
     sent_s: float | None
-    """When the caller has sent the call, in seconds since 1970."""
+    """When the caller has sent the call, in seconds since 1970. An entity's records expire, and this time shows
+    whether the call's record may have expired (expiring_calls.py)."""
 
 
 NO_CALL: Final = CallIdentity(None, None)
@@ -30,8 +34,10 @@ PRESENT_CALL: Final[ContextVar[CallIdentity | None]] = ContextVar("entity call",
 class EntityContext(LocalProcess):
     """What one entity is told about its process, which is a host, and about its present call."""
 
-    has_neighbours = True
-    retries_exceptions = False  # a repeat comes from a host that has forwarded the call, and died
+    has_neighbours = True  # other entities share the process and its event loop
+    # A call that has raised is never sent again on purpose, as with Ray's `retry_exceptions`. If it does arrive again,
+    # a host has forwarded the call and then died. So the repeat gets the recorded exception, and does not run.
+    retries_exceptions = False
 
     def __init__(self) -> None:
         super().__init__(None)
@@ -39,7 +45,8 @@ class EntityContext(LocalProcess):
         """Whether another host has taken the entity's state, or that state is newer than the class."""
 
     def is_restarted(self) -> bool:
-        """Any call may be a retry, so a failed load must not say that the call was not done."""
+        """Always True, because any call of an entity may be the retry of a call that another process has committed. So
+        if the entity cannot load, the error must not claim that the call had no effect."""
         return True
 
     def call_id(self, method: str) -> str | None:
@@ -49,4 +56,6 @@ class EntityContext(LocalProcess):
         return (PRESENT_CALL.get() or NO_CALL).sent_s
 
     def end(self) -> None:
+        """An ordinary durable actor would exit here. A host has other entities to serve, so it is only told to drop
+        this entity."""
         self.has_ended = True

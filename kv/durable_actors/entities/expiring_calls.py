@@ -1,19 +1,29 @@
-"""Remembers an entity's calls, in records that need no clean-up by the entity, which may be inactive for years.
+"""Remembers an entity's calls in records that the store removes by itself.
 
-The store removes the record of a task id after `RECORD_TTL_S`. So a missing record no longer proves that a call is new.
-Instead each call carries the time at which it was sent, and the entity knows its *horizon*: a time of day after which
-no record is missing. For example, an entity is activated at 12:00:
+An ordinary durable actor deletes its old records in its later commits. An entity may stay out of memory for years, and
+commits nothing meanwhile. So the record of a call that Ray's task id identifies expires after `RECORD_TTL_S`.
+
+A missing record then no longer proves that a call is new. So each call carries the time at which it was sent, and the
+entity keeps a horizon: a time such that it has the records of all calls that were committed later. For example, an
+entity is loaded at 12:00:
 
     its last commit      its horizon     because
     11:58                11:50           the load has found every record that was committed in the last ten minutes
     09:00                09:00           no record is newer than the last commit
 
-A call is committed after it is sent. So a call without a record that was sent after the horizon has never taken
-effect. Any other call without a record may have, and must not run (`may_have_forgotten`).
+A call is committed after it is sent. So if a call was sent after the horizon and has no record, it has never taken
+effect, and may run. If a call was sent before the horizon and has no record, it may have taken effect, and must not run
+(`may_have_forgotten`).
 
-Two kinds of record do not expire. The ids of `kv.once` are kept as in any durable actor (commit/remembered_calls.py).
-And a resumable call may be retried after hours, so its partial ending has a record of its own, until the call's next
-ending.
+Two kinds of record do not expire:
+
+- The records of `kv.once` calls are kept as in any durable actor (commit/remembered_calls.py). The code recognises them
+  by `ending.arguments`, a fingerprint that only such calls have.
+- An unfinished `kv.resumable` call may be retried after hours. So its partial record is stored under a key of its own,
+  which is deleted when the call's next outcome is committed.
+
+In the code, an `ending` is the stored outcome of one call, and a `CallsRecord` is one key with the endings of one or
+more calls.
 """
 
 from __future__ import annotations
@@ -43,35 +53,45 @@ class ExpiringCalls(RememberedCalls):
     def __init__(
         self, settings: DurableSettings, stored: Mapping[str, Any], now_s: float, committed_s: int | None, loaded_s: int
     ) -> None:
-        """Create it after `stored` was read. `committed_s`: the head's time of the last commit; None: a new state.
-        `loaded_s`: the present time, by the clock of `committed_s`."""
+        """Create it only after `stored` was read. The horizon is computed from the present time, and an earlier time
+        would overlook records that expired during the read.
+
+        `committed_s`: the time of the last commit, from the head key; None: a new state. `loaded_s`: the present time,
+        by the clock of `committed_s`."""
         self._horizon_s = 0.0 if committed_s is None else min(time.time() - RECORD_TTL_S, committed_s)
         self._committed_s: float = committed_s or 0
         """No record in memory was committed after this time of day."""
         self._times_s: dict[int, float] = {}
-        """The value of `_committed_s` for each record of task ids, by the record's number."""
+        """For each expiring record, by its number: a time by which the record was committed. When the record is dropped
+        from memory, the horizon advances to that time."""
         self._partial_records: dict[str, CallsRecord] = {}
-        """The records that hold only a partial ending, by its task id."""
+        """The records that hold only the partial ending of one call, by that call's task id."""
         super().__init__(settings, stored, now_s, committed_s, loaded_s)
 
     def may_have_forgotten(self, sent_s: float) -> bool:
+        """Whether a call that was sent at this time may have taken effect although it has no record."""
         return sent_s < self._horizon_s + CLOCK_SKEW_S
 
     def prepare(self, endings: Mapping[str, RecordedEnding], now_s: float) -> RecordsUpdate:
+        """Returns the changes that store these endings with the next commit, and gives the new records their expiry."""
         update = super().prepare(endings, now_s)
         for record in update.added:
             if not any(ending.arguments is not None or ending.is_resumable for ending in record.endings.values()):
                 update.changes[record.name] = Expiring(update.changes[record.name], RECORD_TTL_S)
-        # A partial ending that outlived its call's final ending would let the call run again.
+        # Delete the partial records of these calls. Such a record never expires. If it outlived the call's final
+        # record, a late retry would find only the partial record, and resume a call that has already ended.
         update.changes |= {self._partial_records[x].name: MISSING for x in endings if x in self._partial_records}
         return update
 
     def prepare_for_full_store(self, endings: Mapping[str, RecordedEnding], now_s: float) -> RecordsUpdate:
-        """Returns records without results. A reserve would forget ids without moving the horizon, and never expire."""
+        """Returns records without results. An ordinary durable actor writes a reserve instead: one key with the hashes
+        of its latest ids. An entity cannot, because a reserve never expires, and drops old ids without advancing the
+        horizon."""
         bare = {call_id: replace(ending, data=None) for call_id, ending in endings.items()}
         return replace(self.prepare(bare, now_s), is_for_full_store=True)
 
     def apply(self, update: RecordsUpdate) -> None:
+        """Updates the memory after the commit of `update` has succeeded."""
         self._committed_s = time.time()
         for call_id in update.endings:
             self._partial_records.pop(call_id, None)
@@ -85,21 +105,29 @@ class ExpiringCalls(RememberedCalls):
         return RECORD_TTL_S
 
     def _batches(self, endings: dict[str, RecordedEnding]) -> Iterator[dict[str, RecordedEnding]]:
+        """Groups the endings into records. The partial ending of a resumable call gets a record of its own."""
         for call_id in [call_id for call_id, ending in endings.items() if ending.is_resumable]:
             yield {call_id: endings.pop(call_id)}
         yield from super()._batches(endings)
 
     def _hashes_of_large(self, endings: Mapping[str, RecordedEnding]) -> list[bytes]:
-        """Leaves out task ids. When Ray repeats such a call to rebuild a lost result, the horizon stops the call."""
+        """Returns hashes only for `kv.once` calls.
+
+        Ray may repeat a call days later to rebuild a large result that was lost. An ordinary durable actor keeps a hash
+        of each such call's id for ever, to reject that repeat. An entity needs no hash of a task id, because the repeat
+        was sent before the horizon."""
         return super()._hashes_of_large({x: ending for x, ending in endings.items() if ending.arguments is not None})
 
     def _keep(self, record: CallsRecord, until_ms: float) -> None:
+        """Decides how long a record stays in memory: a record of `kv.once` calls as in the base class, a lone partial
+        ending until its call's next ending, and any other record for `RECORD_TTL_S`."""
         (call_id, ending), *others = record.endings.items()
         if any(each.arguments is not None for each in record.endings.values()):
             super()._keep(record, until_ms)
         elif ending.kind == "partial" and not others:  # a loaded record does not say whether its call is resumable
             self._partial_records[call_id] = record
         else:
-            # The record stays for its whole time to live, because the next load relies on finding it.
+            # Dropping a record from memory also deletes its key. That must not happen before the record expires,
+            # because the next load's horizon assumes that all records of the last `RECORD_TTL_S` are still stored.
             self._times_s[record.number] = self._committed_s
             super()._keep(record, max(record.age_ms, self._start_ms) + 1000 * RECORD_TTL_S)

@@ -1,8 +1,10 @@
-"""Lets the entities of one host share their commits, so that 50 calls of 50 entities do not cost 50 store commits.
+"""Joins the commits of the entities in one process, so that 50 calls of 50 entities do not cost 50 store commits.
 
-Suppose that Bob's and Eve's commits are ready while Ann's is in flight. They wait, and then leave as one store commit,
-a *group commit*, with the conditions and the changes of both. Before it leaves, a group commit waits briefly for as
-many commits as the host had at the end of the last one (commit/gathering.py). So a lone caller never waits.
+Suppose that the commits of the entities Bob and Eve are ready while Ann's is in flight. They wait, and are then sent as
+one store commit, a group commit, with the conditions and the changes of both.
+
+If 50 commits were in flight or waiting when the last group commit ended, the same 50 callers will probably commit again
+soon. So the next group commit waits briefly until it has 50 commits (commit/gathering.py). A lone caller never waits.
 
 A group commit applies whole or not at all, and still compares and rewrites each entity's head key (commit/owner.py). So
 each entity learns what it would have learned alone:
@@ -10,10 +12,10 @@ each entity learns what it would have learned alone:
     the group commit                       each entity's commit
     is applied                             is applied
     fails a condition, or is rejected      was not applied, and is sent alone, so only the one at fault fails
-    meets an outage, or gets no answer     raises a copy of that error, and its entity settles the outcome
+    meets an outage, or gets no answer     raises a copy of that error; a barrier write then finds out if it applied
 
 Group commits have no thread of their own. The thread of the first waiting commit sends the group commit, and then wakes
-the next sender.
+the thread of the first commit that is still waiting, which sends the next group commit.
 """
 
 from __future__ import annotations
@@ -42,15 +44,17 @@ GROUP_BYTES_MAX: Final = 1024 * 1024
 
 @dataclass(slots=True, eq=False)
 class _Waiter:
+    """One entity's commit, whose thread waits in `GroupCommitter.commit`."""
+
     commit: EncodedCommit
     woken: threading.Event = field(default_factory=threading.Event)
     """Set when the waiter's group commit has ended, or the waiter has to send the next group commit."""
-    has_left: bool = False
+    is_in_group: bool = False
     """Whether the commit has become part of a group commit."""
     outcome: Committed | BaseException | None = None
-    """None after the group commit: the commit was not applied, and has to be sent alone."""
+    """If this is still None after the group commit, the store has rejected the group, and the commit is sent alone."""
     op_id: str | None = None
-    """The group commit's operation in a recorded run."""
+    """The id of the store operation that has carried the group commit. A recorded run links the entity's call to it."""
 
 
 class GroupCommitter:
@@ -65,7 +69,7 @@ class GroupCommitter:
 
     def commit(self, commit: EncodedCommit) -> Committed:
         """Does what `commit.send` does, after a wait of at most the client's timeout for the earlier group commits. The
-        result may have the versions of further keys."""
+        result may also have the versions of the keys that other entities have written in the same group commit."""
         if commit.size_bytes > SHARED_BYTES_MAX:
             return commit.send(self._store)
         waiter = _Waiter(commit)
@@ -75,7 +79,7 @@ class GroupCommitter:
             is_first = len(self._waiters) == 1
         if not is_first:
             self._wait(waiter)
-        if not waiter.has_left:
+        if not waiter.is_in_group:  # no other thread has taken this commit along, so this thread is the sender
             self._send_group()
         if waiter.outcome is None:
             return commit.send(self._store)
@@ -85,21 +89,24 @@ class GroupCommitter:
         return waiter.outcome
 
     def _wait(self, waiter: _Waiter) -> None:
-        """Returns when the waiter is woken. Raises `Timeout` if its commit has not left in time: in an outage each
+        """Returns when the waiter is woken. Raises `Timeout` if its commit is still unsent after the client's
+        timeout. Without that limit the wait could be very long: in an outage each
         group commit takes a whole timeout, and any number of group commits may be ahead."""
         if waiter.woken.wait(finite_s(timeout_s := timeout_of(self._store))):
             return
         with self._lock:
-            if not (waiter.has_left or waiter.woken.is_set()):
+            if not (waiter.is_in_group or waiter.woken.is_set()):
                 self._waiters.remove(waiter)
                 raise Timeout(
                     f"the store has not answered the earlier commits of this entity's host within {timeout_s:g} s, so "
                     "this commit was not sent: check the store with `raft-kv status`, and call again",
                     outcome="not_done",
                 )
+        # The commit has joined a group commit after all, or this thread has become the sender.
         waiter.woken.wait()
 
     def _send_group(self) -> None:
+        """Sends as many waiting commits as fit into one group commit. Then wakes their threads, and the next sender."""
         joined, members = EncodedCommit(), list[_Waiter]()
         with self._lock:
             self._gathering.wait()
@@ -108,7 +115,7 @@ class GroupCommitter:
                     break
                 joined.add(waiter.commit)
                 members.append(waiter)
-                waiter.has_left = True
+                waiter.is_in_group = True
         outcome: Committed | BaseException
         began_s = time.monotonic()
         try:
@@ -133,7 +140,7 @@ def _fit_together(first: EncodedCommit, second: EncodedCommit) -> bool:
 
 
 def _distribute(outcome: Committed | BaseException, members: Sequence[_Waiter]) -> None:
-    """Gives each member of a group commit its own outcome, by the table at the head of this file."""
+    """Gives each member of a group commit its own outcome, by the table at the top of this file."""
     if isinstance(outcome, Committed):
         is_rejected = not outcome.held
     else:

@@ -1,7 +1,13 @@
 """The handles of a collection, of an entity and of its method, as in `sessions["ann"].say.remote("hi")`.
 
-A handle holds only names, so it can be pickled and saved in a state. Stored pickles name these three classes, so never
-move one without a row in kv/pickling/renamed.py. What a process knows about the hosts is in routes.py.
+Here `sessions` is an `Entities`, `sessions["ann"]` is an `Entity`, and its `say` is an `EntityMethod`. An entity is a
+durable object that is loaded by its id. The entities of a collection run in a few Ray actors, the hosts.
+
+A handle holds only names, so it can be pickled and saved in a state. Stored pickles name these three classes, so if
+you move or rename one, add its old name to kv/pickling/renamed.py.
+
+Everything else is in the collection's route (routes.py), of which `route_to` keeps one in each process. The route has
+the client of the store, and caches the plan: the key that names the hosts and lists the class's methods.
 """
 
 from __future__ import annotations
@@ -38,12 +44,15 @@ T = TypeVar("T")
 ID_BYTES_MAX: Final = 200
 
 _ROUTES: Final[dict[tuple[str, str], tuple[object, CollectionRoute]]] = {}
-"""By store and collection: the route, after the test's scope and the connection to Ray for which it was made."""
+"""By the names of the store and the collection: a pair of a setting and the route that was made in it. The setting is
+the running test, if any, and the connection to Ray. If either has changed, `route_to` makes a new route."""
 _ROUTES_LOCK: Final = threading.Lock()
 
 
 def route_to(store: str, name: str) -> CollectionRoute:
-    """Returns this process's route to the collection. All handles share it, so their calls keep one order."""
+    """Returns this process's route to the collection. All handles share the route, so that two handles of one entity
+    keep their calls in one order."""
+    # `scope` is None unless a test owns the store. `stand_in` is that test's in-memory store, if it uses one.
     scope = stand_ins.scope_of(store)
     stand_in = None if scope is None else scope.stand_in
     setting = scope, None if stand_in else connection()
@@ -58,12 +67,16 @@ def route_to(store: str, name: str) -> CollectionRoute:
 
 
 def blocking(job: Callable[[], T]) -> T:
-    """Runs a job that waits for the store, also on an event loop, as in the constructor of a Serve deployment."""
+    """Runs a job that waits for the store, and returns its result.
+
+    The client rejects blocking calls on an event loop. But some callers there cannot await, such as the constructor of
+    a Ray Serve deployment. So on an event loop another thread runs the job, and this thread waits."""
     result: T = submit_once(job).result() if is_on_event_loop() else job()
     return result
 
 
 def is_valid_id(text: object) -> bool:
+    """Whether this is a str of 1 to `ID_BYTES_MAX` bytes that UTF-8 can encode without loss."""
     return type(text) is str and 0 < len(data := text.encode(errors="ignore")) <= ID_BYTES_MAX and data.decode() == text
 
 
@@ -132,8 +145,8 @@ class Entities:
 
         Args:
             entity_id: The entity's id.
-            unchanged_s: Delete the entity only if no call has changed it for this many seconds. An entity that a copy
-                has created is kept until its first call.
+            unchanged_s: Delete the entity only if no call has changed it for this many seconds. An entity that
+                `kv.admin.copy_durable` has created is kept until its first call.
 
         Returns:
             Whether a state was deleted.
@@ -170,7 +183,9 @@ class Entities:
         return count
 
     def wait_until_delivered(self, *, timeout_s: float | None = 60.0) -> None:
-        """Waits until the due messages of `kv.send` to these entities have been applied, and those that they send here.
+        """Waits until the due messages of `kv.send` to these entities have been applied.
+
+        If the method of such a message sends another message to this collection, the wait includes that message.
 
         It returns after a moment at which no stored message to this collection was due. It does not wait for a message
         whose delay is still running, for a failed message, for a message to another collection, or for a call that has
@@ -239,7 +254,9 @@ class EntityMethod(Addressed):
             InvalidArgument: The deployed class has no such method.
             DurableActorError: The hosts are not running.
         """
-        with contextlib.suppress(DurableActorError):  # hosts may have started since the route has read the plan
+        # Try with the cached plan first. If that plan's hosts are gone, newer hosts may have started, so read the plan
+        # again.
+        with contextlib.suppress(DurableActorError):
             return self._submit((args, kwargs), is_fresh=False)
         return self._submit((args, kwargs), is_fresh=True)
 
@@ -254,6 +271,8 @@ class EntityMethod(Addressed):
         return route.submit(plan, self._entity._id, self._name, arguments)
 
     def _address(self) -> tuple[str, str, str]:
+        """Tells `kv.send` the store, the entity's key and the method's name (messages/addresses.py). If the store does
+        not answer, the plan is None, and the method is not checked."""
         collection = self._entity._collection
         plan = collection._route.plan_for_message(self._name)
         if plan is not None and self._name not in plan.methods:

@@ -1,11 +1,16 @@
-"""The *host*: a Ray actor that serves the calls of a part of a collection's entities.
+"""The host: a Ray actor that holds some of a collection's entities in memory, and serves their calls.
 
-A host serves calls and delivers messages while the *plan* names its generation (collection_keys.py). Suppose that
-`kv.entities(..., replace=True)` writes a new plan, and a caller still sends a call to an old host. The replaced host
-forwards the call to a new host, with the call's id and time. A replaced host ends when no call has come for a minute.
+The collection's plan is a key in the store (collection_keys.py). Each deployment writes a plan with a new random
+`generation`, and starts its hosts with that generation. The plan names a host if both have the same generation. While
+that is so, the host runs calls (activations.py) and delivers the messages of `kv.send`.
 
-Which host runs a call decides only speed. If two hosts activate one entity, the head key lets one of them commit
-(commit/owner.py), and the records answer the other host's repeats.
+Suppose that `kv.entities(..., replace=True)` writes a new plan, and a caller still sends a call to an old host. The old
+host forwards the call to a new host, with the call's original id and time. The old host ends when it has had no call
+for a minute.
+
+During such a change, an old and a new host may both load one entity. That costs only time. The entity's head key lets
+just one of the two commit (commit/owner.py). In the other host the call raises `Displaced`, and is tried again, there
+or in the new host. If the call has already taken effect, its record answers the second try.
 """
 
 from __future__ import annotations
@@ -45,7 +50,8 @@ PLAN_TIMEOUT_S: Final = 2.0
 FORWARD_S: Final = 60.0
 """Seconds without an open call after which a replaced host ends."""
 UNNAMED_S: Final = 600.0
-"""Seconds after which a host ends that no plan has named. Its creator may still be waiting for the other hosts."""
+"""Seconds after which a new host ends if no plan has ever named it. The time is long, because `kv.entities` writes the
+plan only after all new hosts have started."""
 
 
 def host_name(store: str, name: str, plan: CollectionPlan, index: int) -> str:
@@ -59,16 +65,20 @@ class HostSetup(NamedTuple):
     name: str
     plan: CollectionPlan
     pickled_class: bytes
-    """Ray unpickles the host's class in each process that has a handle, and such a process needs no entity's class."""
+    """The entities' class. It stays pickled, because Ray unpickles the host's class with this setup in every process
+    that has a handle of the host, and such a process may be unable to import the entities' class."""
 
 
 class CallEnvelope(NamedTuple):
-    """A call without its arguments, which travel beside it so that Ray resolves their `ObjectRef`s."""
+    """Describes a call, apart from its arguments. The arguments are passed beside the envelope, because Ray resolves an
+    `ObjectRef` only if it is a top-level argument."""
 
     entity_id: str
     method: str
     sent_s: float
+    """When the caller has sent the call, in seconds since 1970 (expiring_calls.py)."""
     earlier: EarlierCalls = EarlierCalls()
+    """The same caller's unfinished calls of this entity, which have to end first (order.py)."""
     call_id: str | None = None
     """Set if the call is forwarded. Otherwise the id is that of Ray's task."""
 
@@ -97,6 +107,7 @@ class HostActor:
         self._activations = Activations(cls, name, plan, self._process)
         self._reporter = HostReporter(self._activations, name, plan, index, self._process.actor_id)
         self._for_ever = contextlib.ExitStack()
+        """Holds a context that is entered for the life of the process, and never left."""
         if not plan.is_async:  # Ray would warn of a `ray.get` in a sync method, which blocks no event loop
             self._for_ever.enter_context(ray_internals.no_blocking_get_warning())
         self._dispatcher: Dispatcher | None = None
@@ -110,15 +121,17 @@ class HostActor:
         """When this host was last known to be named, or had an open call."""
         self._tasks = [asyncio.create_task(self._follow_plan()), asyncio.create_task(self._evict_and_watch_loop())]
 
-    # -- what Ray calls. The envelope's name is one that no method's keyword will have ---------------------------------
+    # -- the methods that Ray calls ------------------------------------------------------------------------------------
 
     async def call(self, _kv_envelope: CallEnvelope, *args: Any, **kwargs: Any) -> Any:
+        """Runs a call of an entity's method here, or forwards it to the host that has replaced this one. The odd name
+        `_kv_envelope` cannot collide with a keyword argument of the user's method."""
         with self._counting():
             await _kv_envelope.earlier.wait()
             envelope, arguments = _kv_envelope.as_received(), (args, kwargs)
             displaced: Displaced | None = None
             while (successor := await self._successor(envelope, displaced)) is None:
-                spare = copy_arguments(arguments, may_pickle=True)
+                spare = copy_arguments(arguments, may_pickle=True)  # for a second try, after `Displaced`
                 try:
                     return await self._activations.call(
                         envelope.entity_id, envelope.method, arguments, envelope.identity
@@ -126,10 +139,12 @@ class HostActor:
                 except Displaced as failure:
                     displaced, arguments = failure, _untouched(spare, failure)
             forwarded = envelope.send(successor, arguments, is_stream=False)
-            # If this call ended before the forwarded one, the caller's next call could overtake that one.
+            # If this call is cancelled, cancel the forwarded call, and still wait for its end. The caller's next call
+            # waits only for this call, and could otherwise overtake the forwarded one.
             return await to_its_end(forwarded, partial(ray.cancel, forwarded))
 
     async def stream(self, _kv_envelope: CallEnvelope, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
+        """Like `call`, for a generator method."""
         with self._counting(), self._failing_the_stream():
             await _kv_envelope.earlier.wait()
             envelope, arguments = _kv_envelope.as_received(), (args, kwargs)
@@ -151,29 +166,34 @@ class HostActor:
                     return
 
     async def fold(self, earlier: EarlierCalls) -> None:
-        """Returns when these calls have ended (order.py)."""
+        """Returns when these calls have ended. A caller with many unfinished calls sends the one reference of this task
+        with its next call, instead of a reference for each of those calls (order.py)."""
         with self._counting():
             await earlier.wait()
 
     # -- forwarding ---------------------------------------------------------------------------------------------------
 
     async def _successor(self, envelope: CallEnvelope, displaced: Displaced | None) -> Any:
-        """Returns the host to which the call has to go; None: this one. `displaced`: how the last try here has ended.
+        """Returns the host to which the call has to be forwarded, or None if this host runs the call. `displaced`: the
+        exception of the call's previous try in this host, if any.
 
-        Only a plan that was just read sends a call away, or two hosts could pass the call back and forth."""
+        A call is forwarded only by a plan that was just read from the store. With cached plans, two hosts could each
+        take the other for the present one, and pass the call back and forth."""
         if self._is_named and displaced is None:
             return None
         try:
             plan = await self._read_plan()
-        except RaftActorsError:  # an outage, which the call would meet on any host
+        except RaftActorsError:  # the store is down for every host, so keep the call here
             plan = self.setup.plan
         if plan is not None and plan.generation == self.setup.plan.generation:
-            if displaced is not None and displaced.is_rejected:
+            if displaced is not None and displaced.is_rejected:  # the entity's state is newer than this host's class
                 raise displaced.failure
             return None
         if plan is not None and plan.hosts:
             name = host_name(self.setup.store, self.setup.name, plan, plan.host_of(envelope.entity_id))
-            with contextlib.suppress(ValueError, HeadUnreachable):  # the latter would say that a retry was not done
+            # `ValueError` means that the new host is gone. `HeadUnreachable` would tell the caller that the call had no
+            # effect, although an earlier try may have committed. Both give way to the error below.
+            with contextlib.suppress(ValueError, HeadUnreachable):
                 return await asyncio.to_thread(find_actor, name, NAMESPACE)
         raise DurableActorError(
             f"the hosts of the entities {self.setup.name!r} were stopped during this call, or Ray's head node is down: "
@@ -195,8 +215,11 @@ class HostActor:
 
     @contextlib.contextmanager
     def _failing_the_stream(self) -> Iterator[None]:
-        """Ray would drop an ordinary error if an earlier attempt of the stream has sent items. Any stream may be such a
-        retry, also one that this host only forwards."""
+        """Raises an error in a form that reaches the stream's caller.
+
+        Suppose that a stream has sent five items, its host dies, and Ray's retry fails at once. Ray drops the first
+        five results of the retry, even an error, so the caller would see a normal end. A host cannot tell whether a
+        stream is such a retry, so it does this for all streams, including forwarded ones."""
         try:
             yield
         except Exception as failure:
@@ -204,6 +227,7 @@ class HostActor:
 
     @contextlib.contextmanager
     def _counting(self) -> Iterator[None]:
+        """Counts an open call, during which a replaced host must not end."""
         self._open_count += 1
         try:
             yield
@@ -240,10 +264,15 @@ class HostActor:
         if self._dispatcher is None:
             self._dispatcher = self._activations.start_dispatcher(asyncio.get_running_loop(), self._index)
         if self._dispatcher.is_synced:
+            # For some seconds after a restart, the host notes which entities run, to find one that keeps killing it
+            # (suspects.py). Those seconds begin only once the stored messages are read, since a message may be the
+            # cause.
             self._activations.suspects.begin_countdown()
         await asyncio.to_thread(self._reporter.report, self._dispatcher)
 
     async def _retire(self) -> None:
+        """Runs every second while the plan does not name this host. Stops delivering messages, unloads the idle
+        entities, and ends the host once it has been unused for long enough."""
         if self._dispatcher is not None:
             self._dispatcher.close()
             self._dispatcher = None
@@ -252,6 +281,8 @@ class HostActor:
             ray.kill(runtime_context().current_actor, no_restart=True)
 
     async def _evict_and_watch_loop(self) -> None:
+        """Unloads idle entities every second. Also warns if its own sleep ends over a second late, which shows that
+        something has blocked the event loop."""
         while True:
             self._activations.evict()
             due_s = time.monotonic() + TICK_S
@@ -265,7 +296,8 @@ class HostActor:
 
 
 def _untouched(spare: Arguments | None, displaced: Displaced) -> Arguments:
-    """Returns the arguments for another try. The method may have changed those of the first try."""
+    """Returns the copy of the arguments for another try, since the first try may have changed the originals. If the
+    arguments could not be copied, raises the first try's error."""
     if spare is None:
         raise displaced.failure from None
     return spare

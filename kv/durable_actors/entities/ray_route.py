@@ -1,4 +1,12 @@
-"""Starts, finds and calls the hosts of a collection on Ray. host_actor.py is the other end."""
+"""Starts, finds and calls the hosts of a collection of entities on Ray.
+
+A host is a detached Ray actor that holds some of the entities (host_actor.py). The collection's plan is a key in the
+store that says how many hosts there are, and has the random `generation` that is part of their actor names.
+
+For example, `sessions["ann"].say.remote()` reaches `RayRoute.submit`. That method hashes "ann" to the index of a host,
+looks the host up by its name, and calls it. routes.py has the base class, which reads the plan, and which describes the
+public methods.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +37,7 @@ from raft_actors.network.actors import connection, head_timeout
 from raft_actors.network.head import ask_head
 
 START_S: Final = 120.0
+"""Seconds for which `start_hosts` waits until the new hosts answer."""
 HOST_OPTIONS: Final[dict[str, Any]] = {
     "namespace": NAMESPACE,
     "lifetime": "detached",
@@ -37,12 +46,15 @@ HOST_OPTIONS: Final[dict[str, Any]] = {
     "scheduling_strategy": "SPREAD",
     "max_restarts": -1,
     "max_task_retries": -1,
-    "max_concurrency": 100_000,  # a call that waits for an earlier one must never keep that one out
+    # A call may wait inside the host for an earlier call. With a low limit, such waiting calls could take all slots,
+    # and the earlier call would never begin.
+    "max_concurrency": 100_000,
 }
 
 
 class RayRoute(CollectionRoute):
-    """Belongs to one connection to Ray."""
+    """Reaches one collection's hosts. Its actor handles are valid for one connection to Ray, so `route_to` (handles.py)
+    makes a new route after each `ray.init()`."""
 
     def __init__(self, store_name: str, name: str) -> None:
         super().__init__(store_name, name)
@@ -51,6 +63,7 @@ class RayRoute(CollectionRoute):
         """The plans whose hosts this route has started on a test's store."""
         self._lock = threading.RLock()
         self._open_calls = OpenCalls()
+        """This process's unfinished calls of each entity, by which the calls are kept in order (order.py)."""
         self._hosts: dict[int, tuple[str, Any, float]] = {}
         """By index: the generation and the handle of the host that was found last, and when it was looked up."""
 
@@ -59,19 +72,23 @@ class RayRoute(CollectionRoute):
         envelope = CallEnvelope(entity_id, method, time.time())
         if plan.is_async:
             return envelope.send(host, arguments, is_stream=is_stream)
-        # Each entity of a host is a caller of its own. Otherwise its call could wait for a neighbour's call that in
-        # turn waits for this entity.
+        # A sync class runs one caller's calls in order, but a host is an async actor, for which Ray keeps no order. So
+        # each call carries references to the caller's unfinished calls of that entity, and the host waits for those. If
+        # the caller is itself an entity, its calls are ordered apart from those of other entities in this process.
+        # Otherwise its call could wait for another entity's call, which in turn waits for the calling entity.
         caller = live_object_of(running_object())
         calling_entity = caller.current.key if caller is not None and caller.current.key.startswith(ENTITIES) else None
         line_key = calling_entity, entity_id
         with self._lock:
+            # `fold` is an empty task that waits for several calls. Its one reference replaces theirs in a long list.
             earlier = self._open_calls.earlier(line_key, host.fold.remote)
             answer = envelope._replace(earlier=earlier).send(host, arguments, is_stream=is_stream)
             self._open_calls.add(line_key, answer.completed() if is_stream else answer)
         return answer
 
     def _host_of(self, plan: CollectionPlan, entity_id: str) -> Any:
-        """Looks the host up again from time to time, because `kv.entities` gives a killed host's name to a new one."""
+        """Returns the handle of the entity's host. A cached handle is looked up again after `REFRESH_S`, because the
+        host may have been killed, and `kv.entities` then starts a new actor under the same name."""
         index = plan.host_of(entity_id)
         generation, host, found_s = self._hosts.get(index, (None, None, 0.0))
         if generation == plan.generation and time.monotonic() < found_s + REFRESH_S:
@@ -79,7 +96,7 @@ class RayRoute(CollectionRoute):
         try:
             host = self._find(plan, index)
         except HeadUnreachable:
-            if generation != plan.generation:
+            if generation != plan.generation:  # otherwise keep using the cached handle while Ray's head node is down
                 raise
         if host is None:
             raise self.no_hosts()
@@ -98,9 +115,11 @@ class RayRoute(CollectionRoute):
     def start_hosts(self, plan: CollectionPlan, cls: type) -> None:
         if not (missing := [index for index in range(plan.hosts) if self._find(plan, index) is None]):
             return
-        # The setup is part of the host's class, because a detached actor loses a large argument when its creator ends.
+        # The setup is an attribute of the host's class, and no argument of its constructor. Ray keeps a large argument
+        # in the object store only while its creator lives, so a detached host could not restart later.
         setup = HostSetup(self._store_name, self.name, plan, cloudpickle.dumps(cls))
         factory: Any = ray.remote(type(f"{cls.__name__}Host", (HostActor,), {"setup": setup}))
+        # Send raft-actors along with the class, for nodes that do not have it installed.
         ray_internals.export_class(factory, package_files.with_installer)
         hosts = [_create(factory, host_name(self._store_name, self.name, plan, index), index) for index in missing]
         self._hosts = {}
@@ -109,6 +128,7 @@ class RayRoute(CollectionRoute):
             scope.at_end(self, RayRoute._end_with_test)
         try:
             with ray_internals.no_blocking_get_warning():
+                # With no calls to wait for, `fold` returns as soon as the host has started.
                 ray.get([host.fold.remote(EarlierCalls()) for host in hosts], timeout=START_S)
         except RayError as failure:
             raise DurableActorError(
@@ -118,7 +138,7 @@ class RayRoute(CollectionRoute):
             ) from failure
 
     def retire_hosts(self, plan: CollectionPlan) -> None:
-        """Each host notices the new plan by itself."""
+        """Does nothing, because each host reads the plan every second, and notices by itself that it was replaced."""
 
     def end_hosts(self, plan: CollectionPlan) -> None:
         for index in range(plan.hosts):
@@ -132,4 +152,5 @@ class RayRoute(CollectionRoute):
 
 @head_timeout()
 def _create(factory: Any, name: str, index: int) -> Any:
+    """Creates one host. Raises `HeadUnreachable` instead of hanging if Ray's head node does not answer."""
     return ask_head(lambda: factory.options(name=name, **HOST_OPTIONS).remote(index), once=True)

@@ -1,8 +1,11 @@
-"""Reports on a host to its operator: a status key in the store, metrics, and the events of a recorded run.
+"""Reports on a host of entities to its operator: a status key in the store, metrics, and events of a recorded run.
 
-For example, host 1 of the collection "chat" has 40 activations. Every few seconds the host compares its counts and
-warnings with its status key (collection_keys.py), and rewrites the key if they differ. `raft-kv actors` adds up those
-keys. Host 0 also counts the collection's entities that are only in the store.
+For example, host 1 of the collection "chat" has 40 entities in memory. Every few seconds the host compares its counts
+and warnings with its status key (`HostStatus` in collection_keys.py), and rewrites the key if they differ. `raft-kv
+actors` adds up the status keys of all hosts.
+
+Host 0 also reports on the whole collection. It counts the sleeping entities, which are stored but in no host's memory,
+and writes the collection's totals into the recorded run, if there is one.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ from raft_actors.kv.protocol.conditions import value_of
 
 
 class HostReporter:
-    """Reports on one host, while the plan names it. One thread at a time uses it."""
+    """Reports on one host, until a deployment replaces that host. One thread at a time uses it."""
 
     def __init__(self, activations: Activations, name: str, plan: CollectionPlan, index: int, actor_id: str) -> None:
         self._activations, self._name, self._plan = activations, name, plan
@@ -43,24 +46,27 @@ class HostReporter:
             activations.shared.observers.append(self._metrics)
 
     def report(self, dispatcher: Dispatcher) -> None:
-        """Does nothing more often than every `PERIOD_S`. Blocks, and raises the store's errors."""
+        """Exports the host's metrics, and updates its status key. Returns at once if the last report is less than
+        `PERIOD_S` old. Blocks, and raises the store's errors."""
         if time.monotonic() < self._reported_s + PERIOD_S:
             return
         self._reported_s = time.monotonic()
         store, notes = self._activations.shared.connection().store, ActorNotes({}, latest_warnings())
         status = HostStatus(self._plan.generation, self._actor_id, len(self._activations), *dispatcher.counts(), notes)
         if self._metrics is not None:  # before any request, so that an outage does not hide the overdue messages
+            # An entity never answers before its commit, so it has no unsaved answers.
             self._metrics.export(unsaved_age_s=0)
             self._metrics.export_collection(self._name, _sums([status]))
         key, stored = f"{status_prefix(self._name)}{self._index}", store.scan(status_prefix(self._name))
         if self._index == 0:
             self._report_collection(store, map(HostStatus.decode, (stored | {key: status.encode()}).values()))
-        # The condition keeps a replaced host from overwriting the status of its successor.
+        # The commit requires that the collection's plan is still the one that this host was started for. Otherwise a
+        # replaced host could overwrite the status of its successor, which has the same key.
         if HostStatus.decode(stored.get(key)) != status:
             store.commit(compare=value_of(PLANS + self._name) == self._plan.encode(), then={key: status.encode()})
 
     def _report_collection(self, store: Client, statuses: Iterable[HostStatus | None]) -> None:
-        """Reports what belongs to no single host."""
+        """Reports the numbers of the whole collection. `statuses`: those of all hosts, with None for a damaged one."""
         recorder, counts = recorder_of(store), _sums([each for each in statuses if each is not None])
         if self._metrics is None and not recorder.enabled:
             return

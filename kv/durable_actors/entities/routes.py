@@ -1,8 +1,11 @@
-"""Finds the plan and the hosts of a collection, for the handles of one process.
+"""Finds the hosts of a collection of entities, for the handles of one process.
+
+The hosts are the Ray actors in which the entities run. The collection's plan is the key in the store that names the
+present hosts, and lists the methods of the entities' class (collection_keys.py).
 
 For example, `sessions["ann"].say.remote()` asks the collection's `CollectionRoute` for the plan, and then submits the
 call to the host that the plan names for "ann". The subclasses reach the hosts on Ray (ray_route.py) and in a test
-(in_memory.py).
+(in_memory.py). `kv.entities` and `Entities.stop` also use the route, to write a new plan and to start or end hosts.
 
 A `CollectionRoute` caches the plan, so that a call needs no read of the store. An outdated plan is safe: a replaced
 host forwards its calls for a minute, and the plan is read again well before that.
@@ -31,16 +34,18 @@ from raft_actors.kv.durable_actors.store import EncodedCommit
 from raft_actors.kv.protocol.conditions import MISSING
 
 REFRESH_S: Final = 10.0
-"""An older copy of the plan is read again in the background."""
+"""A cached plan that is older than this many seconds is still used, but is read again in the background."""
 TRUSTED_S: Final = 40.0
-"""An older copy of the plan is read again before it is used."""
+"""A cached plan that is older than this many seconds is read again before it is used."""
 REFRESH_TIMEOUT_S: Final = 2.0
 UNCHECKED_S: Final = 1.0
-"""Seconds after an unanswered check for which messages go unchecked, so that 100 messages wait for one timeout."""
+"""`kv.send` checks its target's method against the plan. If that read of the plan gets no answer, the check is skipped
+for this many seconds. So a call that sends 100 messages in an outage waits for one timeout, and not for 100."""
 
 
 class CollectionRoute(ABC):
-    """Thread-safe. Its calls may block briefly, also on an event loop, as Ray's own `.remote()` does."""
+    """One process's way to the hosts of one collection. Thread-safe. Its methods may block briefly, even on an event
+    loop, as Ray's own `.remote()` does."""
 
     def __init__(self, store_name: str, name: str) -> None:
         self.name: Final = name
@@ -56,8 +61,9 @@ class CollectionRoute(ABC):
         return discovery.connect(self._store_name, allow_pickle=False)
 
     def plan(self, *, is_fresh: bool = False) -> CollectionPlan:
-        """Returns the plan, or in an outage the last known one. `is_fresh`: whether to read it now. Raises
-        `DurableActorError` if there is none, and the store's errors if none is known."""
+        """Returns the plan, or in an outage the cached plan. `is_fresh`: whether to read the plan now, however new the
+        cached plan is. Raises `DurableActorError` if the store has no plan, and the store's error if the read fails and
+        no plan is cached."""
         age_s = time.monotonic() - self._read_s
         if self._plan is None:
             self._learn(_decoded(self._begin_read(discovery.TIMEOUT_S)))
@@ -72,6 +78,7 @@ class CollectionRoute(ABC):
     def plan_for_message(self, method: str) -> CollectionPlan | None:
         """Returns the plan against which `kv.send` checks its target, or None if the store does not answer. An outage
         must not fail the sender, whose commit may well succeed. Raises `DurableActorError` if there is no plan."""
+        # The cached plan is enough to accept a message to an ordinary method, whose kind is "call".
         if (plan := self._plan) is not None and plan.methods.get(method) == "call":
             with contextlib.suppress(*OUTAGES):
                 plan = self.plan()
@@ -79,7 +86,7 @@ class CollectionRoute(ABC):
                 return plan
         if time.monotonic() < self._unchecked_until_s:
             return None
-        try:  # only a plan that was just read may reject the message
+        try:  # the method may be newer than the cached plan, so read the plan before the message is rejected
             self._learn(plan := _decoded(self._begin_read(discovery.TIMEOUT_S)))
         except OUTAGES:
             self._unchecked_until_s = time.monotonic() + UNCHECKED_S
@@ -89,7 +96,7 @@ class CollectionRoute(ABC):
         return plan
 
     def _learn(self, plan: CollectionPlan | None) -> None:
-        """Takes a plan that has just been read or written."""
+        """Caches a plan that has just been read or written."""
         self._plan, self._read_s = plan, time.monotonic()
 
     def _begin_read(self, timeout_s: float) -> Future[Any]:
@@ -97,6 +104,7 @@ class CollectionRoute(ABC):
         return self.store.submit_get(self.plan_key, None, timeout_s=timeout_s)
 
     def _learn_if_read(self, read: Future[Any]) -> None:
+        """Waits for the read, and caches its plan. If the read has failed, the cached plan stays."""
         with contextlib.suppress(RaftActorsError):
             self._learn(_decoded(read))
 
@@ -108,7 +116,9 @@ class CollectionRoute(ABC):
 
     def write_plan(self, plan: CollectionPlan, version: int) -> bool:
         """Writes the plan and removes the old hosts' statuses, if the plan's key still has this version. Returns
-        whether it had. This works in a full store too, where only new code may be able to free space."""
+        whether the plan was written.
+
+        The write may exceed the store's quota, because deploying new code may be the only way to free a full store."""
         changes = {**dict.fromkeys(self.store.scan(status_prefix(self.name)), MISSING), self.plan_key: plan.encode()}
         commit = EncodedCommit.of(self.store, {self.plan_key: version}, changes)
         if is_written := commit.send(self.store, may_overdraw=True).held:
@@ -116,6 +126,7 @@ class CollectionRoute(ABC):
         return is_written
 
     def stop(self) -> None:
+        """Writes a plan without hosts, and then ends the present hosts. Starts over if the plan changes meanwhile."""
         while True:
             plan, version = self.read_plan()
             if plan is None or not plan.hosts:

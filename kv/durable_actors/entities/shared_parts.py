@@ -1,13 +1,19 @@
 """Holds what the entities of one host share, and builds each entity's `Dependencies` (start/dependencies.py).
 
-A host with 10,000 activations has one connection to the store, and one pool of threads for loads and commits. An entity
-runs the same code as a durable actor, and its `Dependencies` make these differences:
+A host is a Ray actor that holds many entities. Even with 10,000 entities in memory, it has one connection to the store,
+and one pool of threads for loads and commits.
 
-an entity                                  because
-takes no lease                             each activation would have to wait for the last (commit/lease.py)
-commits together with its neighbours       50 calls of 50 entities should not cost 50 commits (group_commit.py)
-has records that expire                    an inactive entity cannot remove them (expiring_calls.py)
-belongs to no Ray actor                    any host may take it over, and a deletion or a move is routine
+An entity runs the same code as an ordinary durable actor, with these differences:
+
+- An entity takes no lease for its reads. Otherwise each load of the entity would have to wait until the lease of the
+  previous load had expired (commit/lease.py).
+- An entity commits together with the host's other entities, so that 50 calls of 50 entities do not cost 50 store
+  commits (group_commit.py).
+- The records of an entity's calls expire, because an entity that is not in memory cannot remove them
+  (expiring_calls.py).
+- An entity's state belongs to no particular Ray actor. Any host may take the state over, and the previous host is not
+  barred from loading it again (`StateSuccession`).
+- In a recorded run, loading an entity counts as a call, and not as an actor's start (`EntityRecording`).
 """
 
 from __future__ import annotations
@@ -32,7 +38,7 @@ from raft_actors.recording.schema import ACTIVATION
 
 
 class SharedConnection(StoreConnection):
-    """The connection of all entities of one host."""
+    """The connection of all entities of one host. It sends their commits through one `GroupCommitter`."""
 
     def __init__(self, settings: DurableSettings) -> None:
         super().__init__(settings)
@@ -43,22 +49,29 @@ class SharedConnection(StoreConnection):
 
 
 class EntityRecording(ActorRecording):
-    """Records an entity. An activation is routine, so it is a row of `calls` instead of two events, and never waits."""
+    """Writes an entity's rows of a recorded run.
+
+    An ordinary durable actor records its start and its load as two events, and briefly waits for the recorder to get
+    them. An entity is loaded (activated) far more often. So each load is only one row in the table `calls`."""
 
     def _record_start(self) -> None:
+        """Records no start event and begins no heartbeats. With no waits left, the entity never waits for the
+        recorder."""
         self._waits_left = 0
 
     def call_began(self, call: CallMeasurement) -> None:
-        """An entity has no heartbeats, and so no rows of unfinished calls."""
+        """Does nothing. An ordinary durable actor reports its unfinished calls with its heartbeats to the recorder, and
+        an entity sends no heartbeats."""
 
     def loaded(self, took_s: float, is_first: bool) -> None:
+        """Records the load as a call with the name `ACTIVATION`."""
         activation = CallMeasurement(ACTIVATION, ActorMeter())
         activation.outcome, activation.seconds[RUN] = "returned", took_s
         self.call_ended(activation)
 
 
 class SharedParts:
-    """The parts of one host. Thread-safe."""
+    """The connection, the threads and the observers (such as metrics) that one host's entities share. Thread-safe."""
 
     def __init__(self, settings: DurableSettings) -> None:
         self.pool: Final = WorkerPool()
@@ -69,13 +82,14 @@ class SharedParts:
 
     def connection(self) -> SharedConnection:
         """Connects at the first use, because a host may start while its store is down. Raises like `kv.connect`."""
-        # Several threads may connect at once, or in an outage their timeouts would add up. All use the first result.
+        # There is no lock here. In an outage, threads that connected one after another would each wait for a whole
+        # timeout in turn. So several threads may connect at once, and all use the connection that was appended first.
         if not self._connections:
             self._connections.append(SharedConnection(self._settings))
         return self._connections[0]
 
     def dependencies(self, context: EntityContext, class_name: str, *, is_async: bool) -> Dependencies:
-        """Returns what the runtime is handed for one entity."""
+        """Returns the parts with which the code of a durable actor runs one entity."""
         return Dependencies(
             process=context,
             history=CrashHistory(context, class_name, is_async=is_async),

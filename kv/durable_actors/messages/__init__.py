@@ -1,8 +1,9 @@
 """Stores the messages of `kv.send`, and delivers each one to its target when it is due.
 
-For example, `kv.send(self.remind, delay_s=60)` adds a key to the sender's commit. A minute later a dispatcher asks the
-object to run `remind`, and one commit saves the method's changes and deletes the key. The design and its safety
-argument are in docs/internals/design/entities.md.
+For example, `kv.send(self.remind, delay_s=60)` adds a key to the sender's commit. A minute later a dispatcher, which
+watches such keys, asks the message's target to run `remind`. One commit then saves the method's changes and deletes the
+key. The target is the sender itself, or an entity: one of the many durable objects that share a process (entities/).
+The design and its safety argument are in docs/internals/design/entities.md.
 
 - stored.py: the keys and the values of the stored messages.
 
@@ -10,7 +11,8 @@ Sending:
 
 - sending.py: checks the arguments of `kv.send` and `kv.cancel_timer`, and builds the change of the key.
 - addresses.py: what `kv.send` needs to know of an entity's method.
-- init_messages.py: which messages of `__init__` are sent for a state that exists already.
+- init_messages.py: which messages of `__init__` are sent for a state that exists already. It also deletes the messages
+  that an interrupted deletion has left.
 
 Deciding when a message runs:
 

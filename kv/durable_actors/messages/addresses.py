@@ -1,4 +1,9 @@
-"""`Addressed`: how `kv.send` recognises an entity's method, without importing the entities."""
+"""Lets `kv.send` recognise an entity's method, without importing the folder entities/.
+
+In `kv.send(accounts["bob"].credit, 10)`, the first argument is an `EntityMethod` (entities/handles.py). The folder
+messages/ must not import that class, because entities/ is a higher layer. So `EntityMethod` derives from `Addressed`,
+and sending.py asks only for `Addressed`.
+"""
 
 from __future__ import annotations
 
@@ -10,5 +15,7 @@ class Addressed(ABC):
 
     @abstractmethod
     def _address(self) -> tuple[str, str, str]:
-        """Returns the store's name, the state's key and the method's name. Raises `InvalidArgument` for a missing,
-        generator or resumable method, and `DurableActorError` for a missing collection, unless the store is silent."""
+        """Returns the store's name, the state's key and the method's name.
+
+        Raises `InvalidArgument` for a missing, generator or resumable method, and `DurableActorError` if the entity's
+        collection does not exist. These checks are skipped if the store does not answer."""

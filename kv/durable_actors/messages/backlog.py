@@ -1,9 +1,13 @@
-"""Waits for a moment at which no stored message under a prefix is due. It only reads.
+"""Waits for a moment at which no stored message of `kv.send` is due, for `Entities.wait_until_delivered`.
 
-The commit that applies a message also stores the messages that its method has sent. So a chain of messages has a stored
-key at every moment until its end. But a scan reads each page at another moment, and misses a chain that moves from a
-later page to an earlier one. So the wait also follows the writes during its scan.
-docs/internals/design/entities.md has the safety argument.
+Suppose that the method of message 1 sends message 2. One commit deletes the key of message 1 and stores message 2, so
+one of the two keys exists at every moment. But a scan reads its pages at different moments. If that commit falls
+between two pages, message 2 may appear in a page that was already read, and message 1 vanish from a page that is still
+unread. The scan then sees neither message.
+
+So the wait also subscribes to the writes that happen during its scan. A message that is stored at the end was either
+unchanged throughout, and so is in a page, or is among those writes. Failed messages do not count, because they run
+again only at an operator's request. This file writes nothing.
 """
 
 from __future__ import annotations
@@ -28,7 +32,8 @@ PAUSE_S_MAX: Final = 0.5
 
 
 def wait_until_none_is_due(store: Client, prefix: str, until_s: float) -> bool:
-    """Returns False if no such moment was seen before `until_s`, a time of the monotonic clock."""
+    """Returns True once a moment was seen at which no message under `prefix` was due. Returns False at `until_s`, a
+    time of the monotonic clock."""
     pause_s = FIRST_PAUSE_S
     while time.monotonic() < until_s:
         with contextlib.suppress(ServiceUnavailable):
@@ -40,7 +45,8 @@ def wait_until_none_is_due(store: Client, prefix: str, until_s: float) -> bool:
 
 
 def _proves_none_due(store: Client, prefix: str, until_s: float) -> bool:
-    """Scans the messages, and then checks the writes since the scan began. Every stored message is in one or both."""
+    """Scans the messages, and then checks the writes since the scan began. Returns False if a message is due, or if the
+    subscription has missed writes, in which case `writes_so_far` returns None."""
     with follow_writes(store, prefix, until_s) as subscription:
         subscription.begin()
         if writes_so_far(store, subscription) is None:
@@ -55,6 +61,7 @@ def _proves_none_due(store: Client, prefix: str, until_s: float) -> bool:
 
 
 def _first_due_ms(messages: Mapping[str, Encoded]) -> float:
+    """Returns the earliest due time of these messages, apart from the failed ones; infinity if there is none."""
     waiting = (decode_listed(value, False) for key, value in messages.items() if not is_failed_message(key))
     return min((StoredMessage.summary_of(value).due_ms for value in waiting), default=math.inf)
 

@@ -1,26 +1,32 @@
 """Delivers a message of `kv.send`: applies the message to its target, as one call that runs alone.
 
-Suppose that the dispatcher asks twice for the message `credit(10)` to Bob, who must be credited once. A delivery has no
-call id by which to recognise the repeat. The message's key takes that role, in these steps under the target's mutex:
+Suppose that the dispatcher asks twice for the message `credit(10)` to Bob, who must be credited once. Bob is the
+message's target. A delivery has no call id by which Bob could recognise the repeat. Instead, a message runs only while
+its key is stored. The delivery takes these steps while it holds the target's mutex:
 
-1. If an uncommitted checkpoint changes the key, do nothing, and begin once more after that checkpoint's commit. The
-   checkpoint may be the one that has created the message. Any later one has applied, replaced or cancelled it.
+1. If an uncommitted checkpoint changes the key, do nothing now, and try once more after that checkpoint's commit.
+   The checkpoint may be the one that creates the message, and then the second try runs the message. Any later
+   checkpoint has applied, replaced or cancelled the message, and then the second try stops at step 2.
 2. Read the key. If it is missing or has another version, do nothing.
 3. Run the method, and delete the key in the same checkpoint as the method's changes. Their commit requires that the key
    still has that version, because an operator may remove the message meanwhile.
 
-Step 1 has to precede step 2. Otherwise a commit could leave the queue between the two, and both would miss it.
+Step 1 has to precede step 2. In the opposite order, the read could still find the key, and the key's deletion could be
+committed before the check of the uncommitted checkpoints. The message would then run twice.
 
-No caller gets the method's exception, so the store keeps it:
+A message has no caller who would get the method's exception. So the outcome is stored with the message:
 
     the method                                   its changes    the message
     returns, or ends its Ray actor               stay           is deleted
     raises after a change                        stay           is kept as failed, in the same commit
     raises without a change                      -              gets one more attempt, and runs again after a pause
-    has changes that cannot be committed         are undone     the same
-    is cancelled at a lock, without a change     -              keeps its place (lock_waits.py)
+    has changes that cannot be committed         are undone     gets one more attempt, and runs again after a pause
+    is cancelled at a lock, without a change     -              stays first in line, and runs again (lock_waits.py)
 
-docs/internals/design/entities.md has the safety argument.
+A failed message runs again only if an operator repeats it. "One more attempt" increments the stored `attempts`.
+
+`deliver` is the entry point. `_Delivery` makes the call on the target, and `_Run` takes the three steps inside that
+call. `_BlockedCalls` only logs a warning. docs/internals/design/entities.md has the safety argument.
 """
 
 from __future__ import annotations
@@ -61,23 +67,31 @@ ERROR_BYTES_MAX: Final = 250
 async def deliver(
     instance: DurableInstance, waiter: CallWaiter, message: DueMessage, has_queue: Callable[[], bool] = bool
 ) -> bool:
-    """Applies a message, unless it is no longer waiting. Returns False if the message has met a lock, and has to keep
-    its place. Raises what any call can raise, unless the message itself is at fault.
+    """Applies a message, unless it is no longer waiting. Returns False if the method was cancelled while it waited for
+    an `asyncio.Lock`, so that the message has to run again before the target's later messages.
 
-    `has_queue`: returns whether calls wait for this instance outside of it, as in an entity's host."""
-    if instance.process.takes_one_call_at_a_time():  # Ray keeps the waiting calls, and does not show them
+    Raises the errors that any call of the target can raise, such as an outage of the store. An error that the message
+    itself has caused is stored with the message instead.
+
+    `has_queue`: returns whether calls wait for this instance in a queue other than its mutex, as they do in an entity's
+    host. The default, `bool`, returns False. Only a warning depends on it."""
+    # Ray queues the calls of such an actor, and does not say whether there are any. So assume that there are.
+    if instance.process.takes_one_call_at_a_time():
         has_queue = lambda: True  # noqa: E731
     return await _Delivery(instance, message, has_queue).run(instance, waiter)
 
 
 class _BlockedCalls:
-    """Warns of a message that has kept calls waiting for `watchdog.LONG_S`. The watchdog's thread uses it."""
+    """Warns if other calls have waited for `watchdog.LONG_S` seconds while a message's method runs. The watchdog's
+    thread (calls/watchdog.py) calls `check` periodically."""
 
     def __init__(self, live: LiveObject, has_queue: Callable[[], bool]) -> None:
         self._mutex, self._has_queue = live.scheduler.mutex, has_queue
         self._names = live.scheduler.call.name, live.current.key
         self._since_s: float | None = None
+        """Since when calls have been waiting, or when the last warning was given. None: no call waits."""
         self._warn: Callable[..., None] = warn_of_event
+        """The first warning is logged. After that, `renew_event` keeps the warning current in the actor's notes."""
 
     def check(self, now_s: float) -> None:
         self._since_s = (self._since_s or now_s) if self._mutex.has_waiters or self._has_queue() else None
@@ -93,13 +107,17 @@ class _BlockedCalls:
 
 
 class _Delivery:
-    """One delivery. Its `method` may run several times, if other calls' commits are rejected."""
+    """One delivery: a call of the internal `method` on the target.
+
+    If another call's commit is rejected, the target discards its object, and runs `method` again on a new object. So
+    one delivery can have several `_Run`s."""
 
     def __init__(self, instance: DurableInstance, due: DueMessage, has_queue: Callable[[], bool]) -> None:
         """Takes the arguments of `deliver`, and does not keep the instance."""
         self._due, self._has_queue, self._has_own_process = due, has_queue, instance.process.has_own_process
         self._latest: _Run | None = None
-        # A delivery that does nothing must not check the head: after a deletion, that would create the state again.
+        # `is_stale` lets a delivery that does nothing skip the comparison of the head key. After a deletion of the
+        # state, that comparison would fail, and the target would load again and so create the state anew.
         self.method: Final = Method(
             name=f"{due.method} (message)",
             function=self._run_async if instance.is_async else self._run_sync,
@@ -111,15 +129,16 @@ class _Delivery:
         )
 
     async def run(self, instance: DurableInstance, waiter: CallWaiter) -> bool:
-        """Serves `deliver`."""
+        """Does what `deliver` describes."""
         try:
             ending = await instance.call(waiter, self.method, (), {})
-            # The watch can report a new message before its sender has the commit's answer. The first call has waited
-            # for that answer. Without a second call, the next message would overtake this one.
+            # The second try of step 1. An object has sent a message to itself, and the dispatcher has seen the key
+            # before the object has got its commit's answer. The first call has waited for that answer. Without a second
+            # call, the target's next message would overtake this message.
             if self._latest is not None and self._latest.has_met_uncommitted_change:
                 ending = await instance.call(waiter, self.method, (), {})
             ending.unwrap()
-        except KeyChanged:
+        except KeyChanged:  # the message was removed or rewritten during the run, so the run was undone
             return True
         except BaseException as failure:
             if self._latest is None or (cause := self._latest.own_fault(failure)) is None:
@@ -131,7 +150,7 @@ class _Delivery:
                 await self._latest.store_attempt(waiter, cause)
             raise
         finally:
-            # `method` refers to this delivery, which must not keep the object.
+            # This delivery and its `method` form a reference cycle, which must not keep the target's object alive.
             latest, self._latest = self._latest, None
         if latest is not None and latest.failure is not None:
             await latest.report(waiter, latest.failure)
@@ -149,7 +168,7 @@ class _Delivery:
 
 
 class _Run:
-    """The steps of a delivery on one object, and what has become of the message."""
+    """Takes the three steps of a delivery on one object of the target, and remembers the outcome."""
 
     _message: StoredMessage
     """Set in step 2."""
@@ -160,21 +179,25 @@ class _Run:
         self.has_met_uncommitted_change = False
         """Whether the run has ended at step 1."""
         self._has_begun = self._has_met_lock = False
+        """Whether the run has reached step 3, and whether `LockWaits` has cancelled the method."""
         self.failure: BaseException | None = None
         """What the method has raised, if that is the message's own fault."""
         self._is_kept_as_failed = False
         self.keeps_place = False
+        """Whether the method was cancelled at a lock without a change, so that the message stays first in line."""
 
     # -- under the mutex ----------------------------------------------------------------------------------------------
 
     async def apply(self) -> None:
+        """Takes steps 1 to 3."""
         self.has_met_uncommitted_change = self._live.is_changing_key(self._due.key)
         if self.has_met_uncommitted_change:
             return
         if (found := await self._read(self._due.key)) is None or found.version != self._due.version:
             return
         self._message, self._has_begun = StoredMessage.decode_leniently(found.value), True
-        # Even a method that raises checks the head. It may have raised only because the object is out of date.
+        # From here on the call compares the head key, even if the method raises without a change. The method may raise
+        # only because the object is out of date, for example after an operator has replaced the state.
         self._live.require_commit()
         if (failure := await self._invoke(found.value)) is None:
             self._delete_key()
@@ -187,7 +210,8 @@ class _Run:
         return self._store.get_versioned(key, consistency="linearizable")
 
     async def _invoke(self, stored: Any) -> BaseException | None:
-        """Returns what the method has raised. A new version of the class may also lack the method."""
+        """Runs the message's method. Returns what the method has raised, or None. Also returns the error if the message
+        cannot be decoded, or if a new version of the class lacks the method."""
         try:
             message = StoredMessage.decode(stored)
             method = getattr(self._live.actor, message.method)
@@ -201,24 +225,28 @@ class _Run:
                 return None
         except BaseException as failure:
             return failure
-        # The method gets a task of its own, so that only a cancellation from outside reaches the present task.
+        # The method gets a task of its own, which `LockWaits` may cancel. So if the present task is cancelled, that
+        # cancellation has come from outside the delivery (`_is_cancelled_from_outside`).
         lock_waits = LockWaits(self._live)
         try:
             return await lock_waits.watch(asyncio.create_task(_failure_of(result)))
-        except asyncio.CancelledError as cancelled:  # that task was cancelled before its first step or in its last
+        except asyncio.CancelledError as cancelled:  # the method's task was cancelled before it began, or as it ended
             result.close()
             return cancelled
         finally:
             self._has_met_lock = lock_waits.has_cancelled
 
     async def _handle(self, failure: BaseException) -> None:
-        """Follows the table at the head of this file. What this method raises is treated as in any call."""
+        """Handles an exception of the message's method, by the table at the top of this file. An exception that is
+        raised from here gets the same treatment as the exception of any durable method."""
         live = self._live
-        if is_a_crash(failure) or live.is_outgoing_error(failure):  # both undo the call's changes
+        # The method was abandoned half-way, as at a SIGTERM, or its `kv.send` or `kv.enqueue` has raised (an outgoing
+        # error). Both undo the call's changes.
+        if is_a_crash(failure) or live.is_outgoing_error(failure):
             self.failure = failure
             raise failure
         if self._has_own_process and isinstance(failure, ACTOR_EXITS):
-            self._delete_key()  # or the message would end the next actor too
+            self._delete_key()  # otherwise the message would also end the next actor that loads this state
             raise failure
         has_changed = nested.has_changed(live) or self._call.has_changed
         if isinstance(failure, asyncio.CancelledError) and _is_cancelled_from_outside(live):
@@ -234,19 +262,26 @@ class _Run:
         self.failure = failure
 
     def _delete_key(self) -> None:
+        """Adds the removal of the message's key to the next checkpoint, on the condition of the key's version."""
         size_bytes = len(self._store.encode(self._message.encode()).data)
         self._live.enqueue(removal := KeyChange(self._due.key, MISSING, -size_bytes, self._due.version))
         items = self._live.unsent.items
-        if len(items) > 1:  # a timer's method may have set that timer again, and the last change of a key counts
+        # Move the removal before the method's own messages. A timer's method may have set the same timer again, and
+        # only the last change of a key takes effect.
+        if len(items) > 1:
             items[:] = [removal, *items[:-1]]
 
     async def _keep_as_failed(self, failure: BaseException) -> None:
-        """Adds the message to the equal failed ones. An operator may lower their count before the commit."""
+        """Replaces the waiting message by a failed message, in the checkpoint that has the method's changes.
+
+        Equal failed messages share one key with a count. An operator may lower that count before the commit, so the
+        commit also requires the version of that key."""
         live, message = self._live, self._with_attempt(failure)
         message = message._replace(timer=message.timer or timer_of_message(self._due.key))
         key = failed_message_key(live.current.key, message)
         try:
-            await live.committer.drain(Suspending() if live.is_async else Blocking())  # it may change the count too
+            # A queued checkpoint may change the count too, so wait for its commit before reading the count.
+            await live.committer.drain(Suspending() if live.is_async else Blocking())
             found = await self._read(key)
             count = 1 if found is None else StoredMessage.summary_of(found.value).equal_count + 1
             value = self._store.encode(message._replace(equal_count=count).encode())
@@ -255,12 +290,14 @@ class _Run:
             live.committer.close(self._call.failure)
             raise
         self._delete_key()
-        # The error's bytes do not count, so that a full store takes the failed message in place of the waiting one.
+        # Declare the size of the waiting message, without the added error. The removal and this write then add up to
+        # no growth, so the commit may use the overdraft of a full store.
         size_bytes = len(self._store.encode(self._message.encode()).data)
         live.enqueue(KeyChange(key, value, size_bytes, 0 if found is None else found.version))
         self._is_kept_as_failed = True
 
     def _warn_if_starved(self) -> None:
+        """Warns if a message that was cancelled at a lock is already overdue."""
         due_ms = self._message.due_ms or self._message.sent_ms
         if due_ms and time_of_day_ms(self._store) > due_ms + OVERDUE_MS:
             warn_once(
@@ -273,16 +310,19 @@ class _Run:
     # -- after the call -----------------------------------------------------------------------------------------------
 
     def own_fault(self, raised: BaseException) -> BaseException | None:
-        """The call has raised. Returns the cause if that is the message's own fault, and not its target's."""
+        """Decides who has caused the exception that the delivery's call has raised. Returns the cause if it is the
+        message: its method, or changes that could not be saved. Returns None if it is the target or the store, as in an
+        outage or a full store. No attempt is counted then."""
         if (rejection := self._call.failure) is None:
-            # An outgoing error is raised as a copy.
+            # The call raises a copy of an error of `kv.send` or `kv.enqueue`, so `is` would not recognise that error.
             is_outgoing_error = isinstance(raised, Exception) and self._live.is_outgoing_error(self.failure)
             return self.failure if raised is self.failure or is_outgoing_error else None
         is_of_the_store = isinstance(rejection, (*NO_STORE, StoreFull))
         return rejection if self._has_begun and not is_of_the_store else None
 
     async def report(self, waiter: CallWaiter, failure: BaseException) -> None:
-        """The call is committed, and the method has raised."""
+        """Logs the method's exception after the call's commit. Counts an attempt, unless the message is kept as
+        failed."""
         if not self._is_kept_as_failed:
             await self.store_attempt(waiter, failure)
             return
@@ -295,7 +335,8 @@ class _Run:
 
     async def store_attempt(self, waiter: CallWaiter, failure: BaseException) -> None:
         """Counts the attempt in the message's key, unless the key has changed. The dispatcher sees that write, and
-        lets the message pause. The write is no part of the state, so a discarded object can make it too."""
+        lets the message pause. The write is a store commit of its own, and changes no attribute. So it is safe even if
+        the target's object was discarded."""
         self._log("the message to %s of %r has failed without an effect, and will run again: %s", failure)
         key, value = self._due.key, self._with_attempt(failure).encode()
         commit = EncodedCommit.of(self._store, {key: self._due.version}, {key: value})
@@ -311,6 +352,8 @@ class _Run:
         )
 
     def _error(self, failure: BaseException) -> str:
+        """Returns the text for `StoredMessage.error`. Multiplying by the bool adds the remark on the lock only if it
+        applies."""
         text = _error_text(failure) + ": at an asyncio.Lock that another call or task holds" * self._has_met_lock
         return text.encode(errors="replace")[:ERROR_BYTES_MAX].decode(errors="ignore")
 
@@ -320,7 +363,8 @@ class _Run:
 
 
 async def _failure_of(method: Awaitable[object]) -> BaseException | None:
-    """A task would let `SystemExit` and `KeyboardInterrupt` end the event loop."""
+    """Awaits the method, and returns its exception or None. If a task raised `SystemExit` or `KeyboardInterrupt`
+    instead, that would end the event loop."""
     try:
         await method
     except BaseException as failure:
@@ -333,8 +377,10 @@ def _is_cancelled_from_outside(live: LiveObject) -> bool:
 
 
 def _error_text(failure: BaseException) -> str:
-    """Returns, for example, "KeyError (wallet.py:31)". The text of another library's exception may hold a password,
-    which must not reach the store and its backups."""
+    """Returns the exception's class and its last line in the user's code, such as "KeyError (wallet.py:31)".
+
+    The exception's text is added only for errors of raft-actors and for a missing method. Any other text may hold a
+    password, which must not reach the store and its backups."""
     text = type(failure).__name__
     frames = [(x.f_globals.get("__name__", ""), x.f_code, line) for x, line in traceback.walk_tb(failure.__traceback__)]
     if users := [(code, line) for module, code, line in frames if not module.startswith(("raft_actors.", "asyncio."))]:
@@ -345,7 +391,7 @@ def _error_text(failure: BaseException) -> str:
 
 
 async def _blocking(waiter: CallWaiter, job: Callable[[], object]) -> None:
-    """Runs a job that blocks: in this thread, or beside its event loop."""
+    """Runs a job that blocks. If this thread must not block, as on an event loop, another thread runs the job."""
     if waiter.may_call_store:
         job()
         return

@@ -1,11 +1,17 @@
-"""Watches the stored messages under a prefix, and asks their targets to apply them when they are due.
+"""Watches the stored messages of `kv.send` under a prefix, and asks their targets to apply them when they are due.
 
-One thread reads a watch into a `Schedule`, and another starts the deliveries. So a start with 100,000 timers does not
-stall an event loop.
+A message's target is the durable actor or entity whose method the message calls. An actor with timers has one
+dispatcher (own_messages.py), and each host of entities has one for all its entities.
 
-The dispatcher decides only when a message runs. It may ask too often, because the target reads the message's key under
-its own mutex, and deletes the key with the effect (delivery.py). It never asks too rarely, because it forgets
-a message only when the watch reports the key's removal.
+One thread copies the changes that a watch of the store reports into a `Schedule` (schedule.py). Another thread starts
+the deliveries. Neither runs on an event loop, so reading 100,000 timers at a start stalls no calls.
+
+The dispatcher decides only when a message runs. Asking twice for one message is harmless: the target first checks that
+the message's key is still stored, and deletes the key in the commit of the method's changes (delivery.py). And no
+message is missed, because the dispatcher keeps asking until the watch reports the key's removal.
+
+The file also has `is_waiting`, which a host asks before it loads an entity for a message, and two methods through which
+a test's simulated clock waits for the deliveries.
 """
 
 from __future__ import annotations
@@ -44,15 +50,16 @@ _RUNNING: Final[set[Dispatcher]] = set()
 
 
 def is_waiting(store: Client, message: DueMessage) -> bool:
-    """Whether a message is still stored, and so is worth activating its target for. Blocks.
+    """Returns whether a message is still stored, so that a host loads no entity for a message that is gone. Blocks.
 
-    An interrupted deletion may have left a timer without a state. This function removes such a timer, whose delivery
-    would create the state again."""
+    An interrupted deletion of a state may have left one of the state's timers. Delivering that timer would create the
+    state again. So this function removes such a timer, and returns False."""
     keys = ActorKeys(target_of_message(message.key))
     is_stored = version_of(message.key) == message.version
     if not message.key.startswith(keys.own_messages) or store.contains(keys.manifest, consistency="linearizable"):
         return store.commit(compare=[is_stored]).held
-    # A new state gets its timers in the commit of its manifest, so these conditions never hold for one of them.
+    # The state may have been created anew since the check above. A new state's timers are written in the same commit as
+    # its manifest, so the condition that there is no manifest protects those timers.
     store.commit(compare=[is_stored, version_of(keys.manifest) == 0], then={message.key: MISSING})
     return False
 
@@ -70,12 +77,14 @@ class Dispatcher:
         *,
         is_blocked: Callable[[], bool] = bool,
     ) -> None:
-        """Does not block.
+        """Starts the two threads, and does not block.
 
         `cls`: the targets' class.
-        `deliver`: starts a delivery without blocking. Its future gives False if the message has to keep its place.
-        `is_mine`: whether this dispatcher serves the target with that key.
-        `is_blocked`: whether deliveries stand still while the asking thread waits. Only a test's clock asks."""
+        `deliver`: starts a delivery without blocking. Its future gives False if the method was cancelled at a lock
+            (lock_waits.py), so that the message has to run again before the target's later messages.
+        `is_mine`: whether this dispatcher serves the target with that key. The default accepts every key.
+        `is_blocked`: whether deliveries cannot proceed while the thread that calls `settle` waits, for example because
+            that thread runs the target's event loop. The default returns False. Only tests need it."""
         self._store, self._prefix, self._cls = store, prefix, cls
         self._seen_methods: set[str] = set()
         self._deliver, self._is_mine, self._is_blocked = deliver, is_mine, is_blocked
@@ -84,16 +93,18 @@ class Dispatcher:
         self._watch: Watch | None = None
         self.is_synced = False
         """Whether the schedule has every message that was stored when the present watch began. No delivery begins
-        before, because an earlier message of its target could still be missing."""
+        until then, because an earlier message of its target could still be missing."""
         self._is_closed = False
         self._ended_count = 0
         """How many deliveries have ended."""
+        # A stand-in is the in-memory store of a test, which has a simulated clock and needs no Ray.
         self._needs_ray = (stand_in := stand_in_of(store)) is None
         self._ended_connection: str | None = None
         """The connection to Ray whose end has closed this dispatcher."""
         self._alarms = set() if stand_in is None else stand_in.alarms
-        """The alarms of a test's clock, among which this dispatcher is."""
-        if (scope := scope_of(store)) is not None:
+        """The objects that a test's clock waits for when it advances. This dispatcher adds itself. With a real store,
+        nothing reads the set."""
+        if (scope := scope_of(store)) is not None:  # the store belongs to a test, and ends with that test
             scope.at_end(self, Dispatcher.close)
         self._alarms.add(self)
         _RUNNING.add(self)
@@ -111,6 +122,7 @@ class Dispatcher:
             self._watch.close()
 
     def close_with_connection(self) -> None:
+        """Closes this dispatcher before `ray.shutdown()`, unless its store needs no Ray."""
         if self._needs_ray:
             self._ended_connection = connection()
             self.close()
@@ -120,7 +132,7 @@ class Dispatcher:
         return self._ended_connection is not None and connection() not in (None, self._ended_connection)
 
     def counts(self) -> tuple[int, int]:
-        """Returns the numbers of overdue and of failing messages."""
+        """Returns the numbers of overdue and of failing messages, as `Schedule.counts` defines them."""
         with self._changed:
             return self._schedule.counts(time_of_day_ms(self._store))
 
@@ -139,9 +151,12 @@ class Dispatcher:
                     self._changed.wait_for(lambda: self._is_closed, WATCH_AGAIN_S)
 
     def _follow(self, watch: Watch) -> None:
-        """Returns when the dispatcher is closed."""
+        """Copies the watch's changes into the schedule, and returns when the dispatcher is closed.
+
+        A watch first reports all stored keys, and is then `synced`. If the schedule has a key from an earlier watch
+        that the new watch has not reported by then, the key was removed between the two watches."""
         with self._changed:
-            vanished = set(self._schedule.versions())  # what an earlier watch has reported, and this one has not
+            vanished = set(self._schedule.versions())  # the keys that this watch has not yet reported
         while not watch.synced:
             vanished.discard((change := next(watch)).key)
             self._note([change])
@@ -162,7 +177,8 @@ class Dispatcher:
                     continue
                 stored = StoredMessage.summary_of(change.value)
                 self._check_method(change.key, stored.method)
-                # A new dispatcher follows a restart or a deployment, which may have cured a method that raises.
+                # A message whose method has raised normally pauses before its next attempt. A message that a new watch
+                # finds skips that pause, because a restart or a deployment may have fixed the method.
                 now_ms, skips_pause = time_of_day_ms(self._store), not self.is_synced
                 self._schedule.put(change.key, change.version, stored, now_ms, skips_pause=skips_pause)
             if self.is_synced:
@@ -172,7 +188,8 @@ class Dispatcher:
         return self._is_mine(target_of_message(key)) and not is_failed_message(key)
 
     def _check_method(self, key: str, method: str) -> None:
-        """Reports a method that a deployment has removed now, and not only when its first message is due."""
+        """Warns at once if the class lacks a message's method, as after a deployment that has removed the method.
+        Otherwise the user would learn of it only when the message is due."""
         if method not in self._seen_methods and not hasattr(self._cls, method):
             warn_of_event(
                 "a message to %s waits for %r, but the class %s has no such method: deploy a class that has the "
@@ -187,15 +204,17 @@ class Dispatcher:
 
     def _keep_delivering(self) -> None:
         while (message := self._wait_for_message()) is not None:
-            try:  # no variable keeps the future, whose exception would keep the target alive
-                with IN_USE:  # a delivery may call Ray, whose shutdown first closes this dispatcher
+            try:  # the future is not put into a variable, because its exception would keep the target alive
+                # A delivery may call Ray. `IN_USE` makes `ray.shutdown()` wait for this block, and the shutdown closes
+                # this dispatcher before it disconnects.
+                with IN_USE:
                     if not self._is_closed:
                         self._deliver(message).add_done_callback(partial(self._note_ending, message))
             except Exception as failure:  # such as a process that can start no thread
                 self._note_outcome(message, failure)
 
     def _wait_for_message(self) -> DueMessage | None:
-        """Returns None when the dispatcher is closed."""
+        """Waits until a message can be delivered, and returns it. Returns None when the dispatcher is closed."""
         with self._changed:
             while self._changed.wait_for(lambda: self.is_synced or self._is_closed) and not self._is_closed:
                 now_ms = time_of_day_ms(self._store)
@@ -211,6 +230,7 @@ class Dispatcher:
         self._note_outcome(message, delivery.result() if failure is None else failure)
 
     def _note_outcome(self, message: DueMessage, outcome: bool | BaseException) -> None:
+        """Tells the schedule how a delivery has ended. `outcome`: the result or the exception of `deliver`'s future."""
         target = target_of_message(message.key)
         if isinstance(outcome, BaseException) and not self._is_closed:
             log_error("the messages for %r wait, because it cannot take a call: %s", target, outcome)
@@ -228,19 +248,22 @@ class Dispatcher:
     # -- for a test's clock (`stand_ins.Alarm`) -----------------------------------------------------------------------
 
     def next_event_ms(self) -> int | None:
+        """Returns the next future time at which a delivery may begin. A test's clock stops there on its way forward."""
         with self._changed:
-            # A time that has passed must not hold the clock back, or it would advance by milliseconds.
+            # Leave out a time that has already passed. Otherwise the clock would advance only in tiny steps.
             next_ms = self._schedule.next_event_ms()
             return next_ms if next_ms is not None and next_ms > time_of_day_ms(self._store) else None
 
     def settle(self, until_s: float) -> int:
+        """Waits until the schedule has all stored messages and the due ones are delivered, but at most until `until_s`
+        on the monotonic clock. Returns how many deliveries have ended so far."""
         while not self._is_closed and time.monotonic() < until_s:
             ended_count = self._ended_count
             stored = submit_once(self._read_versions).result()  # this thread may be that of an event loop
             with self._changed:
                 self._changed.notify_all()  # the time may have changed
                 is_quiet = self._changed.wait_for(partial(self._is_quiet, stored), SETTLE_POLL_S)
-                if is_quiet and ended_count == self._ended_count:  # or else the scan may have missed a new message
+                if is_quiet and ended_count == self._ended_count:  # a delivery during the scan may have sent a message
                     break
         return self._ended_count
 
@@ -259,7 +282,8 @@ class Dispatcher:
 
 
 def _close_all() -> None:
-    """Otherwise a dispatcher would take the end of its client for an outage, and call Ray during Ray's shutdown."""
+    """Runs at the program's exit. A dispatcher that kept running would mistake the end of its client for an outage, and
+    call Ray during Ray's shutdown."""
     for dispatcher in _RUNNING.copy():
         dispatcher.close()
 

@@ -1,9 +1,16 @@
-"""Delivers the messages that a durable actor or object sends to itself. An entity's host does that for the entity.
+"""Delivers the messages that a durable actor sends to itself with `kv.send`, such as its timers.
 
-The `Dispatcher` starts at the first such message, or at a load that finds one, so an actor without timers has no thread
-for them. A Ray actor's dispatcher calls the actor through Ray, so that the method runs in the usual thread. Outside Ray
-a delivery runs in a thread of its own, or on the event loop of an async object. `ray.shutdown()` ends the
-dispatcher. The messages stay stored, and the object's first call after the next `ray.init()` starts a new dispatcher.
+The same goes for an object of a durable class that is used outside Ray. Entities do not use this file, because their
+host has one dispatcher for all of them.
+
+The `Dispatcher` (dispatcher.py) watches the stored messages. It starts when the object sends its first message to
+itself, or when a load finds such a message. So an actor without timers has no threads for them.
+
+In a Ray actor, the dispatcher calls its own actor through Ray, so that the method runs in the same thread as any other
+call. Outside Ray, a delivery runs in a thread of its own, or on the event loop of an async object.
+
+`ray.shutdown()` ends the dispatcher. The messages stay stored, and the object's first call after the next `ray.init()`
+starts a new dispatcher.
 """
 
 from __future__ import annotations
@@ -40,12 +47,13 @@ LOOP_POLL_S: Final = 0.05
 
 
 class OwnMessages:
-    """The dispatcher of one instance. It does not keep the instance alive, and ends with it. Thread-safe."""
+    """Starts and owns the dispatcher of one instance. Holds the instance only weakly, and closes the dispatcher when
+    the instance is garbage collected. Thread-safe."""
 
     _instance: weakref.ref[DurableInstance]
     """`serve` sets it."""
     _live: weakref.ref[LiveObject]
-    """The instance's latest object. `follow` sets it."""
+    """The instance's present object. A failed commit replaces that object. `follow` sets this attribute."""
 
     def __init__(self, *, is_on_ray: bool) -> None:
         self._is_on_ray = is_on_ray
@@ -57,11 +65,13 @@ class OwnMessages:
     def serve(self, instance: DurableInstance) -> None:
         self._instance = weakref.ref(instance, lambda _: self._close())
 
-    # -- the instance's `Dependencies` --------------------------------------------------------------------------------
+    # -- hooks that the instance calls (start/dependencies.py) ---------------------------------------------------------
 
     def before_start_commit(
         self, live: LiveObject, stored: StoredState, sent: Sequence[Outgoing], manifest: ActorManifest
     ) -> ActorManifest:
+        """Runs before the first commit of each load. Adds the timers of `__init__` (init_messages.py), and notes
+        whether the object has messages to itself."""
         manifest, prefix = prepare_messages(live, stored, sent, manifest), live.current.keys.own_messages
         self._has_messages |= any(_is_sent_to(prefix, item) for item in live.unsent.items)
         if stored.exists:
@@ -69,6 +79,8 @@ class OwnMessages:
         return manifest
 
     def follow(self, live: LiveObject) -> None:
+        """Runs for each newly loaded object. Starts the dispatcher now if the object has messages to itself, and
+        otherwise when the object sends the first one (`on_outgoing`)."""
         self._live = weakref.ref(live)
         current, cls = live.current, type(live.actor)
         live.on_outgoing = lambda item: (
@@ -78,6 +90,8 @@ class OwnMessages:
             self._start(current, cls)
 
     def resume(self) -> None:
+        """Runs before each call. Starts a new dispatcher if `ray.shutdown()` has closed the last one, and Ray is
+        connected again."""
         if self._dispatcher is not None and self._dispatcher.needs_successor() and (live := self._live()) is not None:
             self._start(live.current, type(live.actor))
 
@@ -113,22 +127,27 @@ class OwnMessages:
             if live.is_async:
                 return _run_on(live.scheduler.loop, partial(deliver, instance, Suspending(), message))
             return run(deliver(instance, Blocking(), message))
-        except ActorReplaced:  # the later object has a dispatcher of its own
+        except ActorReplaced:  # another object has taken over the state, and has a dispatcher of its own
             self._close()
             return True
 
     def _is_loop_blocked(self) -> bool:
-        """Whether the object's event loop is open, and cannot run while the asking thread waits."""
+        """Returns whether deliveries have to wait for an event loop that cannot run while the calling thread waits.
+        That is so if the object's loop belongs to the calling thread, or is stopped but not closed. A test's clock then
+        must not wait for the deliveries."""
         loop = None if (live := self._live()) is None else live.scheduler.loop
         return loop is not None and not loop.is_closed() and (loop is cpython.running_loop() or not loop.is_running())
 
 
 def _is_sent_to(prefix: str, item: Outgoing) -> bool:
+    """Returns whether `item` stores a message under `prefix`, as opposed to cancelling a timer or adding a queue
+    item."""
     return isinstance(item, KeyChange) and item.value is not MISSING and item.key.startswith(prefix)
 
 
 def _run_on(loop: asyncio.AbstractEventLoop | None, delivery: Callable[[], Coroutine[Any, Any, bool]]) -> bool:
-    """Runs a delivery on the loop. If that loop ends first, as after each `asyncio.run`, uses a new one instead."""
+    """Runs a delivery on the object's event loop, and waits for the result. If that loop is closed before the delivery
+    has ended, as at the end of each `asyncio.run`, runs the delivery on a new loop."""
     if loop is not None:
         ended: Future[asyncio.Task[bool]] = Future()
         with contextlib.suppress(RuntimeError):  # the loop is closed

@@ -1,21 +1,31 @@
-"""Decides which message is delivered next, and how long to back off after a failure.
+"""Decides which message of `kv.send` is delivered next, and how long to back off after a failure.
 
-A message's *target* is the state whose method the message calls. A target's due messages run one at a time, by their
-due times and then by their commits. A message without a delay is due when it was sent. Senders' clocks differ, so such
-messages never wait for a time, and keep the order of their commits among themselves. Each target therefore has two
-queues, and the earlier of their first messages is next.
+The dispatcher (dispatcher.py) tells the `Schedule` which messages are stored, what time it is, and how each delivery
+has ended. This file has no threads and no clock. All times are milliseconds since 1970.
 
-Suppose that message 1 for Bob is being delivered, and message 2 is due too. The ending decides what follows:
+A message's target is the actor or entity whose method the message calls. A target's due messages run one at a time, and
+wait in two queues:
 
-    the delivery of 1          message 1                                   message 2
-    succeeds                   waits for the report of its removal         is next
-    fails by its own fault     is stored again with one more attempt,      is next, and so overtakes
-                               and is due after 1 s, 2 s, ... an hour
-    meets a lock               is next, after 1 s                          keeps its place
-    fails for another reason   is next, after 1 s, 2 s, ... 30 s           keeps its place
+- Messages with a delay are ordered by their due times, and then by the order of their commits.
+- Messages without a delay are ordered by their commits alone. They never wait for a time, because their senders' clocks
+  may differ.
 
-Each known message is in one place: the timeline, its target's queue, or an open delivery. A removed message stays in
-the heaps, and is skipped when its turn comes. All times are milliseconds since 1970.
+Of the first messages of the two queues, the one with the earlier time runs next. For a message without a delay, that is
+the time at which it was sent.
+
+Suppose that message 1 for Bob is being delivered, and message 2 is due too. The outcome decides what follows:
+
+    the delivery of 1            message 1                                   message 2
+    succeeds                     stays known until the dispatcher            is next
+                                 reports that its key is removed
+    fails, as its method raises  is stored again with one more attempt,      is next, and so overtakes
+                                 and is due after 1 s, 2 s, ... an hour
+    is cancelled at a lock       is next, after 1 s                          waits behind message 1
+    fails, as Bob takes no call  is next, after 1 s, 2 s, ... 30 s           waits behind message 1
+
+Each known message is in one place: in `_timeline` while it waits for a time, then in a queue of its target, and in
+`_open` during its delivery. Removing an item from a heap is slow. So a removed message stays in its heap, and is
+skipped when it reaches the top.
 """
 
 from __future__ import annotations
@@ -32,10 +42,11 @@ from raft_actors.kv.durable_actors.messages.stored import StoredMessage, target_
 OPEN_MAX: Final = 256
 """The most deliveries at a time."""
 STUCK_MS: Final = 10_000
-"""After this time a delivery no longer counts towards `OPEN_MAX`, so that stuck targets stop no others."""
+"""After this time a delivery no longer counts towards `OPEN_MAX`, so that hanging methods do not hold up the messages
+of other targets."""
 RECHECK_MS: Final = 5_000
-"""A message that is still stored this long after its delivery is delivered again. Its target may have skipped the
-message because of a change that was then not committed."""
+"""A message that is still stored this long after its delivery is delivered again. For example, the target has skipped a
+timer because a call had just cancelled it, and the commit of that cancellation has then failed."""
 FIRST_PAUSE_MS: Final = 1_000
 MESSAGE_PAUSE_MS_MAX: Final = 3_600_000
 TARGET_PAUSE_MS_MAX: Final = 30_000
@@ -53,12 +64,16 @@ class DueMessage(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class _Entry:
+    """One version of a stored message."""
+
     message: DueMessage
     due_ms: int
     order_ms: int
     """The time that orders the message among its target's: the due time, or the end of the pause after an attempt."""
     is_delayed: bool
+    """Whether the message waits for a time: it was sent with a delay, or pauses after an attempt."""
     has_attempts: bool
+    """Whether the message has already run without success."""
 
     def __lt__(self, other: _Entry) -> bool:
         """A lower version means an earlier commit."""
@@ -67,14 +82,14 @@ class _Entry:
 
 @dataclass(slots=True)
 class _Target:
-    """A target with due messages. It is ready, or paused, or has an open delivery."""
+    """A target with due messages. It is in one of `Schedule._ready`, `Schedule._paused` and `Schedule._open`."""
 
     delayed: list[tuple[int, _Entry]] = field(default_factory=list)
     """A heap of the due messages that have waited for a time, by that time and then by version."""
     undelayed: list[tuple[int, _Entry]] = field(default_factory=list)
-    """A heap of the others, by version alone."""
+    """A heap of the messages without a delay, by version alone: the first item of each pair is always 0."""
     pause_ms: int = 0
-    """The pause after the last delivery; 0: that delivery has reached the target."""
+    """The present back-off, because the target could not take the last delivery. 0: the target has taken it."""
 
     def add(self, entry: _Entry) -> None:
         if entry.is_delayed:
@@ -99,29 +114,31 @@ class Schedule:
         self._entries: dict[str, _Entry] = {}
         """The stored messages, by key."""
         self._due: set[_Entry] = set()
-        """Those whose due time has passed."""
+        """The stored messages whose due time has passed. Only `counts` reads this."""
         self._timeline: list[tuple[int, _Entry]] = []
         """A heap of the messages that wait for a time, by that time."""
         self._targets: dict[str, _Target] = {}
         self._ready: deque[str] = deque()
+        """The targets whose next delivery may begin now."""
         self._paused: list[tuple[int, str]] = []
         """A heap of the paused targets, by the end of the pause."""
         self._open: dict[str, _Entry] = {}
         """The message that is being delivered, by target."""
         self._stuck_at_ms: OrderedDict[str, int] = OrderedDict()
-        """The targets whose deliveries count towards `OPEN_MAX`, and until when."""
+        """The targets whose open deliveries count towards `OPEN_MAX`, each with the time at which it stops counting."""
 
     # -- what the store holds -----------------------------------------------------------------------------------------
 
     def put(self, key: str, version: int, stored: StoredMessage, now_ms: int, *, skips_pause: bool = False) -> None:
-        """Adds a message, in place of any earlier one with this key. `skips_pause`: whether a message with attempts is
-        due again now."""
+        """Adds a message, in place of any earlier one with this key. A message that has run without success pauses
+        first, twice as long after each attempt. `skips_pause` makes such a message due now."""
         if key in self._entries and self._entries[key].message.version == version:
             return
         self.remove(key)
         order_ms = due_ms = stored.due_ms or stored.sent_ms or now_ms
         if stored.attempts:
             pause_ms = min(FIRST_PAUSE_MS << min(stored.attempts - 1, 32), MESSAGE_PAUSE_MS_MAX)
+            # `attempt_ms` may come from a clock that is ahead, so never wait longer than one pause from now.
             order_ms = min(stored.attempt_ms + pause_ms, now_ms if skips_pause else now_ms + pause_ms)
         message = DueMessage(key, version, sys.intern(stored.method))
         is_delayed = bool(stored.due_ms or stored.attempts)
@@ -133,7 +150,9 @@ class Schedule:
     def remove(self, key: str) -> None:
         if (entry := self._entries.pop(key, None)) is not None:
             self._due.discard(entry)
-        if len(self._timeline) > 2 * len(self._entries):  # a timer may be replaced at every call
+        # Drop the removed messages once they fill half of the heap. An actor that replaces a timer at every call would
+        # otherwise let the heap grow until those timers' due times.
+        if len(self._timeline) > 2 * len(self._entries):
             self._timeline = [each for each in self._timeline if self._is_stored(each[1])]
             heapq.heapify(self._timeline)
 
@@ -141,6 +160,7 @@ class Schedule:
         return {key: entry.message.version for key, entry in self._entries.items()}
 
     def _is_stored(self, entry: _Entry) -> bool:
+        """Returns False if the message was removed or replaced since this entry was made."""
         return self._entries.get(entry.message.key) is entry
 
     def _wait_until(self, time_ms: int, entry: _Entry) -> None:
@@ -161,6 +181,8 @@ class Schedule:
         return None
 
     def _advance(self, now_ms: int) -> None:
+        """Moves the messages that have become due to their targets, ends the pauses that are over, and stops counting
+        the deliveries that have taken `STUCK_MS`."""
         while self._timeline and self._timeline[0][0] <= now_ms:
             if self._is_stored(entry := heapq.heappop(self._timeline)[1]):
                 self._due.add(entry)
@@ -174,20 +196,25 @@ class Schedule:
             self._stuck_at_ms.popitem(last=False)
 
     def note_delivered(self, target: str, now_ms: int) -> None:
+        """Notes that the target has handled the message. If the method has raised, a `put` follows with the new
+        attempt."""
         self._wait_until(now_ms + RECHECK_MS, self._end_delivery(target))
         self._targets[target].pause_ms = 0
         self._ready.append(target)
 
     def note_target_busy(self, target: str, now_ms: int) -> None:
+        """Notes that the message's method was cancelled because other code held an `asyncio.Lock` (lock_waits.py)."""
         self._targets[target].pause_ms = 0
         self._keep_place(target, now_ms + FIRST_PAUSE_MS)
 
     def note_target_failed(self, target: str, now_ms: int) -> None:
+        """Notes that the target could not take the call, for example because it cannot load or the store is down."""
         failed = self._targets[target]
         failed.pause_ms = min(2 * failed.pause_ms or FIRST_PAUSE_MS, TARGET_PAUSE_MS_MAX)
         self._keep_place(target, now_ms + failed.pause_ms)
 
     def _keep_place(self, target: str, until_ms: int) -> None:
+        """Puts the open delivery's message back into its queue, and pauses the whole target until that time."""
         self._targets[target].add(self._end_delivery(target))
         heapq.heappush(self._paused, (until_ms, target))
 
@@ -198,7 +225,7 @@ class Schedule:
     # -- questions ----------------------------------------------------------------------------------------------------
 
     def next_event_ms(self) -> int | None:
-        """Returns when time alone may give `begin_next` a further message; None: never."""
+        """Returns the next time at which `begin_next` may have a message even if nothing else happens; None: never."""
         times_ms = [heap[0][0] for heap in (self._timeline, self._paused) if heap]
         if self._ready and self._stuck_at_ms:
             times_ms.append(next(iter(self._stuck_at_ms.values())))
@@ -210,7 +237,8 @@ class Schedule:
         return not (self._open or self._ready) and (next_ms is None or next_ms > now_ms)
 
     def counts(self, now_ms: int) -> tuple[int, int]:
-        """Returns how many messages are overdue, and how many will run again or wait for a target that has failed."""
+        """Returns how many messages are overdue (`OVERDUE_MS`), and how many are failing. A failing message has run
+        without success and will run again, or waits for a target that could not take the last delivery."""
         failing = {entry for entry in self._due if entry.has_attempts}
         for key, target in self._targets.items():
             if target.pause_ms:

@@ -1,8 +1,8 @@
 """Checks the arguments of `kv.send` and `kv.cancel_timer`, and builds the change of a key that each one stands for.
 
 For example, `kv.send(self.remind, timer="idle")` becomes a write of that timer's key (stored.py), and
-`kv.cancel_timer("idle")` a removal of the key. The change then travels in the sender's checkpoint like a queue item, so
-a message exists only together with the sender's other changes.
+`kv.cancel_timer("idle")` a removal of the key. The change then becomes part of the sender's next checkpoint, like
+an item of `kv.enqueue`. So a message is stored only if the sender's other changes are committed too.
 """
 
 from __future__ import annotations
@@ -28,11 +28,13 @@ from raft_actors.kv.protocol.values import plain
 TIMER_BYTES_MAX: Final = 200
 DELAY_S_MAX: Final = 100 * 366 * 86_400
 FAILURE_BYTES_MAX: Final = ERROR_BYTES_MAX + TIMER_BYTES_MAX + 50
-"""The most bytes by which a stored message grows if its method raises (delivery.py)."""
+"""The most bytes by which a stored message grows if its method raises (delivery.py). A new message must leave that much
+space below the store's limit for a value."""
 
 
 def new_message(live: LiveObject, method: object, arguments: Arguments, delay_s: float, timer: str | None) -> KeyChange:
-    """Raises `InvalidArgument`, `TypeMismatch` and `SizeLimitExceeded`."""
+    """Returns the write that stores a message of `kv.send`. `live` is the sender, and `method` is a method of the
+    sender or of an entity. Raises `InvalidArgument`, `TypeMismatch` and `SizeLimitExceeded`."""
     current, store = live.current, live.current.store
     target, name = (
         _entity_method(live, method) if isinstance(method, Addressed) else _own_method(live, method, arguments)
@@ -42,6 +44,7 @@ def new_message(live: LiveObject, method: object, arguments: Arguments, delay_s:
         raise InvalidArgument(
             "timer= names only a message to `self`: leave it out, or send to a method of the entity that sets the timer"
         )
+    # `not <=` also rejects NaN.
     if type(delay_s := plain(delay_s)) not in (int, float) or not delay_s <= DELAY_S_MAX:
         raise InvalidArgument(f"delay_s={delay_s!r:.80} must be seconds, at most a hundred years")
     try:
@@ -63,7 +66,7 @@ def new_message(live: LiveObject, method: object, arguments: Arguments, delay_s:
 
 
 def cancellation(live: LiveObject, timer: str) -> KeyChange:
-    """Raises `InvalidArgument`."""
+    """Returns the removal of the timer's key, for `kv.cancel_timer`. Raises `InvalidArgument`."""
     return KeyChange(_timer_key(live, timer), MISSING, 0)
 
 
@@ -87,6 +90,7 @@ def _entity_method(live: LiveObject, method: Addressed) -> tuple[str, str]:
 def _own_method(live: LiveObject, method: Any, arguments: Arguments) -> tuple[str, str]:
     """Returns the sender's key and the method's name. A mistake in the arguments is reported now, to the sender."""
     is_own = inspect.ismethod(method) and method.__self__ is live.actor
+    # The wrapper of a durable method has the method's description, a `Method` (settings.py), as this attribute.
     described = getattr(method, WRAPPED, None) if is_own else None
     if described is None or getattr(live.actor, described.name) != method:
         raise InvalidArgument(

@@ -7,6 +7,9 @@ For example, the messages of `kv.send` for the actor "jobs/counter" are these ke
       s/m/17f3...                 a message without a name, which the actor has sent to itself
       o/17f3...                   a message from another sender
       s/f/9c2e..., o/f/9c2e...    a failed message, whose method has raised after a change
+
+"s" stands for self, and "o" for other senders. A message's target is the actor or entity whose method the message
+calls. A failed message is kept for an operator, and does not run again by itself (delivery.py).
 """
 
 from __future__ import annotations
@@ -33,9 +36,10 @@ class StoredMessage(NamedTuple):
     """The sender's key; None: the actor has sent the message to itself."""
 
     sent_ms: int = 0
-    """When the message was sent, by its sender's clock; 0: by release 2.0.0."""
+    """When the message was sent, by its sender's clock. 0: release 2.0.0 has sent the message, and stored no time."""
     timer: str | None = None
-    """The timer's name, if the message has failed and so has left the key with that name."""
+    """The name of a timer that has failed. The name is normally part of the key, but a failed message moves to another
+    key."""
     attempts: int = 0
     """How often the method has raised, or could not be committed."""
     attempt_ms: int = 0
@@ -43,14 +47,16 @@ class StoredMessage(NamedTuple):
     error: str | None = None
     """What the last attempt has raised."""
     equal_count: int = 1
-    """For how many equal messages a failed message stands."""
+    """Failed messages with the same method, arguments, sender and timer share one key. This is their number."""
 
     def encode(self) -> list[Any]:
+        """Leaves out the last five fields while they have their defaults, as in a message that has never run."""
         return list(self if self.attempts or self.timer else self[:5])
 
     @staticmethod
     def decode(value: Any) -> StoredMessage:
-        """Raises `ValueUnreadable`."""
+        """Reads the long or the short list of `encode`, or a list of release 2.0.0, which lacks `sent_ms`. Raises
+        `ValueUnreadable`."""
         match value:
             case [int(), str(), bytes(), str() | None, int(), str() | None, int(), int(), str() | None, int(), *_]:
                 return StoredMessage(*value[:10])
@@ -61,7 +67,8 @@ class StoredMessage(NamedTuple):
 
     @staticmethod
     def decode_leniently(value: Any) -> StoredMessage:
-        """A damaged message is due at once, has no arguments, and has the method "?"."""
+        """Like `decode`, but returns a placeholder for a damaged value. The placeholder is due at once, has no
+        arguments, and has the method "?"."""
         try:
             return StoredMessage.decode(value)
         except ValueUnreadable:
@@ -78,7 +85,8 @@ def timer_key(target: str, name: str) -> str:
 
 
 def new_message_key(target: str, *, is_own: bool) -> str:
-    """Returns a key that no other message has. Its time only sorts a listing."""
+    """Returns a key that no other message has. `is_own`: whether the target is also the sender. The key contains the
+    present time only so that a scan lists the messages by age."""
     keys = ActorKeys(target)
     return f"{keys.own_messages + 'm/' if is_own else keys.others_messages}{time.time_ns():016x}{os.urandom(8).hex()}"
 

@@ -30,22 +30,27 @@ CallOutcome: TypeAlias = Literal["returned", "raised", "replayed", "interrupted"
 
 
 class CallEvents:
-    """What the call path reports about one call, in the usual order. This base class ignores every event."""
+    """The events that the code in calls/ reports about one call, in their usual order. This base class ignores them
+    all.
+
+    The body is the user's method, and a call's ending is its result or exception."""
 
     def identified(self, call_id: str | None, *, is_once: bool) -> None:
-        """The call has its id. May block for a bounded time."""
+        """The call's id is known. `is_once`: the id is the user's, for a `kv.once` method. May block for a bounded
+        time."""
 
     def replayed(self) -> None:
         """The call is a repeat, and gets the ending of its first run."""
 
     def enter(self, phase: int) -> None:
-        """The body begins, or goes into or out of a wait."""
+        """The call enters a phase, such as `RUN` when the body begins, or `WAIT` when the body has to wait."""
 
     def body_ended(self) -> None:
         """The body has returned or raised, and the dirty check follows."""
 
     def note_dirty_check(self, took_s: float, written: Mapping[str, int], author_count: int) -> None:
-        """A dirty check has covered this call, as one of `author_count` calls. Called in the dirty check's thread."""
+        """A dirty check has looked for the changes of `author_count` calls, including this one. `written`: the bytes of
+        the changes, by attribute. Called in the dirty check's thread."""
 
     def answers_early(self) -> None:
         """With write-behind: the call does not wait for its commit."""
@@ -57,7 +62,7 @@ class CallEvents:
         """The commit has failed, and the store is not known to hold any part of the call."""
 
     def runs_again(self) -> None:
-        """The call starts over on a new object."""
+        """The user's object was rebuilt after a failed commit, and the call starts over on the new object."""
 
     def answered(self, failure: BaseException | None) -> None:
         """The call's ending leaves the actor. `failure`: the exception, if the ending is one."""
@@ -79,7 +84,7 @@ class CallMeasurement(CallEvents):
     """Ray's task id, or the id that the user has given to a `once` call."""
     is_once = False
     number: int | None = None
-    """Set by the recording."""
+    """The call's serial number in this process, which recording.py sets."""
     is_write_behind = False
     """Whether the call was answered before its commit."""
     checkpoint: int | None = None
@@ -104,7 +109,7 @@ class CallMeasurement(CallEvents):
 
     def enter(self, phase: int) -> None:
         now_s = perf_counter()
-        if now_s > self._since_s:  # another thread's dirty check may have covered this time
+        if now_s > self._since_s:  # `note_dirty_check`, in another thread, may have counted this time already
             self.seconds[self._phase] += now_s - self._since_s
             self._since_s = now_s
         self._phase = phase
@@ -135,7 +140,7 @@ class CallMeasurement(CallEvents):
         self.outcome, self.checkpoint = "failed", None
 
     def answered(self, failure: BaseException | None) -> None:
-        self.enter(WAIT)
+        self.enter(WAIT)  # only to add the time of the last phase
         if failure is not None:
             self.error = type(failure).__name__
             if isinstance(failure, asyncio.CancelledError | KeyboardInterrupt | GeneratorExit):
@@ -178,11 +183,12 @@ class CommitMeasurement:
     costs: Collection[DirtyCheckCost]
     """Empty unless `ActorMeter.is_recording`."""
     op_id: str | None = None
-    """The commit's row in `ops` of a recorded run."""
+    """The id of the commit's row in a recorded run's table `ops`, which lists the operations of the store's clients."""
 
 
 def stored_bytes(values: Iterable[Any]) -> int:
-    """Returns the size of these changed values: pickles, chunks, lists of chunks' names, and removals."""
+    """Returns the total length of the bytes and strings in the values that a commit writes, also inside lists and
+    dicts. Anything else, such as the removal of a key, counts as 0."""
     size_bytes = 0
     for value in values:
         if type(value) is bytes or type(value) is str:
@@ -233,7 +239,8 @@ class ActorMeter:
         self.observers.append(recording)
 
     def flush(self) -> None:
-        """For an actor that ends without a crash, whose last rows an `atexit` handler would send too late."""
+        """Sends the recorded rows now. An actor calls this when it ends in an orderly way, because an `atexit` handler
+        would send its last rows too late."""
         if self._recording is not None:
             try:
                 self._recording.flush()
@@ -241,7 +248,8 @@ class ActorMeter:
                 warn_of_lost_measurement(error)
 
     def call_arrived(self, method: str, *, is_starting: bool) -> CallEvents:
-        """`is_starting`: whether the object is yet to be built for the first time, which adds the observers."""
+        """Returns the object to which a new call reports its events. `is_starting`: the user's object has not been
+        built yet. Building it may add observers, so such a call is measured even though there is no observer so far."""
         return CallMeasurement(method or "<function>", self) if self.observers or is_starting else UNMEASURED
 
     def call_began(self, call: CallMeasurement) -> None:
@@ -266,7 +274,8 @@ class ActorMeter:
                 warn_of_lost_measurement(error)
 
     def loaded(self, took_s: float, is_first: bool) -> None:
-        self.next_checkpoint += 1  # the calls that a discarded object has lost must not join a later commit
+        # Skip a number. Calls of a discarded object may carry it, and must not seem to belong to a later commit.
+        self.next_checkpoint += 1
         for observer in self.observers:
             try:
                 observer.loaded(took_s, is_first)

@@ -1,9 +1,12 @@
-"""The Prometheus metrics that a durable actor exports itself. The keeper exports those of restarts.
+"""The Prometheus metrics that a durable actor exports itself. The host of entities exports its counts through this
+file too (`COLLECTION_METRICS`). The metrics about restarts come from the keeper instead.
 
-A call only adds to plain numbers, and a thread hands their growth to Ray every few seconds. No label holds an actor's
-key or a call's argument, so the program's classes and methods bound the number of label values.
+To stay cheap, a call only adds to sums in memory. Every few seconds a thread (monitor.py) adds those sums to Ray's
+counters, and resets the sums. No label holds an actor's key or a call's argument, so the program's classes and methods
+bound the number of label values.
 
-Ray's histograms accept only single observations, so the histogram of commits is a counter with the label `le`.
+Ray's histograms accept only single observations, and no sums. So the histogram of commit times is built from a counter,
+with Prometheus's label `le` ("less or equal") for each bucket's upper bound.
 """
 
 from __future__ import annotations
@@ -43,14 +46,15 @@ COLLECTION_METRICS: Final = {
     "overdue": ("raft_entities_overdue_messages", "Messages that have been due for over a minute."),
     "failing": ("raft_entities_failing_messages", "Messages whose last delivery has failed."),
 }
-"""The name and the description of the gauge for each count of a collection. The labels are `group` and `collection`."""
+"""The name and the description of the gauge for each count of a collection of entities.
+The labels are `group` and `collection`."""
 _PHASES: Final = {WAIT: "wait", RUN: "run", PICKLE: "pickle", COMMIT: "commit"}
 _CALL_COUNT: Final = len(_PHASES)
 """The position of the number of calls in a list of sums, after the seconds of the phases."""
 
 
 def are_served() -> bool:
-    """Only `ray[default]` serves metrics."""
+    """Whether Ray can serve metrics here. That needs `prometheus_client`, which comes with `ray[default]`."""
     return importlib.util.find_spec("prometheus_client") is not None
 
 
@@ -97,7 +101,8 @@ class ActorMetrics:
                 metric.inc(value, tags)
 
     def export_collection(self, collection: str, counts: Mapping[str, int]) -> None:
-        """`counts`: by the keys of `COLLECTION_METRICS`. Only one thread at a time calls this, or `export`."""
+        """Sets the gauges of a collection of entities. `counts`: by the keys of `COLLECTION_METRICS`. Calls of this
+        method and of `export` must not overlap."""
         tags = {"group": self._labels["group"], "collection": collection}
         for name, count in counts.items():
             if name not in self._exported:
@@ -105,6 +110,7 @@ class ActorMetrics:
             cast("Gauge", self._exported[name]).set(count, tags)
 
     def _take_growth(self) -> Iterator[tuple[str, tuple[str, ...], float]]:
+        """Resets the sums, and yields each counter's name, label values, and increase since the last export."""
         with self._lock:
             calls, commits, written_bytes = self._calls, self._commits, self._written_bytes
             self._calls, self._commits, self._written_bytes = {}, RequestTimes(), 0

@@ -1,5 +1,9 @@
 """Reports a durable actor's restart or failed start, and runs the threads for its notes and its metrics.
 
+A restarted or failed actor writes a `StartReport` to Ray's head node, where an operator's commands can find it even if
+the actor never answers a call. The notes are the actor's warnings and the names of its unsaved attributes, in a key of
+the store (notes.py). The metrics are for Prometheus (metrics.py).
+
 The threads end with the actor's process. Each duty has its own thread, so that an outage of the store, in which a write
 of the notes waits, does not freeze the metrics.
 """
@@ -34,11 +38,12 @@ NOTES_GAP_S: Final = 0.2
 """The least time between two writes of the notes."""
 HEAD_TIMEOUT_S: Final = 2.0
 REPEAT_PAUSES_S: Final = (0.1, 1.0, 5.0, 20.0)
-"""The longest pauses between the repeats of a start's report. Another actor's report may have overwritten it."""
+"""The longest pauses between the repeats of a start's report. The report is written several times, because another
+actor that reports at the same moment may overwrite it."""
 
 
 class ActorMonitor:
-    """Monitors one process of an actor. Does nothing outside Ray, or with a test's store."""
+    """Monitors one process of an actor. Does nothing outside Ray, for an entity, or with a test's in-memory store."""
 
     def __init__(
         self, settings: DurableSettings, process: Process, class_name: str, key: str | None, meter: ActorMeter
@@ -57,7 +62,10 @@ class ActorMonitor:
             _in_thread("metrics", lambda: self._export_metrics(metrics))
 
     def report_start(self, restarts_s: list[int], was_planned: bool, failure: Exception | None = None) -> None:
-        """Returns when Ray's head has the report, since `__init__` may kill the process."""
+        """Reports a restart, or the `failure` of a start. Waits up to `HEAD_TIMEOUT_S` for Ray's head node, because
+        `__init__` may run next, and kill the process.
+
+        `restarts_s`: the times of the actor's restarts. `was_planned`: the previous process has exited on purpose."""
         if self._is_on:
             with _logging_errors("report its start"), head_timeout(HEAD_TIMEOUT_S):
                 key = self._key if isinstance(self._key, str) else self._process.default_key()
@@ -70,17 +78,19 @@ class ActorMonitor:
 
     def _repeat_report(self) -> None:
         for pause_s in REPEAT_PAUSES_S:
-            time.sleep(random.SystemRandom().uniform(0, pause_s))  # the user may have seeded the global generator
+            # A random pause separates actors that restart together. The user may have seeded the global generator.
+            time.sleep(random.SystemRandom().uniform(0, pause_s))
             assert self._report is not None
             with _logging_errors("report its start"):
                 write_report(self._settings.store, self._report)
 
     def follow(self, live: LiveObject) -> None:
-        """Takes each new object of the user's class."""
+        """Makes the notes and the metrics describe this object. Called whenever the user's object has been built and
+        loaded: at the start, and again after a failed commit."""
         if self._is_on:
             earlier, self._live = self._live, live
             advice.HAS_NEWS.set()
-            if self._report is not None and self._report.failure is not None:
+            if self._report is not None and self._report.failure is not None:  # that failure is over
                 self._report = self._report._replace(failure=None)
                 _in_thread("report", self._repeat_report)
             if earlier is None:
@@ -93,7 +103,7 @@ class ActorMonitor:
             advice.HAS_NEWS.clear()
             with _logging_errors("store its warnings"):
                 if not writer.update(self._live):
-                    continue
+                    continue  # nothing was written, so no pause is needed
             time.sleep(NOTES_GAP_S)
 
     def _export_metrics(self, metrics: ActorMetrics) -> None:
@@ -110,7 +120,8 @@ def _in_thread(name: str, job: Callable[[], None]) -> None:
 
 @contextlib.contextmanager
 def _logging_errors(what: str) -> Iterator[None]:
-    """The usual causes, a store that is full or down and a lost head, already reach the user in other ways."""
+    """Swallows any exception of the block, and logs it only at the debug level. The user already learns of the usual
+    causes in other ways: the store is full or down, or Ray's head node does not answer."""
     try:
         yield
     except Exception:

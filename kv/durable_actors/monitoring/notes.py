@@ -1,7 +1,8 @@
 """Writes an actor's *notes*: its warnings, and the names of its unsaved attributes, in one key of the store.
 
-`raft-kv doctor` and `raft-kv actor` read the notes, also when the actor is busy or dead. A restart keeps the notes, and
-the start of a new Ray actor deletes them (start/loading.py), so the warnings about a corrected class go away.
+`raft-kv doctor` and `raft-kv actor` read the notes, also when the actor is busy or dead. When Ray restarts the same
+actor, the notes stay. When the user creates a new Ray actor on the state, its start deletes the notes
+(start/loading.py). So the warnings go away once the user has corrected the class.
 """
 
 from __future__ import annotations
@@ -32,9 +33,11 @@ class NotesWriter:
         """The object, its unsaved attributes and the warnings at the last write. Empty: nothing was written yet."""
 
     def update(self, live: LiveObject) -> bool:
-        """Returns whether there was anything to write. Raises the store's errors, and the next call tries again."""
+        """Writes the notes if they have changed, and returns whether they had. Raises the store's errors, and the next
+        call tries again."""
         unsaved, logged = self._unsaved(live), advice.LOGGED.copy()
-        # A new object counts as a change, because it may follow a deletion or a restore, which has undone the notes.
+        # A rebuilt object (another `live`) counts as a change. The object may have been rebuilt because the state was
+        # deleted or restored, and the stored notes are then gone or out of date.
         present = weakref.ref(live), unsaved, logged
         has_never_had_notes = not (self._written or unsaved or logged)
         if present == self._written or has_never_had_notes:
@@ -44,9 +47,11 @@ class NotesWriter:
         return True
 
     def _unsaved(self, live: LiveObject) -> dict[str, str]:
+        """Returns the reason why each unsaved attribute is not saved, by the attribute's name."""
         saved, reasons = set(live.saved_names), {}
         cls: type[object] = type(live.actor)
         has_getstate = cls.__getstate__ is not object.__getstate__
+        # `WHOLE`: `__getstate__` returns no dict of attributes, so it is unknown which attributes are saved.
         for name in () if WHOLE in saved else sorted(all_attributes(live.actor).keys() - saved):
             if name in self._transient:
                 reasons[name] = "listed in transient="
@@ -70,9 +75,10 @@ def _storable(text: str) -> str:
 def _write(current: CurrentInstance, unsaved: dict[str, str], warnings: dict[str, LoggedWarning]) -> None:
     """Adds the warnings to the stored notes, unless the state is no longer this process's.
 
-    The head key names the process that owns the state, but changes with every commit. So the write requires instead
-    that the manifest key is unchanged, since each start rewrites it, and that the head exists, since a deletion removes
-    it."""
+    The head key names the process that owns the state. But every commit rewrites the head key, so a write that compared
+    its version would keep failing in a busy actor. The write has two other conditions instead. The manifest must be
+    unchanged, which excludes a later start, since each start rewrites the manifest. And the head key must exist, which
+    excludes a deletion."""
     store, keys = current.store, current.keys
     manifest, found = store.get_versioned(keys.manifest), store.get_versioned(keys.head)
     if manifest is None or found is None or (head := ActorHead.decode(found)).instance != current.instance_id:

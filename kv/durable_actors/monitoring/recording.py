@@ -2,6 +2,10 @@
 
 A call becomes a row of `calls`, a commit a row of `commits`, and a start two rows of `events`
 (raft_actors/recording/schema.py). No argument, result or error message is recorded.
+
+Rows normally go to the recorder, a Ray actor, in batches, and a crash loses the batch that has not left yet. Two rules
+keep the cause of a crash visible. A call that stays open for long gets an early row with the outcome "unfinished". And
+a process sends some rows at once, and waits for the recorder: those of its start, and after a restart those of retries.
 """
 
 from __future__ import annotations
@@ -22,9 +26,9 @@ from raft_actors.recording.schema import ATTRIBUTES_MAX
 OPEN_FOR_NS: Final = 100_000_000
 """A call that is older when a batch of rows is sent gets a row as "unfinished"."""
 WAIT_S_MAX: Final = 0.5
-"""The longest wait for the recorder. After one such wait, the process never waits again."""
+"""The longest wait for the recorder to confirm rows. After one wait has timed out, the process never waits again."""
 WAITS_MAX: Final = 100
-"""The most waits of one process: Ray may retry thousands of calls."""
+"""The most waits for the recorder in one process. Ray may retry thousands of calls, and each wait delays a call."""
 
 
 class ActorRecording:
@@ -45,11 +49,12 @@ class ActorRecording:
         self._record_start()
 
     def _record_start(self) -> None:
+        # From now on a remote recorder calls `record_open` regularly. `sender` identifies this process to the recorder.
         sender = self._recorder.begin_heartbeats(self) if isinstance(self._recorder, RemoteRecorder) else None
         self._send_event("actor_restart" if self._is_restart else "actor_start", sender=sender)
 
     def loaded(self, took_s: float, is_first: bool) -> None:
-        if is_first:  # a new process also waits for its first answer from the store
+        if is_first:  # count from the start's event, to include a new process's wait for the store's first answer
             took_s = (self._recorder.now_ns() - self._started_ns) / 1e9
         self._send_event("actor_loaded" if is_first else "actor_reloaded", load_ms=_in_ms(took_s))
 
@@ -63,15 +68,16 @@ class ActorRecording:
         self._send_now()
 
     def _send_now(self) -> None:
-        """A process in a crash loop may not live until the next batch of rows is sent."""
+        """Sends the rows so far at once, because a process in a crash loop may not live until the next batch."""
         if not isinstance(self._recorder, RemoteRecorder):
             self._recorder.flush()
         elif self._waits_left > 0:
             self._waits_left = self._waits_left - 1 if self._recorder.send_now(WAIT_S_MAX) else 0
 
     def call_began(self, call: CallMeasurement) -> None:
-        """After a restart, sends the row of a call that may kill this process too. Ray does not tell an async actor
-        which calls are retries, so the first call of each method counts as one."""
+        """Notes that the call is open. In a restarted process, a retried call may be the one that killed the previous
+        process, and may kill this one too. So its row is sent as "unfinished" before the method runs. Ray does not tell
+        an async actor which calls are retries, so the first call of each method is treated as a retry too."""
         call.number = next(self._numbers)
         self._open[call] = self._recorder.now_ns()
         if not (self._is_restart and self._waits_left > 0):
@@ -146,6 +152,7 @@ def _total_and_largest(written: dict[str, int]) -> tuple[int, str | None]:
 
 
 def _id_of(call: CallMeasurement) -> str | None:
+    """Returns the id to record. The id of a `kv.once` call is the user's data, so only its hash is recorded."""
     if call.call_id is None or not call.is_once:
         return call.call_id
     return hashlib.sha256(call.call_id.encode(errors="surrogatepass")).hexdigest()[:16]

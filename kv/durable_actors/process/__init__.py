@@ -7,7 +7,7 @@
 - package_files.py: lets a process without raft-actors load a durable class.
 - placement_groups.py: removes the placement groups of the previous run of `__init__`.
 - ray_objects.py: fetches and rebuilds `ObjectRef`s and actor handles.
-- libraries.py: rejects an object without a key in a task or actor, and a deployment actor of Ray Serve.
+- libraries.py: rejects the uses of a durable class, as in Ray Tune or Serve, that would give it the wrong state.
 - advice.py: logs warnings and errors, and remembers them for `raft-kv doctor`.
 - probing.py: the hook through which a crash test kills the process around a commit.
 """

@@ -26,7 +26,8 @@ RESUME: Final = (
     "mark the method with @kv.resumable, so that Ray's retry starts it again on the saved state, and in __setstate__ "
     "repair the counts, slots and flags that an unfinished call leaves behind"
 )
-"""Advice for several messages. It always includes the repair, because `@kv.resumable` alone can give wrong results
+"""A piece of advice that several warnings and errors share, as are the next two. It always mentions the repair in
+`__setstate__`, because `@kv.resumable` alone can give wrong results
 without any error."""
 RESTART_THE_WORK: Final = (
     "for delayed or periodic work, use kv.send(self.method, delay_s=...), which survives a crash. For other work, "
@@ -42,7 +43,8 @@ RESUME_A_LOOP: Final = (
 GIVEN: Final[dict[tuple[str, str], tuple[object, ...]]] = {}
 """The warnings that `warn_once` has logged in this process: their arguments, by message and subject."""
 LOGGED: Final[dict[str, tuple[float, str, bool]]] = {}
-"""This process's warnings, and its latest error of each kind, as the fields of `layout.LoggedWarning`."""
+"""This process's warnings, and its latest event of each kind, by a hash of the kind. A value has the time, the text,
+and whether it is an event (`log_error`, `warn_of_event`) rather than advice (`warn_once`)."""
 HAS_NEWS: Final = threading.Event()
 """Wakes the thread that stores `LOGGED`."""
 
@@ -50,15 +52,19 @@ HAS_NEWS: Final = threading.Event()
 def warn_once(message: str, subject: str, *details: object) -> None:
     """Logs `message % (subject, *details)`, unless this process has logged that message for that subject. Thread-safe.
 
-    `subject`: a class, method or attribute, such as "Trainer.run". `details`: strings and numbers, which are kept."""
+    `subject`: a class, method or attribute, such as "Trainer.run". `details`: only strings and numbers, because
+    `GIVEN` keeps them alive."""
     arguments = (subject, *details)
+    # `setdefault` is atomic, so of several threads only one gets its own tuple back, and logs.
     if len(GIVEN) < WARNINGS_MAX and GIVEN.setdefault((message, subject), arguments) is arguments:
         LOG.warning(message, *arguments)
         _keep(message + subject, message % arguments, is_event=False)
 
 
 def log_error(message: str, *details: object, exc_info: BaseException | None = None) -> None:
-    """Logs `message % details` as an error, with the traceback of `exc_info`. `message` is a constant. Thread-safe."""
+    """Logs `message % details` as an error, with the traceback of `exc_info`. Thread-safe.
+
+    `message` must be a constant, because it is the event's kind, and `LOGGED` has one entry for each kind."""
     LOG.error(message, *details, exc_info=exc_info)
     renew_event(message, *details)
 
@@ -70,13 +76,14 @@ def warn_of_event(message: str, *details: object) -> None:
 
 
 def renew_event(message: str, *details: object) -> None:
-    """Keeps an event as the latest of its kind, without logging it, as when a logged event still lasts."""
+    """Updates the event's time and text in `LOGGED`, without logging. For a problem that was logged and still lasts."""
     kept = tuple(without_secrets(each) if isinstance(each, BaseException) else each for each in details)
     _keep(message, message % kept, is_event=True)
 
 
 def without_secrets(failure: BaseException) -> str:
-    """The text of another library's exception may hold a password, which must not reach the store and its backups."""
+    """Returns the text of a raft-actors error, but only the class name of any other exception. The text of such an
+    exception may hold a password, which must not reach the store and its backups."""
     return str(failure) if isinstance(failure, RaftActorsError) else type(failure).__name__
 
 

@@ -2,6 +2,8 @@
 
 This runs in the creator's process. It supplies Ray's options for restarts and retries, keeps the constructor's
 arguments alive (kept_arguments.py), and sends raft-actors along with the class (package_files.py).
+
+`adapt_factory` makes `Actor.remote(...)` run `_create`. `hook_default_retries` chooses each call's number of retries.
 """
 
 from __future__ import annotations
@@ -17,16 +19,20 @@ from raft_actors.network import ray_internals
 LOG: Final = logging.getLogger("raft_actors.kv")
 
 DEFAULT_RETRIES: Final = 2_000_000_057
-"""A value of `max_task_retries` that means that the user has chosen none. It travels with every copy of the handle.
-Each call replaces it by -1 or 0 (`hook_default_retries`)."""
+"""A marker: an arbitrary value of `max_task_retries` which means that the user has not set that option. The marker is a
+number so that Ray passes it on with every copy of the handle. Each call replaces it by -1 (no limit) or 0
+(`hook_default_retries`)."""
 DEFAULT_OPTIONS: Final = {"max_restarts": -1, "max_task_retries": DEFAULT_RETRIES}
 
 
 def adapt_factory(factory_class: Any) -> None:
-    """`factory_class`: the class of what `ray.remote` returns for a durable class.
+    """Makes the factory create its actors through `_create`, and keeps the user's special methods away from the
+    factory.
 
-    That class inherits the user's methods, although its object has none of the user's attributes. A task that refers
-    to the class pickles this object, which must not run the user's `__getstate__` or `__setstate__`."""
+    The factory is the object that `ray.remote(UserClass)` returns. Ray makes its class, `factory_class`, a subclass of
+    the user's class. So the factory has the user's methods, but none of the attributes that those methods need. Ray
+    pickles the factory for each task that refers to it, which must not run the user's `__getstate__` or `__setstate__`.
+    The same goes for `bool` and `repr`."""
     ray_internals.wrap_creation(factory_class, _create)
     factory_class.__reduce_ex__ = lambda self, _: (object.__new__, (type(self),), dict(vars(self)))
     factory_class.__setstate__ = lambda self, state: object.__setattr__(self, "__dict__", state)
@@ -35,8 +41,9 @@ def adapt_factory(factory_class: Any) -> None:
 
 def hook_default_retries(cls: type) -> None:
     """Gives a call unlimited retries by default, but none if it has `retry_exceptions`: a method that always raises
-    would run for ever. A static generator gets none either: it has no record, so a retry would continue the items of
-    one run with those of another."""
+    would run for ever. A generator that is a static method or a class method gets no retries either. Its calls leave no
+    record in the store, so after a crash the caller would get the first items from one run and the rest from
+    another."""
     for name in dir(cls):
         member = inspect.getattr_static(cls, name, None)
         function = member.__func__ if isinstance(member, staticmethod | classmethod) else member
@@ -53,10 +60,11 @@ def _create(
     options |= {name: value for name, value in DEFAULT_OPTIONS.items() if options.get(name) is None}
     if options.get("name"):
         ray_process.free_name(options["name"], options.get("namespace"))
-    if options.get("get_if_exists") or ray_internals.is_ray_client():  # Ray comes here again to create the actor
+    # In these two cases Ray calls this function a second time if it really creates the actor. That call does the rest.
+    if options.get("get_if_exists") or ray_internals.is_ray_client():
         return create(args, kwargs, **options)
     ray_internals.export_class(factory, package_files.with_installer)
-    if options["max_restarts"] == 0:
+    if options["max_restarts"] == 0:  # no restart will need the arguments again
         return create(args, kwargs, **options)
     values, references = kept_arguments.put_large([*args, *kwargs.values()])
     handle = create(values[: len(args)], dict(zip(kwargs, values[len(args) :], strict=True)), **options)

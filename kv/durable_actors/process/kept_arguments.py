@@ -1,8 +1,9 @@
 """Keeps a durable actor's constructor arguments in Ray's object store, because each restart needs them again.
 
-Ray copies small arguments into the actor's description. It puts an argument of 200 kB into the object store instead,
-and frees that object when the first `__init__` returns. So the creator puts such arguments itself, and holds on to the
-references until the actor is dead, or the creator shuts Ray down.
+Ray copies small arguments into the actor's description. It puts a large argument, say of 200 kB, into the object store
+instead, and frees that object when the first `__init__` returns. A restart would then fail. So the process that creates
+the actor calls `ray.put` for such arguments itself (`put_large`), and holds on to the references (`keep`) until the
+actor is dead, or the creator shuts Ray down.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ class _Kept(NamedTuple):
 
 
 _KEPT: Final[dict[str, _Kept]] = {}
-"""By the actor's id."""
+"""The references that are held for each actor, by the actor's id."""
 _RUNNING: Final = threading.Event()
 """Set while the one thread runs `_release_all`, which ends when `_KEPT` is empty."""
 _LOCK: Final = threading.Lock()
@@ -39,10 +40,12 @@ before_disconnect(_KEPT.clear)
 
 
 def put_large(values: Iterable[Any]) -> tuple[list[Any], list[Any]]:
-    """Returns the arguments with an `ObjectRef` in place of each large one, and all references that they need."""
+    """Returns the arguments with an `ObjectRef` in place of each large one, and all references to keep: the new
+    ones, and those that the other arguments are or contain."""
     passed, references = [], []
+    # Ray's limits for what it copies into the description: for one argument, and for all arguments together.
     each_bytes, free_bytes = ray_internals.inline_limits()
-    free_bytes //= 2  # Ray also counts the names of the arguments
+    free_bytes //= 2  # a margin, because Ray also counts the names of the arguments
     for value in values:
         size_bytes, contained = ray_internals.measure(value)
         if size_bytes > min(each_bytes, free_bytes) and not isinstance(value, ray.ObjectRef):
@@ -60,7 +63,8 @@ def has_reference(values: Iterable[Any]) -> bool:
 
 
 def keep(handle: Any, references: list[Any]) -> None:
-    """Holds the references while this handle exists, and after that while copies of it keep the actor alive."""
+    """Holds the references until the creator has dropped this handle and Ray reports the actor as dead. The first alone
+    is not enough, because a copy of the handle in another process may keep the actor alive."""
     actor_id, kept = ray_internals.actor_id_of(handle), _Kept(weakref.ref(handle), references)
     with _LOCK:
         if not _RUNNING.is_set():
@@ -72,7 +76,7 @@ def keep(handle: Any, references: list[Any]) -> None:
 def _release_all() -> None:
     while True:
         time.sleep(POLL_S)
-        with IN_USE:  # dropping a reference is a call of Ray too
+        with IN_USE:  # makes `ray.shutdown` wait for this block, since even dropping a reference calls into Ray
             for actor_id in [actor_id for actor_id, kept in _KEPT.copy().items() if _has_ended(actor_id, kept)]:
                 _KEPT.pop(actor_id, None)
         with _LOCK:

@@ -1,8 +1,13 @@
 """Rejects a durable class in the places where Ray, or a library on Ray, would give it the wrong state.
 
-Ray Tune, Serve and Data create an ordinary object of the user's class in each of their actors. With the class's name as
-the key, the second trial would continue from the state of the first. And Serve gives a deployment actor a new name at
-each update, so that actor would start from an empty state without any error.
+There are two such places:
+
+- Ray Tune, Serve and Data create an ordinary object of the user's class in each of their actors. By default, the state
+  of an ordinary object is stored under the name of its class. So Tune's second trial would continue from the state of
+  the first trial (`require_driver`).
+- A deployment actor is an actor that Ray Serve creates for a deployment. Serve gives it a new name at each update, and
+  an actor's state is stored under its name by default. So the new actor would start from an empty state without any
+  error, while the old actor still runs (`require_no_deployment_actor`).
 """
 
 from __future__ import annotations
@@ -38,4 +43,5 @@ def require_no_deployment_actor(cls: type) -> None:
 
 
 def _name(cls: type) -> str:
+    """Returns the name of the user's class, even if `cls` is a subclass that Ray has made."""
     return next(base.__name__ for base in cls.__mro__ if not base.__module__.startswith("ray."))

@@ -1,12 +1,13 @@
-"""The placement groups that a durable actor's `__init__` makes, which each run of `__init__` makes again.
+"""Removes the placement groups that a durable actor's previous `__init__` has made, before `__init__` runs again.
 
 After `self.group = placement_group([{"GPU": 1}])`, Ray keeps the group through the actor's crash. The next `__init__`
 would reserve a second GPU, or wait for one for ever. So a start first removes the groups of the previous `__init__`.
 Such a group is saved as its position among those that `__init__` has made, and so loads as the new group.
 
-The crash history (start/crashes.py) notes each group as soon as `__init__` has made it, and no other group is ever
-removed. So a group that a method has made stays, and so does a detached one. If the history is lost, or the process
-dies between Ray's answer and the note, a group is left over until the actor ends.
+The next process learns the groups' ids from the crash history, a note on Ray's head node (start/crashes.py). Each group
+is noted there as soon as `__init__` has made it, and only noted groups are ever removed. So a group that a method has
+made stays, and so does a detached one. If the history is lost, or the process dies between Ray's answer and the note, a
+group is left over until the actor ends.
 """
 
 from __future__ import annotations
@@ -38,10 +39,11 @@ def _remove(group_id: str) -> None:
 
 
 class InitGroups:
-    """Follows the groups through the runs of `__init__`."""
+    """Notes the placement groups of each run of `__init__`. Does nothing for an entity or an object outside Ray."""
 
     def __init__(self, process: Process, earlier: list[str], save: Callable[[list[str]], None]) -> None:
-        """`earlier`: the ids that the previous process has passed to `save`."""
+        """`save`: writes the groups' ids to the crash history. `earlier`: the ids that the previous process has passed
+        to `save`."""
         self._save = save
         self._is_actor = process.has_own_process
         if self._is_actor:
@@ -49,7 +51,8 @@ class InitGroups:
 
     @contextlib.contextmanager
     def replacing(self) -> Iterator[None]:
-        """Removes the groups of the previous `__init__`, and notes those of the block. Raises `HeadUnreachable`."""
+        """Removes the groups of the previous `__init__`, and notes those that are made in the `with` block, in which
+        the caller runs the new `__init__`. Raises `HeadUnreachable`."""
         while self._is_actor and MADE:
             _remove(MADE[-1])
             MADE.pop()

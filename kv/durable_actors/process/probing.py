@@ -2,6 +2,10 @@
 
 In the actor under test, the crash test sets `probe`, which commit/staging.py calls around each commit. In every other
 process `probe` is None.
+
+The probe has a second duty. For comparison, a crash test also runs the scenario on the plain class, as if the class had
+no `@kv.durable`. `is_plain` switches the decorator off for that run. A class that uses `kv.atomic`, for example, cannot
+run that way, and `note_needs_decorator` tells the test so.
 """
 
 from __future__ import annotations
@@ -22,7 +26,8 @@ class CrashProbe(Protocol):
         """May kill the process. No caller has yet learned of the commit."""
 
     def note_needs_decorator(self) -> None:
-        """An ordinary object has used `kv.atomic`, `kv.enqueue` or `kv.send`."""
+        """Reports that an object which is not durable has used `kv.atomic`, `kv.enqueue` or `kv.send`. The test then
+        compares with a run of the durable class instead of the plain class."""
 
 
 probe: CrashProbe | None = None

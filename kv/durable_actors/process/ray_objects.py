@@ -30,8 +30,9 @@ REGISTRATION_S: Final = 10.0
 """Seconds within which Ray's head must learn of an actor that this process has created."""
 
 ReferenceOutcome: TypeAlias = tuple[Literal["value", "raised", "lost"], Any]
-"""What `ray.get` gives: a value; a task's exception and Ray's text for it; or the reason why nothing was saved. Ray's
-own errors, such as `ActorDiedError`, count as values, because `ray.get` raises any value of those classes."""
+"""What is saved of an `ObjectRef`: ("value", the value), ("raised", (the task's exception, Ray's text for it)), or
+("lost", the reason why no value was saved). Ray's own errors, such as `ActorDiedError`, count as values: after
+`ray.put(error)`, `ray.get` raises such an error again."""
 ACTOR_EXITS: Final = (SystemExit, AsyncioActorExit)
 """What `ray.actor.exit_actor` raises in a sync and in an async actor."""
 
@@ -44,10 +45,10 @@ def cluster_name() -> str | None:
 # -- references -------------------------------------------------------------------------------------------------------
 
 
-@IN_USE
+@IN_USE  # makes `ray.shutdown` wait for this function
 def ready_among(references: list[Any]) -> Collection[Any]:
-    """Does not wait. A value counts as ready on whichever node it is."""
-    if connection() is None:  # a timer still polls, and `ray.wait` would start a new cluster
+    """Returns the references that are ready, without waiting. A value counts as ready even if it is on another node."""
+    if connection() is None:  # a timer may poll after `ray.shutdown`, and `ray.wait` would then start a new cluster
         return ()
     return set(ray.wait(references, num_returns=len(references), timeout=0, fetch_local=False)[0])
 
@@ -86,11 +87,12 @@ class KnownActor(NamedTuple):
     """The name, and the namespace unless that is the job's anonymous one, which no later job has. None: the actor has
     no name."""
     is_owned: bool
-    """Whether a process of the present actor has created it, and it ends with that process."""
+    """Whether the durable actor that asks has created that actor, in this or an earlier process, so that the actor ends
+    with that process."""
 
 
 def identify(handle: Any) -> KnownActor:
-    """Raises `HeadUnreachable`."""
+    """Returns the name and the ownership of the handle's actor. Asks Ray's head once. Raises `HeadUnreachable`."""
     if type(handle) is DeadHandle:
         return KnownActor(handle._name, is_owned=False)
     return _identify(ray_internals.actor_id_of(handle), is_new=ray_internals.is_creators_handle(handle))
@@ -98,6 +100,7 @@ def identify(handle: Any) -> KnownActor:
 
 @lru_cache(100_000)
 def _identify(actor_id: str, *, is_new: bool) -> KnownActor:
+    """`is_new`: whether the handle is the one that `Actor.remote()` has returned in this process."""
     context, deadline_s = runtime_context(), time.monotonic() + REGISTRATION_S
     with head_timeout():
         # `Actor.remote()` may return before the head knows of an actor without a name.
@@ -112,8 +115,9 @@ def _identify(actor_id: str, *, is_new: bool) -> KnownActor:
 
 @lru_cache(1)
 def _own_processes(worker_id: str) -> Collection[bytes]:
-    """Returns the worker ids of this process, and of this actor's earlier processes. The earlier ones count
-    because a caller may return a child actor that it borrowed before a crash."""
+    """Returns the worker ids of this process, and of this actor's earlier processes. For example, the actor gives
+    a caller the handle of an actor that it has created, and crashes. If the caller passes the handle back, the new
+    process must still recognise that actor as its own."""
     actor_id = runtime_context().get_actor_id() if ray_internals.is_worker_process() else None
     row = None if actor_id is None else ray_internals.actor_row(actor_id)
     return {bytes.fromhex(worker_id), *(row.ended_worker_ids if row else ())}
@@ -121,7 +125,8 @@ def _own_processes(worker_id: str) -> Collection[bytes]:
 
 @head_timeout()
 def is_alive(handle: Any) -> bool:
-    """An actor that the head does not know yet has just been created. Raises `HeadUnreachable`."""
+    """An actor that Ray's head does not know counts as alive, because it has just been created. Raises
+    `HeadUnreachable`."""
     if type(handle) is DeadHandle:
         return False
     return (row := ray_internals.actor_row(ray_internals.actor_id_of(handle))) is None or row.state != "DEAD"
@@ -168,6 +173,7 @@ class DeadHandle(ray_internals.HandleStandIn):
         if self._name is not None:
             with contextlib.suppress(ValueError):
                 return getattr(self._successor or ray_process.find_actor(*self._name), method)
+        # Imitate a method of a dead actor: `.remote()` returns a reference for which `ray.get` raises.
         dead = SimpleNamespace(remote=lambda *_, **__: ray.put(ActorDiedError()))
         dead.options = lambda **_: dead
         return dead
@@ -193,8 +199,9 @@ class DeadHandle(ray_internals.HandleStandIn):
 
 @lru_cache(1)
 def _killed_actor(_connection: str | None) -> Any:
-    """Returns the handle of an actor that was killed before it got a process. `ray.kill` raises for any actor of which
-    this process has never had a real handle, so it gets this one instead."""
+    """Returns the handle of an actor that was killed before it got a process. `ray.kill(dead_handle)` must do nothing,
+    but Ray raises for any actor of which this process has never had a real handle. So a `DeadHandle` lets Ray kill this
+    actor instead. `_connection` is only the cache's key, so that each connection to Ray gets its own actor."""
     options = {"resources": {"raft_actors_never_scheduled": 1}, "scheduling_strategy": "DEFAULT"}
     handle = ray.remote(**options)(type("StandInForDeadActors", (), {})).remote()
     ray.kill(handle)

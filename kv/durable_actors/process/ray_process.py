@@ -116,7 +116,7 @@ class StreamFailed(BaseException):
     error inside it."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return operator.getitem, (self.args, 0)
+        return operator.getitem, (self.args, 0)  # loads as `self.args[0]`, the error
 
 
 # -- the process ------------------------------------------------------------------------------------------------------
@@ -125,7 +125,7 @@ class StreamFailed(BaseException):
 class RayProcess:
     """The `Process` of a Ray actor."""
 
-    has_neighbours = False
+    has_neighbours = False  # no other durable object shares the process
     retries_exceptions = True
 
     def __init__(self) -> None:
@@ -134,6 +134,7 @@ class RayProcess:
         self.is_named = bool(self._context.get_actor_name())
         self.private_key: str = UNNAMED + self.actor_id
         self.former_key: str | None = None
+        """The key that releases before 1.0.0 gave this actor, if `default_key` finds that it differs."""
         self.cluster: str | None = self._context.get_session_name()
         self.has_own_process = True
         self._history_key = f"durable-crashes-{self.actor_id[:5]}"
@@ -156,6 +157,7 @@ class RayProcess:
                 self._omitted_namespace = namespace
                 return name
             # The UUID is not the job's, so the user has chosen it for this actor, and it stays in the key.
+            # Releases before 1.0.0 left such a UUID out too.
             self.former_key = name
         return f"{namespace}/{name}"
 
@@ -207,6 +209,8 @@ class RayProcess:
         return False
 
     def is_other_tenant(self, actor_id: str) -> bool:
+        # Two jobs without a namespace may each have an actor "counter", and both actors get the key "counter". The
+        # other actor is such an unrelated user of the key if it is alive, and in another namespace than this job's.
         if self._omitted_namespace is None or (row := _actor_row(actor_id)) is None:
             return False
         return bool(row.state != "DEAD" and row.namespace != self._omitted_namespace)
@@ -218,7 +222,7 @@ class RayProcess:
         return self._context.get_task_id() if is_invoked else None
 
     def sent_s(self) -> float | None:
-        return None
+        return None  # Ray does not say when a call was first sent
 
     def is_retry(self) -> bool:
         return ray_internals.attempt_number() > 0

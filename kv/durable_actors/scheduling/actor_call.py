@@ -9,10 +9,17 @@ A call such as `counter.add.remote(1)` goes through these steps, whose states ar
    new object (`next_run`, `earlier_runs`).
 
 An async or resumable call can pass through steps 2 and 3 several times, so a commit may hold only some of its changes.
-So can a *stream*, which is a call of a generator.
+The same holds for a *stream*, which is a call of a generator.
 
 An ending is copied before other calls run, because a result may refer to the actor's state. An ending is also stored
 with the call's changes, so that `replay` can answer when Ray repeats the call after a crash.
+
+The file has four parts, in this order:
+
+- `ActorCall` and `StreamItems`: the state of one run of a call.
+- `BodyEnding` and `replay`: an ending, how it is stored in a record, and how it is read back.
+- `interrupted` to `undone`: the errors of a call that cannot be completed, and helpers for exceptions.
+- `pickled_copy`: copies an ending or the arguments of a call.
 """
 
 from __future__ import annotations
@@ -52,7 +59,8 @@ from raft_actors.kv.pickling import classes, pickles
 from raft_actors.kv.pickling.type_rules import reducers_of
 
 ENDINGS: Final = (Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit)
-"""What ends a body like a result does. Ray cancels a call, and exits an actor, by raising the last three."""
+"""The exceptions that end a method in the regular way, so that its changes are committed. Ray raises the last three to
+cancel a call or to exit an actor. `is_a_crash` excepts a `SystemExit` with an error code."""
 
 
 @dataclass(slots=True)
@@ -60,7 +68,7 @@ class StreamItems:
     """What a stream knows about the items that its caller may have received (calls/streams.py)."""
 
     has_sent: bool = False
-    """Whether this process has handed an item over."""
+    """Whether this process has handed an item to the consumer."""
     is_recorded: bool = False
     """Whether the stream has queued a partial record for its first item. The stream's end has to replace that
     record."""
@@ -70,24 +78,31 @@ class StreamItems:
 
 @dataclass(slots=True, eq=False)
 class ActorCall:
-    """One run of a call, with its child tasks and nested methods. It is the *author* of the changes that it makes."""
+    """One run of a call, including the tasks that it starts and the methods that it invokes on `self`.
+
+    Other code that changes the state or waits for a commit, such as a timer, is represented by an `ActorCall` too."""
 
     name: str
     id: str | None = None
     """Identifies the repeats of this call. None: the call cannot be repeated, so its ending is not stored."""
     arguments: str | None = None
-    """The fingerprint of the arguments of a `once` call."""
+    """For a `kv.once` call, a hash of its arguments, which shows if an id is reused with others. None for any other
+    call."""
     method: Method | None = None
-    """None: this stands for the constructor, a block, a timer or background work."""
+    """None: this is no call of a method, but the constructor, a `kv.atomic` block, a timer or background work."""
     items: StreamItems | None = None
     """None: the call is no stream."""
     measured: CallEvents = UNMEASURED
-    """Is told what happens to the call, in all of its runs."""
+    """Collects the call's metrics. All runs of the call share this object."""
 
     stage: CallStage = CallStage.OPEN
+    """Whether the method has begun, and whether the call has ended."""
     commit: CommitState = CommitState.UNCOMMITTED
+    """Whether the store holds changes of this run."""
     sharing: Sharing = Sharing.FORBIDDEN
+    """Whether one dirty check may cover both this call and other calls. Only write-behind allows that."""
     earlier_runs: EarlierRuns = EarlierRuns.NONE
+    """Whether the call was tried before in this process, and what the store holds of those runs."""
     failure: Exception | None = None
     """Why the call's changes could not be committed."""
 
@@ -95,11 +110,11 @@ class ActorCall:
     is_duplicate: bool = False
     """Whether the call arrived while a call with its id was open."""
     has_changed: bool = False
-    """Whether the call has changed the state, as a dirty check has found, or has added a queue item or a nested
-    record."""
+    """Whether the call has changed the state, as a dirty check has found, or has added a queue item, a message, or the
+    record of a `kv.once` method that it has invoked."""
     needs_commit: bool = False
-    """Whether the call has used `kv.enqueue`, `kv.send` or a nested `once` method, or is one of our own. The call then
-    never answers early, and `kv.stale` does not apply."""
+    """Whether the call must wait for its commit even with write-behind or `kv.stale`. Set when the call uses
+    `kv.enqueue`, `kv.send` or a nested `once` method, and for the delivery of a message."""
     has_blocks: bool = False
     """Whether the call has entered a `kv.atomic` block."""
 
@@ -110,7 +125,8 @@ class ActorCall:
     on_progress: Callable[[ActorCall], None] | None = None
     """Called when a commit has saved a change of the call while the call is open."""
     on_check: Callable[[float], None] | None = None
-    """Set if the call gives its own warning when it takes long. The watchdog's thread then calls this with the time."""
+    """Set if the call gives its own warning when it takes long, as the delivery of a message can. The thread of
+    calls/watchdog.py then calls this regularly, with the monotonic time."""
 
     @property
     def is_open(self) -> bool:
@@ -136,7 +152,8 @@ class ActorCall:
 
     @property
     def commits_in_steps(self) -> bool:
-        """Whether this is a resumable call that uses `kv.atomic` blocks, or whose code shows that it will."""
+        """Whether this is a resumable call that has entered a `kv.atomic` block, or whose code contains the name
+        `atomic`."""
         return self.method is not None and self.method.is_resumable and (self.has_blocks or self.method.names_atomic)
 
     @property
@@ -150,13 +167,16 @@ class ActorCall:
 
     @property
     def may_skip_owner_check(self) -> bool:
-        """Whether the call, if it has no changes, may answer without asking if this process owns the state. A stream
-        that has sent an item has asked for that item."""
+        """Whether the call, if it has no changes, may answer without checking that this process still owns the state.
+
+        A `kv.stale` method may. So may a stream that has sent an item, because a stream makes that check when it sends
+        items (calls/streams.py), and its end need not repeat the check."""
         return self.has_sent_items or (self.method is not None and self.method.is_stale and not self.needs_commit)
 
     @contextlib.contextmanager
     def in_phase(self, phase: int) -> Iterator[None]:
-        """Measures a part of the body as this phase (monitoring/measuring.py)."""
+        """Counts the time of the `with` block towards `phase`, such as waiting for a commit, and not towards the
+        method's running time (monitoring/measuring.py)."""
         self.measured.enter(phase)
         try:
             yield
@@ -165,6 +185,7 @@ class ActorCall:
                 self.measured.enter(RUN)
 
     def begin_body(self, *, has_record: bool) -> None:
+        """Notes that the user's method begins. `has_record`: whether an earlier run of the call has left a record."""
         if self.items is not None and self.method is not None:
             self.items.is_first_run = not (has_record or self.method.may_run_again_after_items)
         self.stage = RUNNING
@@ -192,6 +213,7 @@ class ActorCall:
             )
 
     def final_record(self, ending: BodyEnding, codec: StateCodec) -> RecordedEnding:
+        """Returns the record of the ended call. A stream's record has no result, because `replay` never returns one."""
         if self.items is None:
             return ending.record(codec, self.arguments)
         return RecordedEnding("returned" if ending.failure is None else "raised", is_stream=True)
@@ -207,7 +229,7 @@ class ActorCall:
         return undone(is_in_doubt=self.may_have_committed_part)
 
     def log_final_error(self, error: Exception) -> None:
-        if self.is_resumable:  # often nobody waits for the result of a loop
+        if self.is_resumable:  # often nobody waits for a resumable loop, so nobody would see the error
             log_error("%s has ended, and does not resume: %s", self.name, error)
 
     def next_run(self) -> ActorCall:
@@ -231,7 +253,10 @@ class ActorCall:
 
 @dataclass(slots=True)
 class BodyEnding:
-    """How a body has ended. The exception is a value here, because a coroutine could not pass on a `StopIteration`."""
+    """The result or the exception of a method.
+
+    The exception is passed as a value, and not raised, because the call's path consists of coroutines. Python would
+    turn a `StopIteration` that leaves a coroutine into a `RuntimeError`."""
 
     result: Any = None
     failure: BaseException | None = None
@@ -246,7 +271,8 @@ class BodyEnding:
         return send(self.result) if self.failure is None else throw(self.failure)
 
     def copy(self) -> BodyEnding:
-        """Returns the ending as it is now. It may refer to live state, which later calls change before it leaves."""
+        """Returns a copy of the ending. The original may refer to the actor's state, which later calls can change
+        before the answer is sent. An ending that holds only numbers, strings and the like needs no copy."""
         failure = self.failure
         if failure is None:
             return self if type(self.result) in SCALARS else BodyEnding(pickled_copy(self.result))
@@ -258,11 +284,12 @@ class BodyEnding:
         return BodyEnding(failure=copied.with_traceback(failure.__traceback__))
 
     def record(self, codec: StateCodec, arguments: str | None) -> RecordedEnding:
+        """Returns the ending in its stored form. `arguments`: as in `ActorCall.arguments`."""
         recorded = RecordedEnding("returned" if self.failure is None else "raised", None, arguments)
         if self.failure is None or isinstance(self.failure, Exception):
             try:
                 recorded.data = codec.encode(self.result if self.failure is None else self.failure, is_state=False)
-            except Unsaveable:  # the caller still gets it, and only a repeat does not
+            except Unsaveable:  # the caller still gets the value, but a repeat of the call gets `Interrupted`
                 return recorded
         return recorded
 
@@ -270,7 +297,7 @@ class BodyEnding:
 def replay(
     recorded: RecordedEnding, codec: StateCodec, name: str, arguments: str | None, *, is_stream: bool = False
 ) -> BodyEnding:
-    """Returns the ending for a repeat of a remembered call. `arguments`: the fingerprint of the repeat's arguments."""
+    """Returns the ending for a repeated call that has a record. `arguments`: the repeat's `ActorCall.arguments`."""
     if is_stream:  # even if the stream has ended: its last items may have been lost with the process
         return BodyEnding(failure=interrupted_stream(name))
     if differ(recorded.arguments, arguments):
@@ -300,6 +327,7 @@ def replay(
 
 
 def interrupted(name: str, cause: Exception | None = None, *, advises: bool) -> Interrupted:
+    """Returns the error of a call of which only a part is committed. `advises`: whether to recommend `kv.resumable`."""
     return Interrupted(
         f"{name} was interrupted after a part of its changes had been committed{f' ({cause})' if cause else ''}, and "
         "was not run again: read the actor's state before you call again"
@@ -308,8 +336,10 @@ def interrupted(name: str, cause: Exception | None = None, *, advises: bool) -> 
 
 
 def is_a_crash(failure: BaseException) -> bool:
-    """Whether the body was abandoned half-way. At a SIGTERM, Ray raises `SystemExit(1)` wherever the body is; the code
-    of `exit_actor` is 0."""
+    """Whether this exception has stopped the method at an arbitrary point, so that its changes must not be committed.
+
+    At a SIGTERM, Ray raises `SystemExit(1)` wherever the method is. `ray.actor.exit_actor` raises a `SystemExit` with
+    code 0, which is a regular end."""
     return bool(failure.code) if isinstance(failure, SystemExit) else not isinstance(failure, ENDINGS)
 
 
@@ -323,7 +353,8 @@ def interrupted_stream(name: str, cause: Exception | None = None) -> Interrupted
 
 
 def own_copy(failure: Exception) -> Exception:
-    """Returns a copy of one of our errors, if possible, so that several calls that fail with it share no traceback."""
+    """Returns a copy of an error, so that several calls that fail with the same error do not share one traceback. Only
+    this library's `OperationError`s without a cause are copied. Any other error is returned as it is."""
     return copy.copy(failure) if isinstance(failure, OperationError) and not failure.__cause__ else failure
 
 
@@ -350,7 +381,9 @@ to need no sharing."""
 
 def pickled_copy(value: Any, new_file: type[io.BytesIO] = io.BytesIO) -> Any:
     """Copies by pickling, which is several times as fast as `copy.deepcopy`. A value that cannot be pickled is returned
-    as it is: Ray may have a serializer for it."""
+    as it is: Ray may have a serializer for it.
+
+    `new_file`: the class of the buffer, which may limit the pickle's size (arguments.py)."""
     for reducer in (_reduce_shared, _reduce_without_rules):
         token = _SHARED.set(([], set()))
         try:
@@ -365,7 +398,10 @@ def pickled_copy(value: Any, new_file: type[io.BytesIO] = io.BytesIO) -> Any:
 
 
 def _reduce_without_rules(obj: Any) -> Any:
-    """Ray can send a result that a rule of kv/pickling/type_rules.py rejects, so such a result needs a copy too."""
+    """The reducer for the second try: like `_reduce_shared`, but bypasses the rules of kv/pickling/type_rules.py.
+
+    Those rules reject some objects that could not be saved whole. Ray can still send such an object as a result, so it
+    needs a copy too."""
     if (reduction := _reduce_shared(obj)) is NotImplemented and reducers_of(type(obj)):
         return obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
     return reduction
@@ -375,7 +411,7 @@ def _reduce_shared(obj: Any) -> Any:
     """Pickles an object that must not be copied, such as an `ObjectRef` or a local class, as its position in `_SHARED`.
     Unpickling then returns the very same object. Returns `NotImplemented` for any other object."""
     shared, copied_classes = _SHARED.get()
-    if (cls := type(obj)) in copied_classes or obj is _shared:
+    if (cls := type(obj)) in copied_classes or obj is _shared:  # the pickle names the function `_shared` itself
         return NotImplemented
     is_definition = cls is FunctionType or issubclass(cls, type)
     if is_definition and classes.is_importable(obj):

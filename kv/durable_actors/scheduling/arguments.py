@@ -1,5 +1,8 @@
 """Takes the id of a `kv.once` call from its arguments, and copies the arguments of any call.
 
+With `@kv.once`, one argument is the call's id. `identify` returns that id, and a fingerprint (a hash) of the other
+arguments, which shows if a caller reuses the id for a different call.
+
 A call runs again if another call's rejected commit has undone it. The first run may have changed a list among the
 arguments, so the second run needs a copy that was made beforehand.
 """
@@ -31,9 +34,10 @@ def identify(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> t
     """Returns the id of a call of a `once` method, and the fingerprint of the other arguments. Raises
     `InvalidArgument`."""
     assert method.once_by is not None
+    # None stands for `self`.
     bound = inspect.signature(method.function).bind(None, *args, **kwargs)
     bound.apply_defaults()
-    for name in added_parameters():
+    for name in added_parameters():  # Ray's own parameters, such as `_ray_trace_ctx`, are not the user's arguments
         bound.arguments.pop(name, None)
     match bound.arguments.pop(method.once_by):
         case str(text):
@@ -59,12 +63,14 @@ def copy_arguments(arguments: Arguments, *, may_pickle: bool = False) -> Argumen
     """Returns a copy of the arguments that the method's run cannot change, or None if there is no safe copy.
 
     Only constants and plain containers are copied. Any other object may be large, or mean something else as a copy.
-    With `may_pickle`, such objects are copied by pickling: a resumable method expects copies, as in Ray's retry."""
+    With `may_pickle`, such objects are copied by pickling. That is for a resumable method, which has to expect copies
+    anyway, because Ray's retry after a crash also unpickles the arguments again."""
     if are_scalars(arguments):
         return arguments
     try:
         copied: Arguments = _copy_containers(arguments, {})
     except (_MayChange, RecursionError):
+        # `pickled_copy` returns the original if the pickling fails.
         if not may_pickle or (copied := pickled_copy(arguments, _SmallFile)) is arguments:
             return None
     return copied
@@ -80,7 +86,9 @@ class _SmallFile(io.BytesIO):
 
 
 def _copy_containers(value: Any, copies: dict[int, Any]) -> Any:
-    """`copies`: by the id of the original, so that one list in two places stays one list."""
+    """Copies nested dicts, tuples, lists and sets. Raises `_MayChange` at any other object that could be changed.
+
+    `copies`: the copies so far, by the `id()` of the original, so that one list in two places stays one list."""
     kind = type(value)
     if kind in SCALARS:
         return value

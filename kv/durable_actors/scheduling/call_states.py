@@ -1,8 +1,9 @@
 """Lists the states of a call of a durable actor (actor_call.py), as four small tables.
 
 Each table is an enum whose values are rows of booleans, which the enum's `__init__` names. For example,
-`Sharing.ALLOWED = True, False` means `is_allowed` and not `has_happened`. A table lists only the combinations that can
-occur, so no code can write a state such as "has shared, but was not allowed to".
+`CallStage.ENDED = False, True, False` means that `has_run` is true, and that `is_open` and `is_background` are false. A
+table lists only the combinations that can occur, so no code can write a state such as "is background work, and has
+ended".
 
 The tables are separate because different threads write them, and share no lock:
 
@@ -12,7 +13,7 @@ The tables are separate because different threads write them, and share no lock:
 - `Sharing`: the thread that runs the call, before it acquires the actor's mutex. Afterwards the holder of the mutex.
 - `EarlierRuns`: never changes. A call that runs again is a new `ActorCall`.
 
-Any thread may read the states. A *dirty check* pickles the actor's attributes to find what has changed.
+Any thread may read the states.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ class CallStage(Enum):
 class CommitState(Enum):
     """What the store holds of this run. An async call may be part of several commits.
 
-    A commit with an unknown outcome is the object's last, so no state follows the two that are in doubt."""
+    After a commit whose outcome stays unknown, the object is discarded and commits nothing more. So `IN_DOUBT` and
+    `REST_IN_DOUBT` are final."""
 
     # has_part, is_in_doubt
     UNCOMMITTED = False, False
@@ -58,14 +60,20 @@ class CommitState(Enum):
 
 
 class Sharing(Enum):
-    """Whether one dirty check covers the changes of both this call and other calls that were answered early."""
+    """Whether one dirty check covers the changes of both this call and other calls.
+
+    A dirty check pickles the actor's attributes to find what has changed, and normally each call ends with one. With
+    write-behind, several calls can answer first, and share one later dirty check (write_behind/deferring.py). If that
+    dirty check or its commit fails, it is unknown which of the calls is at fault."""
 
     # is_allowed, has_happened
     FORBIDDEN = False, False
-    """The state of every call that runs again, so that a dirty check of its own shows whether the call is at fault."""
+    """The call shares no dirty check. This holds for all calls without write-behind. It also holds for a call that runs
+    again after a failed commit, so that a second failure shows whether this call is at fault."""
     ALLOWED = True, False
+    """The call may share a dirty check, and has not done so."""
     SHARED = True, True
-    """No dirty check divides the call's changes from those of another call."""
+    """The call's changes cannot be told from those of another call, because no dirty check ran between the two."""
 
     def __init__(self, is_allowed: bool, has_happened: bool) -> None:
         self.is_allowed, self.has_happened = is_allowed, has_happened
@@ -85,7 +93,7 @@ class EarlierRuns(Enum):
         self.exist, self.may_have_part, self.have_part = exist, may_have_part, have_part
 
 
-# The call path sets these states by these names, because Python 3.11 takes 100 ns to look up a member of an enum.
+# Shortcuts for the states that are set in every call, because Python 3.11 takes 100 ns to look up a member of an enum.
 RUNNING: Final = CallStage.RUNNING
 ENDED: Final = CallStage.ENDED
 MAY_SHARE: Final = Sharing.ALLOWED

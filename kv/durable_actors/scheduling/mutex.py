@@ -1,8 +1,8 @@
 """The mutex that lets one method of a durable actor run at a time, so that each change belongs to a known call.
 
-Threads and coroutines share one queue of tickets, and the first ticket holds the mutex. Neither `threading.Lock` nor
-`asyncio.Lock` can serve both. A waiting call also watches the holder: if a method keeps the others waiting for seconds,
-a warning names the method and says how to change it.
+Both threads and coroutines wait for the mutex, and neither `threading.Lock` nor `asyncio.Lock` can serve both. So each
+of them adds a ticket to one queue, and the first ticket holds the mutex. A waiting call also watches the holder: if a
+method keeps the others waiting for seconds, a warning names the method and says how to change it.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaite
 from raft_actors.kv.errors import UseAio
 
 SLOW_S: Final = 10.0
-"""Seconds for which a body may keep others waiting before it is logged."""
+"""Seconds for which the holder of the mutex may keep other calls waiting before a warning is logged."""
 SLOW_SYNC_S: Final = 1.0
-"""The shorter limit for a sync method of a threaded actor, which would keep no call waiting in the plain class."""
+"""The shorter limit for a sync actor with `max_concurrency`. In the plain class its methods would run side by side, so
+the user does not expect any wait."""
 
 
 @dataclass(slots=True, eq=False)
@@ -35,7 +36,7 @@ class _Ticket:
 
 
 class BodyMutex:
-    """The first ticket holds the mutex. Thread-safe."""
+    """A first-come, first-served mutex for threads and coroutines. Thread-safe."""
 
     def __init__(self, *, is_used_on_a_loop: bool) -> None:
         self._is_used_on_a_loop = is_used_on_a_loop
@@ -50,7 +51,10 @@ class BodyMutex:
             return True
 
     async def acquire(self, waiter: CallWaiter, name: str, call: ActorCall | None = None) -> None:
-        """`name`: what the log calls this body. `call`: given if the body is that of a call. Raises `UseAio`."""
+        """Waits for the mutex. `name`: what a warning calls the code that acquires it. `call`: that code's call, if
+        any.
+
+        Raises `UseAio` if sync code would have to wait in an async object's event loop, which the holder may need."""
         if self.try_acquire(name, call):
             return
         if self._is_used_on_a_loop and isinstance(waiter, Blocking) and not waiter.may_call_store:
@@ -75,6 +79,8 @@ class BodyMutex:
         self._leave(self._tickets[0])
 
     def _leave(self, ticket: _Ticket) -> None:
+        """Removes a ticket, whether it holds the mutex or waits. If it held the mutex, the next ticket gets the
+        mutex."""
         with self._lock:
             held_mutex = self._tickets[0] is ticket
             self._tickets.remove(ticket)
@@ -90,12 +96,13 @@ class BodyMutex:
         return len(self._tickets) > 1
 
     def is_contended_for_long(self) -> bool:
-        """Whether the holder, who asks, has kept others waiting for `SLOW_SYNC_S`."""
+        """Whether the holder has kept others waiting for `SLOW_SYNC_S`. Only the holder may call this."""
         since_s = self._tickets[0].blocks_since_s
         return since_s is not None and time.monotonic() - since_s >= SLOW_SYNC_S
 
     def check_holder(self, waiting: ActorCall | None = None) -> float:
-        """Logs a holder that is slow, once. Returns the seconds until the next check."""
+        """Warns once if the holder has kept others waiting for too long. Returns the seconds until the next check.
+        `waiting`: the call that waits for the mutex, if the waiting code is a call."""
         with self._lock:
             if not self._tickets:
                 return SLOW_S
@@ -104,7 +111,8 @@ class BodyMutex:
                 holder.blocks_since_s = now_s
             blocked_s = now_s - holder.blocks_since_s
         if holder.call is not None and holder.call.on_check is not None:
-            return SLOW_S  # that call gives its own advice
+            return SLOW_S  # the holder logs a more specific warning itself
+        # In an actor without an event loop, a call waits here only if the actor runs its calls in several threads.
         is_threaded = waiting is not None and not self._is_used_on_a_loop
         if is_threaded and blocked_s < SLOW_SYNC_S:
             return SLOW_SYNC_S - blocked_s
@@ -123,6 +131,7 @@ class BodyMutex:
 
 
 def _warn_of_sync_method(call: ActorCall) -> None:
+    """Warns of a slow holder, unless the user has asked for it to run alone, or it is a loop that lets others run."""
     if call.method is None or call.method.is_all_or_nothing or call.commits_in_steps:
         return
     warn_once(

@@ -18,17 +18,19 @@ T = TypeVar("T")
 IDLE_S: Final = 2.0
 """Seconds without a job after which a thread ends."""
 EAGER_THREADS: Final = 128
+"""Up to this many threads, a job that finds no idle thread gets a new one at once."""
 STALL_S: Final = 0.02
+"""If no job has begun for this many seconds although jobs are waiting, the pool counts as stalled."""
 
 _Job: TypeAlias = tuple[Callable[[], Any], Future[Any]]
 
 
 class _PoolThread(threading.Thread):
-    pass
+    pass  # a class of its own, so that `outside_pools` can recognise these threads
 
 
 def outside_pools(threads: list[threading.Thread]) -> list[threading.Thread]:
-    """Returns these threads, except those of a `WorkerPool`, which no user has started."""
+    """Returns these threads without those of any `WorkerPool`, so that threads.py examines only the user's threads."""
     return [thread for thread in threads if type(thread) is not _PoolThread]
 
 
@@ -46,9 +48,11 @@ class WorkerPool:
         self._idle_count = 0
         """The threads without a job, including those that are starting."""
         self._has_standby = False
-        """Whether a new thread is waiting for the others to stall."""
+        """Whether there is a standby: a thread beyond `EAGER_THREADS` that takes no job until the pool stalls. There is
+        at most one."""
         self._last_begun_s = 0.0
         self._may_linger = True
+        """Whether a thread without a job waits `IDLE_S` for another job before it ends."""
 
     def stop_lingering(self) -> None:
         """From now on, a thread ends as soon as it has no job."""
@@ -67,6 +71,7 @@ class WorkerPool:
         return future
 
     def _grow_for(self, job_count: int) -> None:
+        """Starts one thread if the idle threads are too few for this many waiting jobs. The caller holds the lock."""
         if job_count > self._idle_count and not self._has_standby:
             is_standby = self._thread_count >= EAGER_THREADS
             _PoolThread(target=self._run, args=(is_standby,), name="kv-durable", daemon=True).start()
@@ -79,7 +84,7 @@ class WorkerPool:
             self._wait_for_stall()
         while (job := self._next_job()) is not None:
             settle(*job)
-            del job  # a result may be a whole state
+            del job  # an idle thread must not keep the job's result alive, which may be an actor's whole state
             with self._changed:
                 self._idle_count += 1
 
@@ -93,7 +98,7 @@ class WorkerPool:
             time.sleep(wait_s)
 
     def _next_job(self) -> _Job | None:
-        """Returns None if this thread has to end."""
+        """Waits for a job and returns it. Returns None if no job has come, and this thread has to end."""
         with self._changed:
             self._changed.wait_for(lambda: self._jobs or not self._may_linger, IDLE_S)
             self._idle_count -= 1
@@ -101,7 +106,7 @@ class WorkerPool:
                 self._thread_count -= 1
                 return None
             job, self._last_begun_s = self._jobs.popleft(), time.monotonic()
-            with contextlib.suppress(RuntimeError):  # the other jobs then wait for a present thread
+            with contextlib.suppress(RuntimeError):  # no thread can start, so the jobs wait for an existing one
                 self._grow_for(len(self._jobs))
             return job
 
@@ -110,5 +115,5 @@ def settle(job: Callable[[], T], future: Future[T]) -> None:
     """Runs the job, and gives its result or exception to the future."""
     try:
         future.set_result(job())
-    except BaseException as failure:  # whoever waits for the job raises it
+    except BaseException as failure:  # `future.result()` raises it again
         future.set_exception(failure)

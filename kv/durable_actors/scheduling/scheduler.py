@@ -3,7 +3,7 @@
 Suppose that call A changes an attribute and awaits, and call B runs meanwhile. A commit has to know which call made
 which change. So the `Scheduler` drives each coroutine itself, one *step* at a time: a step is the code between two
 suspensions. Each step takes the actor's mutex, and is announced to the `StepObserver` (commit/live.py). A task factory
-on the event loop gives the tasks that a method starts the same treatment.
+on the event loop makes the scheduler drive the tasks that a method starts, too.
 
 An ordinary async method gives the mutex up at each suspension, so calls overlap as in the plain class. A *hold* keeps
 the mutex across suspensions, for one call and the tasks that it starts meanwhile, as `@kv.exclusive` requires.
@@ -11,6 +11,8 @@ the mutex across suspensions, for one call and the tasks that it starts meanwhil
 A context variable holds a `Scope`, which names the call and the hold to which the running code belongs, so tasks
 inherit both. A task that outlives its call is *background work*. Background work runs without the mutex if its
 coroutine does not refer to the actor (`is_foreign`), like the task of a client library.
+
+When a failed commit discards the object, `cancel_all` cancels the object's running methods and tasks.
 """
 
 from __future__ import annotations
@@ -37,15 +39,15 @@ class StepObserver(Protocol):
     """Learns whose code runs, so that it can tell whose changes a dirty check has found."""
 
     def before_step(self, call: ActorCall) -> None:
-        """Called with the mutex held."""
+        """Called before each step of `call`, with the mutex held."""
 
     def note_unscheduled(self) -> None:
-        """Code runs without the mutex, and may change the state."""
+        """Called before code that runs without the mutex, and that may change the state."""
 
 
 @dataclass(slots=True)  # never changed; a frozen class would take three times as long to create
 class Scope:
-    """What the running code is part of. The tasks that it starts inherit this."""
+    """The call, the hold and the `kv.once` methods to which the running code belongs. Its tasks inherit the scope."""
 
     call: ActorCall
     hold: object | None = None
@@ -63,7 +65,7 @@ class _Task:
 
 
 class Scheduler:
-    """Schedules the steps of one object."""
+    """Schedules the steps of one durable object. A body is the user's code of a method that runs as a call."""
 
     def __init__(self, actor: object, observer: StepObserver, *, is_async: bool) -> None:
         self.mutex: Final = BodyMutex(is_used_on_a_loop=is_async)
@@ -114,11 +116,12 @@ class Scheduler:
         return self._thread_id == threading.get_ident()
 
     def is_alone(self) -> bool:
-        """Whether the running code is part of a hold."""
+        """Whether the running code is part of the hold that has the mutex now, so that no other call can run."""
         return self._hold is not None and self.scope.hold is self._hold
 
     def is_step_thread(self) -> bool:
-        """False for a thread that has only inherited the scope of a hold."""
+        """Whether this thread runs the present step. A thread of `asyncio.to_thread` inherits the scope of a hold, so
+        `holds_mutex` is true there, but this is false."""
         return self._thread_id == threading.get_ident()
 
     def coroutines(self) -> list[Any]:
@@ -137,6 +140,7 @@ class Scheduler:
     def coroutines_stopped_by(self, call: ActorCall) -> list[Any]:
         """Returns the coroutines and generators that cannot continue while this call keeps the mutex."""
         tasks = [*self._bodies.copy().values(), *self._children.copy().values()]
+        # A task that does not refer to the actor needs the mutex only while its call is open (`_needs_mutex`).
         needing_mutex = [x for x in tasks if not x.is_foreign or (x.call.is_open and not x.call.is_background)]
         return [*(x.coroutine for x in needing_mutex if x.call is not call), *self.generators.copy().values()]
 
@@ -149,7 +153,8 @@ class Scheduler:
         return bool(self._children)
 
     def scoped(self, scope: Scope) -> _Scoped:
-        """Runs the block in this scope, and makes the tasks that it starts this scheduler's."""
+        """Returns a context manager whose block runs in this scope. This scheduler drives the tasks that the block
+        starts."""
         self._install_task_factory()
         return _Scoped(self, scope)
 
@@ -167,7 +172,7 @@ class Scheduler:
         self.begin_step()
 
     def begin_step(self) -> None:
-        """The caller has acquired the mutex."""
+        """Notes that a step begins in this thread, and tells the observer. The caller has acquired the mutex."""
         self._thread_id = threading.get_ident()
         self._observer.before_step(self.call)
 
@@ -188,7 +193,8 @@ class Scheduler:
             self.mutex.release()
 
     def hold(self) -> contextlib.AbstractContextManager[None]:
-        """Keeps the mutex, which the running step has, until the block ends."""
+        """Returns a context manager that keeps the mutex until its block ends, even across awaits. The running step
+        must have the mutex already."""
         if self._hold is not None:
             return contextlib.nullcontext()
         self._install_task_factory()
@@ -202,7 +208,8 @@ class Scheduler:
         return hold
 
     async def resume(self, waiter: CallWaiter, hold: object | None) -> None:
-        """Acquires the mutex again. A cancellation is raised only then, because the body's handlers need the mutex."""
+        """Acquires the mutex again after `pause`. If the call is cancelled meanwhile, the cancellation is raised only
+        once the mutex is acquired, because the body's `except` and `finally` blocks may change the state."""
         stop: BaseException | None = None
         while True:
             try:
@@ -218,7 +225,8 @@ class Scheduler:
     # -- coroutines ---------------------------------------------------------------------------------------------------
 
     async def run_body(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Runs the body of an async method. Its first step has begun, and its last step is still running at the end."""
+        """Runs the body of an async method. The caller has begun the first step, and so has the mutex. When the body
+        ends, the caller has the mutex again, and can run the call's last dirty check."""
         task, call = asyncio.current_task(), self.scope.call
         assert task is not None
         self._bodies[task] = _Task(coroutine, call, is_foreign=False)
@@ -228,14 +236,17 @@ class Scheduler:
             return await self._steps(coroutine, call.name)
         finally:
             del self._bodies[task]
-            # Take back our own cancellation. If another one remains, the caller has cancelled the call too.
+            # Take back the cancellation by `cancel_all`, because the call may run again in this task. `uncancel`
+            # returns how many cancellations remain. If one does, the caller has cancelled the call too, and
+            # `has_cancelled` must be false.
             if call in self._cancelled and task.uncancel():
                 self._cancelled.remove(call)
 
     async def run_task(self, coroutine: Coroutine[Any, Any, T], *, is_foreign: bool = False) -> T:
-        """Runs a coroutine that begins outside any step."""
+        """Runs a coroutine that does not have the mutex yet, such as that of a new task, step by step."""
         name = getattr(coroutine, "__qualname__", "a task")
-        if self.holds_mutex() and not self.is_alone():  # an eager task, which has begun inside its parent's step
+        # With asyncio's eager task factory, a task begins inside its parent's step. Let that step end first.
+        if self.holds_mutex() and not self.is_alone():
             await asyncio.sleep(0)
         if self._needs_mutex(is_foreign):
             await self.enter(Suspending(), name)
@@ -266,7 +277,7 @@ class Scheduler:
             while self._needs_mutex(is_foreign):
                 try:
                     yield from self.enter(Suspending(), name).__await__()
-                except asyncio.CancelledError as cancelled:  # the coroutine's handlers need the mutex too
+                except asyncio.CancelledError as cancelled:  # throw it in later: `finally` blocks need the mutex too
                     thrown = cancelled
 
     def _needs_mutex(self, is_foreign: bool) -> bool:
@@ -282,7 +293,8 @@ class Scheduler:
     def adopt(
         self, coroutine: Coroutine[Any, Any, Any], create: Callable[[Any], asyncio.Task[Any]]
     ) -> asyncio.Task[Any]:
-        """Creates the task for a coroutine that the object's code starts."""
+        """Creates the task for a coroutine that the object's code starts, so that this scheduler drives the coroutine.
+        `create`: makes a task as the event loop would without `_TaskFactory`."""
         is_foreign = not _refers_to(coroutine, self._actor)
         task = create(self.run_task(coroutine, is_foreign=is_foreign))
         self._children[task] = _Task(coroutine, self.scope.call, is_foreign)
@@ -292,16 +304,20 @@ class Scheduler:
         return task
 
     def _forget(self, task: asyncio.Task[Any]) -> None:
-        self._children.pop(task).coroutine.close()  # a task that is cancelled at once has never started it
+        # A task that is cancelled before its first step never starts the user's coroutine. Closing the coroutine
+        # prevents Python's warning that it was never awaited.
+        self._children.pop(task).coroutine.close()
 
     # -- the end of the object ----------------------------------------------------------------------------------------
 
     def cancel_all(self, constructor: ActorCall, *, has_neighbours: bool) -> None:
         """Cancels the running bodies, and the tasks that belong to this object. Any thread may call this.
 
-        A task that does not refer to the actor belongs to the object if `__init__` or an open call has started it,
-        unless the object `has_neighbours`: that task may then serve all objects of the process, like the task of a
-        shared HTTP client."""
+        A task that refers to the actor is always cancelled. Any other task is cancelled only if `__init__`
+        (`constructor`) or an open call has started it.
+
+        `has_neighbours`: whether other durable objects share the process, as entities do. A task that does not refer to
+        the actor is then never cancelled, because it may serve all of them, like the task of a shared HTTP client."""
         self._has_ended = True
         for task, each in (*self._bodies.copy().items(), *self._children.copy().items()):
             has_own_starter = each.call is constructor or (each.call.is_open and not each.call.is_background)
@@ -320,7 +336,7 @@ class Scheduler:
             task.cancel()
 
     def has_cancelled(self, call: ActorCall) -> bool:
-        """Whether only `cancel_all` has cancelled the call's body."""
+        """Whether `cancel_all` has cancelled the call's body, and the call's caller has not."""
         return call in self._cancelled
 
 
@@ -341,7 +357,8 @@ def running_object() -> object:
 
 
 class _Scoped:
-    """The block of `Scheduler.scoped`. Each call enters two, and a generator would cost several times as much."""
+    """The context manager of `Scheduler.scoped`. It is a class because each call enters up to two of these, and
+    `contextlib.contextmanager` would cost several times as much."""
 
     def __init__(self, scheduler: Scheduler, scope: Scope) -> None:
         self._scheduler, self._scope = scheduler, scope
@@ -359,14 +376,14 @@ class _Scoped:
 
 
 class _Hold(_Scoped):
-    """The block of `Scheduler.hold`."""
+    """The context manager of `Scheduler.hold`."""
 
     def __enter__(self) -> None:
         self._scheduler._hold = self._scope.hold
         super().__enter__()
 
     def __exit__(self, *_: object) -> None:
-        if self._scheduler._hold is self._scope.hold:  # or else the body has failed to resume
+        if self._scheduler._hold is self._scope.hold:  # false if `resume` has failed after a `pause`
             self._scheduler._hold = None
         super().__exit__()
 

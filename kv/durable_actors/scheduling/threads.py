@@ -1,8 +1,8 @@
 """Finds the user's threads that could change a durable actor's attributes without taking the actor's mutex.
 
-For example, a method starts `Thread(target=lambda: self.items.append(1))`. A method that runs in a thread announces
-itself through its wrapper (commit/live.py), but this lambda does not. So `ActorThreads` examines each new thread of the
-process, and reports those whose target, arguments or attributes lead to the actor.
+For example, a method starts `Thread(target=lambda: self.items.append(1))`. If a thread runs a method of the actor, the
+method's wrapper reports that (commit/live.py). But this lambda has no wrapper. So `ActorThreads` examines each new
+thread of the process, and reports those whose target, arguments or attributes lead to the actor.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ from raft_actors.kv.durable_actors.scheduling.pool import outside_pools
 from raft_actors.kv.durable_actors.state.objects.parts import reachable
 
 OBJECTS_MAX: Final = 200
-"""The most objects that the walk from one thread visits."""
+"""The search for the actor follows references from a `Thread` object, and gives up after this many objects."""
 
 
 class ActorThreads:
-    """Looks at each new thread of the process once. Only the holder of the mutex polls."""
+    """Examines each new thread of the process once. Only the holder of the actor's mutex may call `poll`."""
 
     def __init__(self, actor: object) -> None:
         self._actor = actor
         self._known = threading.enumerate()
         """All threads of the process at the last poll."""
         self.running: dict[threading.Thread, ActorCall | None] = {}
-        """The threads whose target, arguments or attributes refer to the actor, as of the last poll. Each has
-        the call that has started it, if one has."""
+        """The threads whose target, arguments or attributes refer to the actor, as of the last poll. The value is the
+        call that has started the thread, or None if that is unknown."""
 
     def poll(self, author: ActorCall | None = None) -> bool:
         """Returns whether a thread that refers to the actor is running, or was at the last poll. `author`: the call
@@ -40,7 +40,8 @@ class ActorThreads:
         return bool(earlier or self.running)
 
     def starters(self) -> list[ActorCall]:
-        """Returns the calls whose threads still have the actor. A pool's thread may have had it for one job only."""
+        """Returns the calls that have started a thread which still refers to the actor. Each thread is examined again,
+        because an executor's thread may have referred to the actor only during one job."""
         started = self.running.items()
         return [call for thread, call in started if call and thread.is_alive() and self._has_the_actor(thread)]
 

@@ -4,8 +4,11 @@ A call waits, for the mutex or for its commit, with `await waiter.wait(latch)`. 
 `Blocking`, which blocks the thread, so the coroutine never suspends. In an async method it is `Suspending`, which
 awaits a future. A `Latch` is a one-time event that wakes both kinds.
 
-The store is called only by blocking calls. A coroutine has the `BackgroundThread` make them, so a cancellation never
-interrupts a commit.
+Two more classes run work outside the call's own thread or task:
+
+- `BackgroundThread`: a durable actor uses only the store's blocking calls. An async method hands such a call to this
+  thread, so the event loop keeps running, and a cancellation never interrupts a commit.
+- `Timers`: runs delayed jobs, such as saving the changes of background work.
 """
 
 from __future__ import annotations
@@ -26,8 +29,9 @@ from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool, settle
 class Latch:
     """Opens once, for threads and coroutines alike. Thread-safe.
 
-    Every overlapping call waits for one. A `Future` costs several times as much, and wakes an event loop once for each
-    call instead of once for each commit.
+    When calls overlap, each of them waits for a latch, so a latch has to be cheap. A `Future` costs several times as
+    much. It would also wake an event loop once for each call, whereas `open_all` wakes the loop once for all calls of a
+    commit.
 
     No wake-up is lost: a waiter adds itself before it checks `is_open`, and `open_all` sets `is_open` before it takes
     the waiters."""
@@ -44,7 +48,7 @@ class Latch:
 
 
 def open_all(latches: Iterable[Latch]) -> None:
-    """Opens latches that are still closed."""
+    """Opens these latches, and wakes each event loop only once. No latch may be open already."""
     by_loop: dict[asyncio.AbstractEventLoop, list[asyncio.Future[None]]] = {}
     for latch in latches:
         latch.is_open = True
@@ -79,6 +83,7 @@ class BackgroundThread:
         self._is_running = False
 
     def stop_lingering(self) -> None:
+        """From now on, the pool's threads end as soon as they have no job."""
         self._pool.stop_lingering()
 
     def submit(self, job: Callable[[], Any]) -> Future[Any]:
@@ -111,7 +116,7 @@ class CallWaiter(Protocol):
     """The way in which one call waits."""
 
     may_call_store: bool
-    """Whether the call's own thread may make the store's blocking calls."""
+    """Whether the call's own thread may make the store's blocking calls. False in the thread of an event loop."""
 
     async def wait(self, latch: Latch, timeout_s: float | None = None) -> None:
         """Returns when the latch is open, or the time is up."""
@@ -124,6 +129,7 @@ class Blocking:
         self.may_call_store = not is_on_event_loop()
 
     async def wait(self, latch: Latch, timeout_s: float | None = None) -> None:
+        # The second `acquire` blocks until `open_all` releases the lock.
         (woken := threading.Lock()).acquire()
         latch.waiters.append(woken)
         try:
@@ -152,7 +158,7 @@ class Suspending:
 
 
 _TIMER_TASKS: Final[set[asyncio.Task[None]]] = set()
-"""An event loop refers to its tasks only weakly."""
+"""Keeps the tasks of running timers alive, because an event loop refers to its tasks only weakly."""
 
 
 class Timers:
@@ -186,4 +192,5 @@ class Timers:
             threading.Thread(target=run_in_thread, name="kv-durable-timer", daemon=True).start()
             return
         with contextlib.suppress(RuntimeError):  # the loop is closed, and the actor's tasks have ended with it
+            # With an empty context, the job does not count as part of the call that has set the timer.
             loop.call_soon_threadsafe(loop.call_later, delay_s, begin_task, context=Context())

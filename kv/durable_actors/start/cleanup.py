@@ -2,7 +2,10 @@
 
 An actor without a name or `key=` is stored under its Ray actor id. Once the actor is dead, nothing can load that state
 again. So an unnamed actor that starts asks Ray about the others, and deletes the states of the dead ones
-(`delete_abandoned`). The state of an unnamed object outside Ray is deleted with the object (`delete_with`).
+(`delete_abandoned`).
+
+A durable class can also be instantiated as an ordinary object, outside Ray. If such an object has no key, its state is
+deleted when the object is garbage collected, or when the program ends (`delete_with`).
 """
 
 from __future__ import annotations
@@ -38,8 +41,9 @@ def in_background(job: Callable[[], None]) -> None:
 def delete_abandoned(store: Client, process: Process) -> None:
     """Deletes the states of unnamed actors that are dead, or were on an earlier Ray cluster.
 
-    Each pass asks Ray about the actors whose ids follow this actor's own random id, and the passes stop when none of
-    those actors has ended. So many actors that start together do not all ask about each other."""
+    If 1,000 actors start together, each should not ask Ray about all the others. So one pass asks only about the
+    `ASKED_MAX` actors whose ids follow this actor's id. Ids are random, so different actors ask about different ones.
+    Another pass follows only if this pass has deleted a state."""
     prefix, has_deleted = MANIFESTS + UNNAMED, True
     with contextlib.suppress(RaftActorsError):  # the next unnamed actor tries again
         while has_deleted:
@@ -67,15 +71,18 @@ def delete_with(owner: object, store: Client, key: str) -> None:
             _deleting_threads.remove(threading.current_thread())
 
     _to_delete_at_exit[key] = store
+    # Exit handlers run newest first, and this one needs Ray, so it must be newer than the handler that shuts Ray down.
+    # Unregistering first keeps it from being registered once for each object.
     atexit.unregister(_delete_at_exit)
-    atexit.register(_delete_at_exit)  # it runs before Ray's own handler, which is older
+    atexit.register(_delete_at_exit)
     # Delete in a new thread: the garbage collector may run in the very thread that has to deliver the store's answer.
+    # `atexit = False`, because `_delete_at_exit` deals with the objects that are still alive at the exit.
     weakref.finalize(owner, in_background, delete).atexit = False
 
 
 def _delete_at_exit() -> None:
     _delete_objects(list(_to_delete_at_exit))
-    for thread in _deleting_threads.copy():  # the exit would end these daemon threads in their wait for a lease
+    for thread in _deleting_threads.copy():  # daemon threads, which the exit would stop before they have deleted
         thread.join()
 
 
@@ -86,12 +93,16 @@ def _delete_objects(keys: list[str]) -> None:
 def _delete_all(stores: dict[str, Client]) -> bool:
     """Deletes the states with these keys, and returns whether any is gone.
 
-    All heads are marked first, so that the waits for their leases overlap (commit/outside.py). A state is skipped if
-    someone else takes its head, or if its store fails: a test's store may end before its objects."""
+    Before deleting a state, a process has to write a mark into the state's head key, and wait until the actor's read
+    lease has ended (commit/outside.py). All heads are marked first, so that these waits overlap.
+
+    A state is skipped if another process takes its head, or if its store fails: a test's store may end before the
+    test's objects do."""
     marked, has_deleted = [], False
     for key, store in stores.items():
         with contextlib.suppress(RaftActorsError):
-            # A clean-up often dies with its actor and leaves marks, and the next one may not live to outwait them.
+            # A clean-up runs inside an actor, which may end at any time, and so leave its marks behind. If the next
+            # clean-up waited seconds for each such mark, its actor might end first too. So it overwrites them at once.
             if (writer := OutsideWriter(store, key, waits_for_mark=False)).manifest is not None:
                 writer.mark()
                 marked.append((store, writer))
@@ -103,8 +114,9 @@ def _delete_all(stores: dict[str, Client]) -> bool:
 
 
 def _delete(store: Client, writer: OutsideWriter) -> None:
-    """Unlike `kv.delete_durable`, removes the manifest last, so that an interrupted deletion is found again. The mark
-    stays until then, so that an actor which was only thought dead does not load half a state."""
+    """Deletes one state whose head is marked. Unlike `kv.delete_durable`, this removes the manifest last: clean-ups
+    find states by their manifests, so a later clean-up can finish an interrupted deletion. The mark stays until then,
+    so that an actor which was only thought dead does not load half a state."""
     keys = writer.keys
     for prefix in (keys.own_messages, keys.data):
         while page := [each for each, _ in islice(store.scan_iter(prefix, limit=KEYS_AT_ONCE), KEYS_AT_ONCE)]:

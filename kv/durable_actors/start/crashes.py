@@ -11,18 +11,23 @@ against each suspect. A first attempt is not noted, so its death has to be assum
     process 3    finds the suspect: 2 deaths             notes the suspect, runs, and dies
     process 4    finds the suspect: 3 deaths             the call raises instead of running
 
-An async actor differs in two ways. Ray does not say which of its calls are retries, so a restarted process notes the
-calls of its first minute, among which the retries are. And its calls overlap, so a death counts against every open
-call, and the limit is ten instead of three. Running each suspect alone would deadlock calls that wait for each other.
+An async actor differs in two ways. Ray does not say which of its calls are retries, but the retries arrive soon after a
+restart. So a restarted process notes the calls of its first minute. And its calls overlap, so a death counts against
+every open call, and the limit is ten instead of three. Running each suspect alone would deadlock calls that wait for
+each other.
 
 Any other crash loop is only slowed down, because no call can be blamed for it. From the fifth consecutive restart
 on, each start pauses, for up to 30 s. A process that lives for a minute resets that count.
 
-With write-behind, the history also says why answered calls were lost, until a caller has been told. And it says
-whether the actor has ever loaded a state, because only its first load asks about another job (start/succession.py).
-It also names the placement groups that the next process has to remove (process/placement_groups.py).
+The history also carries three unrelated facts to the next process:
 
-`Process.write_history` keeps the history outside the store, and may lose it. No state depends on the history.
+- `loss`: why calls that write-behind had answered were lost. This stays until one caller has been told.
+- `has_loaded`: whether the actor has loaded a state before. Only at its first load does an actor reject a state that
+  another job has left (start/succession.py).
+- `groups`: the placement groups of the last `__init__`, which the next process has to remove
+  (process/placement_groups.py).
+
+`Process.write_history` keeps the history on Ray's head node, and may lose it. No saved state depends on the history.
 """
 
 from __future__ import annotations
@@ -45,10 +50,11 @@ LOG: Final = logging.getLogger("raft_actors.kv")
 DEATHS_MAX: Final = 3
 ASYNC_DEATHS_MAX: Final = 10
 COUNTED_CALLS_MAX: Final = 1000
-"""The most calls whose deaths the history keeps, and that an async actor notes. Ray runs that many at once."""
+"""The most calls whose deaths the history keeps, and the most that one process of an async actor notes as suspects. By
+default, Ray runs that many calls of an async actor at once."""
 CAUSE_LENGTH_MAX: Final = 2000
 QUICK_RESTARTS: Final = 4
-"""So many restarts in a row have no pause."""
+"""The number of consecutive restarts that have no pause."""
 PAUSE_S_MIN: Final = 1.0
 PAUSE_S_MAX: Final = 30.0
 STABLE_AFTER_S: Final = 60.0
@@ -63,7 +69,8 @@ class CrashHistory:
         self._class_name = class_name
         self._is_async = is_async
         self._calls_to_note = COUNTED_CALLS_MAX
-        """How many more bodies of an async actor may be retries. Each note is a write to Ray's head."""
+        """How many more calls an async actor notes as suspects. There is a limit because each note is a write to Ray's
+        head node."""
         self._lock = threading.Lock()
         self.is_restarted: Final = process.has_own_process and process.is_restarted()
         found = json.loads((self.is_restarted and process.read_history()) or "{}")
@@ -77,23 +84,24 @@ class CrashHistory:
         """Why answered calls could not be committed. None: there were none, or a caller has been told."""
         self.groups: list[str] = found.get("groups", [])
         """The ids of the placement groups that the latest `__init__` has made."""
-        self._restarts_in_series: int = found.get("restarts", 0) + self.is_restarted
+        self._restarts_in_series: int = found.get("restarts", 0) + self.is_restarted  # True adds 1
         """The number of consecutive restarts, this one included."""
         self.restarts_s: Final = (
             [*found.get("restarts_s", ()), int(time.time())][-TIMES_MAX:] if self.is_restarted else []
         )
         """When the actor has restarted, consecutively or not, for `raft-kv doctor`."""
+        # Count the previous process's death against each of its suspects, unless it has exited on purpose.
         suspects = {} if self.was_planned else found.get("suspects", {})
         deaths = found.get("deaths", {}) | {task_id: count + 1 for task_id, count in suspects.items()}
         self._deaths: dict[str, int] = dict(list(deaths.items())[-COUNTED_CALLS_MAX:])
-        """The deaths counted against each call, by Ray's task id. A call stays here after it has raised its error,
-        because that answer may be lost."""
+        """The deaths counted against each call, by Ray's task id. A poison call stays here even after it has raised its
+        error, because that answer may be lost, and Ray would then retry the call again."""
         self._unexplained_deaths = 0 if suspects or self.was_planned else 1
         """The deaths to assume for a retried call that is not in `_deaths`. A call's first attempt is never noted as a
         suspect. So if the previous process has died without a suspect, that death counts against each retried call."""
         self._suspects: dict[ActorCall, tuple[str, int]] = {}
         """The task id and the deaths so far of each call that a death now would count against. A call stays here until
-        the next one begins, because the process may still die of its commit or its result."""
+        the next one begins, because committing the call or sending its result may still kill the process."""
 
     # -- the process --------------------------------------------------------------------------------------------------
 
@@ -113,9 +121,11 @@ class CrashHistory:
                 self._class_name,
                 self.pause_s,
             )
-            await waiter.wait(Latch(), self.pause_s)
+            await waiter.wait(Latch(), self.pause_s)  # a sleep: nothing opens this latch
 
     def after_start(self, timers: Timers) -> None:
+        """Sets a timer that ends the series of consecutive restarts, if this process lives for `STABLE_AFTER_S`."""
+
         async def end_series(_: CallWaiter) -> None:
             self._end_series()
 
@@ -148,7 +158,8 @@ class CrashHistory:
     # -- calls --------------------------------------------------------------------------------------------------------
 
     def before_body(self, call: ActorCall, method: str, *, has_progress: bool) -> DurableActorError | None:
-        """Notes that a body begins in a restarted process, or returns the error of a call that must not run again.
+        """Called in a restarted process, before the user's method runs. Notes the call as a suspect if it may be a
+        retry. Returns an error instead if the call has killed too many processes, and must not run again.
         `has_progress`: whether a part of the call is committed."""
         self._calls_to_note -= 1
         may_be_retry = self._calls_to_note >= 0 if self._is_async else self._process.is_retry()
@@ -167,7 +178,8 @@ class CrashHistory:
         return None if may_run else _poison_call_error(call.name, deaths, has_progress=has_progress)
 
     def _note_progress(self, call: ActorCall) -> None:
-        """A change of this open call was committed. A long loop may be preempted many times, so its count restarts."""
+        """Resets the deaths of an open call, because a change of that call was committed. A long training loop may lose
+        its node many times, and is no poison call as long as it makes progress."""
         with self._lock:
             task_id, deaths = self._suspects.get(call, ("", 0))
             if deaths:
@@ -177,10 +189,12 @@ class CrashHistory:
         self.note_answer(call)
 
     def note_answer(self, call: ActorCall) -> None:
-        """Shortens the next restart's pause to the minimum, because the actor does useful work between its crashes.
+        """Called when a call is answered or has made progress. Shortens the next restart's pause to the minimum,
+        because the actor does useful work between its crashes.
 
         If the previous process has exited on purpose, as after a failed commit, only a call that has committed
-        something counts: a full store still answers reads."""
+        something counts. With a full store, for example, reads still succeed while each write causes another
+        restart."""
         if self._restarts_in_series > QUICK_RESTARTS and (call.commit.has_part or not self.was_planned):
             with self._lock:
                 self._restarts_in_series = min(self._restarts_in_series, QUICK_RESTARTS)
@@ -200,7 +214,7 @@ class CrashHistory:
         return cause
 
     def _clear_ended_suspects(self) -> bool:
-        """Returns whether there were any."""
+        """Removes the suspects whose calls have ended, and returns whether there were any."""
         earlier, self._suspects = self._suspects, {call: x for call, x in self._suspects.items() if call.is_open}
         return len(self._suspects) < len(earlier)
 

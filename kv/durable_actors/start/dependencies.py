@@ -1,4 +1,7 @@
-"""What the runtime is handed when a durable object is created, so that it need not know which kind of object it runs.
+"""Defines `Dependencies`: the parts that differ between a durable actor, one with write-behind, and an entity.
+
+The *runtime*, the code that runs one durable object, gets these parts as an argument. So the runtime need not know
+which kind of object it runs.
 
 For example, a durable actor has its own threads for loads and commits, whereas the entities of one host share theirs.
 The runtime just uses `Dependencies.pool`, and imports nothing from entities/.
@@ -28,9 +31,12 @@ from raft_actors.kv.durable_actors.start.loading import StoredState
 from raft_actors.kv.durable_actors.start.succession import StateSuccession
 
 StartHook: TypeAlias = Callable[[LiveObject, StoredState, Sequence[Outgoing], ActorManifest], ActorManifest]
-"""Runs before the commit that ends a start, and may block. Gets the new object, the stored state, what `__init__` has
-passed to `LiveObject.enqueue`, and the manifest to commit. Returns that manifest, and may add to `LiveObject.unsent`.
-After an outage it runs again."""
+"""Runs before the commit that ends a start, and may block. messages/init_messages.py uses this hook for the messages
+that `__init__` has sent.
+
+The arguments are the new object, the stored state, the outgoing writes of `__init__` (from `kv.send` and `kv.enqueue`),
+and the manifest that is about to be committed. The hook returns the manifest to commit, and may add writes to that
+commit through `LiveObject.unsent`. After an outage of the store, the hook runs again."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,20 +46,24 @@ class Dependencies:
     process: Process
     """What the object may ask about its process and its present call."""
     history: CrashHistory
+    """What the actor's earlier processes have noted about their crashes."""
     succession: StateSuccession
     """Decides which instance may take the state over."""
     connect: Callable[[DurableSettings], StoreConnection] = StoreConnection
     """Returns the clients and the way to commit. Blocks."""
     records: type[RememberedCalls] = RememberedCalls
-    """For how long calls are remembered."""
+    """The class that keeps the records of past calls, and decides for how long."""
     object_class: type[LiveObject] = LiveObject
-    """When a call's changes are found and queued."""
+    """The class that runs the dirty checks and queues the checkpoints. Write-behind has a subclass that does so
+    later."""
     pool: WorkerPool | None = None
     """The threads for loads and commits; None: the instance has its own."""
     observers: Sequence[ActorObserver] = ()
+    """They receive the object's measurements, as for metrics (monitoring/measuring.py)."""
     recording: type[ActorRecording] = ActorRecording
     """The observer that is added in a recorded run."""
     before_start_commit: StartHook
     on_built: Callable[[LiveObject], None] = lambda _: None
     """Called with each new object, once it has its state."""
     before_call: Callable[[], None] = lambda: None
+    """Called when a call arrives, before anything else is done for that call."""

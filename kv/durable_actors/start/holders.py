@@ -33,7 +33,8 @@ from raft_actors.kv.durable_actors.state.objects.parts import NO_STATE, reachabl
 
 _CALLBACKS: Final = frozenset({MethodType, BuiltinMethodType, MethodWrapperType, CellType, FunctionType, partial})
 _HARMLESS: Final = (*NO_STATE, *FROZEN, *RESOURCES, TypeKind.FUTURE)
-"""The kinds of objects of which a holder may keep the old one (`can_be_replaced`)."""
+"""The kinds of objects for which it does no harm if a holder keeps the object of `__init__` after a load, such as
+immutable values (`can_be_replaced`)."""
 # The first words of a holder's description, by which `require_none` recognises the kind of holder.
 _THREAD: Final = "the thread"
 _RESOURCE: Final = "the resource in"
@@ -60,8 +61,10 @@ class HolderSearch:
     ) -> None:
         """Raises `DurableActorError` if a holder has a mutable part of the `replaced` attributes.
 
-        `saved`: the names of the attributes that are no holders. `staying`: the ids of the objects that the load fills
-        in place instead of replacing them. `state`: the attributes' present values, whose parts anything may hold."""
+        `replaced`: the values from `__init__` that a load replaces, by attribute. `saved`: the names of the saved
+        attributes. Only the other attributes can be holders. `staying`: the ids of the objects that the load fills in
+        place instead of replacing them. `state`: the attributes' present values. A part that is also in `state` is
+        still in use, so holding it is harmless."""
         actor, found = self._live.actor, list(self.find(replaced, saved, staying))
         current = parts_of(state, actor) if found else {}
         reported = set[str]()
@@ -91,6 +94,8 @@ class HolderSearch:
         if not any(map(can_be_replaced, parts.values())):
             return
         in_callbacks = _callbacks(actor, replaced, parts, self._arguments)
+        # The possible holders, each as a description and the objects to walk from. `made_again` has the attributes that
+        # are not saved because they hold only resources, such as an executor.
         roots = [
             (f"{_RESOURCE if name in self._live.made_again.names else 'the attribute'} {name}", [value])
             for name, value in all_attributes(actor).items()
@@ -130,7 +135,8 @@ def _callbacks(actor: object, created: dict[str, Any], parts: Mapping[int, Any],
 
     1. Find the parts to which something outside the state refers. Usually there are none.
     2. Search the whole process for callbacks that hold such a part. That takes some milliseconds.
-    3. Drop the harmless callbacks, by one rule for an attribute's value, and another for a part deeper inside."""
+    3. Drop the callbacks that belong to the attributes themselves, and so are replaced with them. The rule for that
+       depends on whether the held part is an attribute's value, such as `self.items`, or is deeper inside the value."""
     attributes = set(map(id, created.values()))
     referenced = _unexplained(actor, created, parts) - set(map(id, arguments))
     # An object inside an argument has references from outside anyway, so it counts only if it is itself an attribute.
@@ -139,13 +145,14 @@ def _callbacks(actor: object, created: dict[str, Any], parts: Mapping[int, Any],
     if not referenced or not _find_callbacks(referenced, parts):
         return []
     gc.collect()  # a function that `__init__` has only used may be waiting in a cycle
-    # For a deeper part, any callback that the attributes reach is harmless, as inside a library's object. If the part
-    # is a module's global, such as a random generator, every callback is harmless.
+    # The rule for a deeper part: a callback is harmless if the attributes reach it, like a callback that a library
+    # keeps inside its own object. If the part is a module's global, such as a random generator, every callback is
+    # harmless.
     reached = set(map(id, reachable(created.values(), actor)))
     modules = [module for module in sys.modules.copy().values() if type(module) is ModuleType]
     global_ids = {id(value) for module in modules for value in vars(module).copy().values()}
-    # For an attribute's value, a callback is harmless only if the attributes reach it without passing through an
-    # argument or a global, which are older than the state.
+    # The rule for an attribute's value is stricter: the attributes must reach the callback without passing through an
+    # argument of `__init__` or a global. Those existed before `__init__`, and would keep the callback after the load.
     owned = set(map(id, reachable(created.values(), actor, skipped=global_ids.union(map(id, arguments)))))
     return [
         parts[part]
@@ -157,10 +164,13 @@ def _callbacks(actor: object, created: dict[str, Any], parts: Mapping[int, Any],
 def _unexplained(actor: object, created: dict[str, Any], parts: Mapping[int, Any]) -> set[int]:
     """Returns the ids of the mutable parts to which something outside the state refers: the parts whose reference count
     is higher than the number of references that the state explains."""
-    # The dicts inside the state that are no parts, such as a `__dict__` of which the pickle has a copy.
+    # References also come from dicts that are inside the state without being parts. For example, if an object's
+    # `__getstate__` returns a copy of its `__dict__`, the real `__dict__` is no part.
     inner_dicts = {id(x): x for x in cpython.referents(*parts.values()) if type(x) is dict and id(x) not in parts}
     explained = Counter(map(id, cpython.referents(created, *parts.values(), *inner_dicts.values())))
-    explained.update(map(id, created.values()))  # `created` is a selection from `CreatedState.attributes`
+    # Two more places refer to each attribute's value: `CreatedState.attributes` (versions.py), from which the dict
+    # `created` was selected, and the actor itself.
+    explained.update(map(id, created.values()))
     explained.update(id(value) for name, value in all_attributes(actor).items() if name in created)
     return {
         key for key in parts if cpython.outside_references(parts, key) > explained[key] and can_be_replaced(parts[key])
@@ -174,10 +184,12 @@ def _find_callbacks(shared: Container[int], parts: Container[int]) -> list[tuple
 
 
 def _held_by(callback: Any) -> Iterable[Any]:
+    """Returns the objects that a callback holds directly. For a function, those are only its default arguments, because
+    the cells of its closure count as callbacks of their own."""
     if type(callback) is partial:
         return *callback.args, *callback.keywords.values()
     if type(callback) is not FunctionType:
         return cpython.referents(callback)
-    if "__init__.<locals>" not in callback.__qualname__:  # its defaults are older than the state
+    if "__init__.<locals>" not in callback.__qualname__:  # not defined in `__init__`, so its defaults are older
         return ()
     return *(callback.__defaults__ or ()), *(callback.__kwdefaults__ or {}).values()

@@ -7,8 +7,9 @@ If `__init__` has also given the list to a thread, the thread would continue to 
 *holder*, and both methods raise an error if they find one (holders.py), so the mistake shows before the first crash.
 The queues, events and locks of threads are not replaced, but filled in place (state/objects/in_place.py).
 
-A *part* of an attribute is its value, or any object that is saved with that value. An *original* is a
-synchronization primitive (a queue, event or lock of threads) that `__init__` has put directly into an attribute.
+A *part* of an attribute is its value, or any object that is saved with that value. A *primitive* is a queue, event or
+lock of threads. An *original* is a primitive that `__init__` has put directly into an attribute, as in `self.jobs =
+queue.Queue()`. A thread may already be waiting on an original, so the load keeps that very object.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from raft_actors.kv.durable_actors.stored_names import EndedTask
 from raft_actors.kv.protocol.conditions import MISSING
 
 _NEVER_COPIED: Final = (*RESOURCES, TypeKind.FUTURE, TypeKind.REFERENCE, TypeKind.HANDLE)
-"""The kinds of objects that `_copy` shares with the original, because a copy would not work as the original does."""
+"""The kinds of objects that `_copy` passes through uncopied, because a copy would not work, as with a thread."""
 
 
 class StateInstaller:
@@ -48,6 +49,8 @@ class StateInstaller:
         self._class_name = type(live.actor).__name__
         self._has_setstate = hasattr(type(live.actor), "__setstate__")
         self.in_place: Final = InPlaceLoad(_without(all_attributes(live.actor), transient))
+        # The attributes that hold only resources, such as threads. They are not saved: each `__init__` makes them
+        # again.
         live.made_again = ResourceAttributes(self._class_name, live.attributes())
         # Pickle the attributes once, only to raise now if one of them cannot be saved.
         (trial := ChangeTracker(self._class_name, live.codec, {})).take(live.attributes(), is_trial=True)
@@ -59,6 +62,7 @@ class StateInstaller:
     def keep_created(self) -> None:
         """Keeps the attributes of `__init__`, and checks that a restart could replace them. Calls `__setstate__` if the
         class has one. Raises `DurableActorError` if a restart would fail, and whatever `__setstate__` raises."""
+        # `staying`: the ids of the objects that a restart would fill in place. A holder may keep those.
         created, staying = dict(self.created.attributes), _with_insides(self.in_place.originals.values())
         if not self._has_setstate:
             self._holders.require_none(created, created, staying, is_restart=False)
@@ -72,8 +76,11 @@ class StateInstaller:
             self._require_released(replaced, self._live.attributes(), is_restart=False)
 
     def detached(self, arguments: Iterable[Any]) -> list[Any]:
-        """Returns the arguments for a later run of `__init__` in this process. After `self.items = items`, calls change
-        the argument itself, so that run needs a copy."""
+        """Returns the arguments of `__init__`, with a copy in place of each one that shares a mutable part with the
+        state.
+
+        After `self.items = items`, calls change the argument itself. If a commit fails, `__init__` runs again in this
+        process, and must get the argument as it was at first."""
         actor, arguments = self._live.actor, list(arguments)
         if is_constant(tuple(arguments)):
             return arguments
@@ -84,7 +91,8 @@ class StateInstaller:
     def _attributes_around(self, ids: set[int], staying: set[int]) -> dict[str, Any]:
         """Returns the attributes that have a part with one of these `ids`, and all attributes that share a mutable part
         with those, directly or through others. These attributes must be copied together, to keep what they share."""
-        # The mutable parts of each attribute. An attribute with a part in `ids` leaves, and adds its parts to `ids`.
+        # `others` has the ids of the mutable parts of each attribute that is not selected yet. The loop selects each
+        # attribute that has a part in `ids`: it removes the attribute from `others`, and adds its parts to `ids`.
         others = {
             name: {key for key, part in parts_of([value], self._live.actor).items() if can_be_replaced(part)} - staying
             for name, value in self.created.attributes.items()
@@ -94,7 +102,8 @@ class StateInstaller:
         return {name: value for name, value in self.created.attributes.items() if name not in others}
 
     def _copy(self, attributes: dict[str, Any]) -> dict[str, Any]:
-        """Saves and loads the attributes, except for the parts whose copies would not work as the originals do."""
+        """Copies the attributes by pickling and loading them, as a restart would. Parts whose copies would not work,
+        such as threads and actor handles, are passed through uncopied."""
         codec, copies = self._live.codec, dict[str, Any]()
         parts = parts_of(attributes.values(), self._live.actor).values()
         shared = [part for part in parts if kind_of(part) in _NEVER_COPIED or releases_something(part)]
@@ -118,8 +127,11 @@ class StateInstaller:
             self._require_released(_without(self.created.attributes, new), _without(attributes, new), is_restart=True)
 
     def revived(self, attributes: dict[str, Any]) -> dict[str, Any]:
-        """For a new actor's first load: returns the attributes, with the live handles of `__init__` in place of dead
-        ones. A restart gets the constructor's old arguments, which would undo a method's switch to another actor."""
+        """Returns the saved attributes, with each handle of a dead actor replaced by the live handle that `__init__`
+        has put in the same place. The same is done for placement groups.
+
+        Only a new actor's first load calls this. At a restart, `__init__` gets its old arguments again. If a method has
+        since stored the handle of another actor, taking the handle of `__init__` would undo that change."""
         return {name: revive(value, self.created.attributes.get(name)) for name, value in attributes.items()}
 
     def install_saved(self, attributes: dict[str, Any], tracker: ChangeTracker) -> None:
@@ -127,6 +139,7 @@ class StateInstaller:
         `__setstate__` raises."""
         live, created = self._live, self.created.attributes
         live.made_again.tasks.restore_cancellations(attributes, tracker.cancelled)
+        # Freeing these replaced objects could kill a child actor or delete a temporary folder.
         live.kept_alive = [
             part
             for part in parts_of(created.values(), live.actor).values()
@@ -140,7 +153,10 @@ class StateInstaller:
             self._warn_of_ended_work(_without(attributes, new))
 
     def _warn_of_ended_work(self, loaded: dict[str, Any]) -> None:
-        """A crash may come before the watchdog's warning, and `if self.task is None:` would never start a new task."""
+        """Warns of each attribute that held a task or a thread, which a load gives back as ended.
+
+        The attribute is not None then, so code such as `if self.task is None:` would never start the work again.
+        calls/watchdog.py warns of such work while it runs, but the crash may have come before that warning."""
         for name, value in loaded.items():
             if issubclass(type(value), threading.Thread) or (type(value) is EndedTask and value.cancelled()):
                 warn_once(
@@ -198,7 +214,8 @@ class StateInstaller:
 
 
 def _with_insides(primitives: Iterable[Any]) -> set[int]:
-    """Returns the ids of the primitives, and of the locks and conditions in them, which a waiting thread holds."""
+    """Returns the ids of the primitives, and of the objects inside them: their locks, their conditions, and a queue's
+    container. A thread that waits on a primitive refers to those too, and must not count as a holder."""
     ids, pending = set[int](), list(primitives)
     while pending:
         ids.add(id(each := pending.pop()))

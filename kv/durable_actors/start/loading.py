@@ -6,8 +6,8 @@ from committing before it reads the state, or it could miss a commit.
 Two keys decide this (layout.py). The *manifest* names the state's class, version and generations (key prefixes).
 The *head* names the one process which may write the state. `Loader.load` takes these steps:
 
-1. Wait while a deletion or a copy holds the head (commit/outside.py). Check that this actor may have the state: its
-   class and its job fit, and no later actor has replaced it (`admit`).
+1. Wait while a deletion or a copy of the state has marked the head (commit/outside.py). Then check that this actor may
+   have the state (`admit`): the class can use it, no other job has left it, and no later actor has replaced this one.
 2. If the state belongs to another Ray actor or class version, try whether it loads (a *trial*), and drop the result.
    So a broken class replaces no running actor.
 3. Write this process's id to the head. From now on, every commit of the previous process fails (`_take`).
@@ -54,9 +54,9 @@ class StoredState:
     is_inherited: bool
     """Whether the state comes from another Ray actor."""
     attributes: dict[str, Any]
-    """The keys of the attributes' generation, by path."""
+    """The stored values of the attributes, by path: the key without its generation, such as "a/count"."""
     records: dict[str, Any]
-    """The keys of the records' generation, by path."""
+    """The stored records of past calls, by path."""
     is_replaced: bool
     """Whether the state is missing, or a deletion or a copy was the last to write its head."""
 
@@ -74,7 +74,7 @@ class _Admission:
     predecessor: str | None
     """The id of the Ray actor that the head names; None: there is no head, or it names this actor."""
     committed_s: int
-    """The head's time of the last commit, which a start keeps."""
+    """The time of the last commit, as the head has it. The start writes the same time back into the head."""
     is_replaced: bool
     """As in `StoredState`."""
 
@@ -95,7 +95,8 @@ class Loader:
         head_version = self.current.require_latest(head)
         manifest = None if found is None else ActorManifest.decode(found.value)
         if head_version is None and not self.succession.belongs_to_an_actor:
-            # Expiring records rely on `committed_s`, so no commit may get between this read and `take`.
+            # This is an entity. Its records expire, and the time of its last commit shows which may be gone
+            # (entities/expiring_calls.py). That time is read here, so `take` must fail if another commit follows.
             head_version = 0 if head is None else head.version
         owner = None if head is None else ActorHead.decode(head)
         committed_s = time_of_day_s(self.current.store) if owner is None or manifest is None else owner.committed_s
@@ -111,8 +112,10 @@ class Loader:
         return admission
 
     def _check_and_record_attempt(self, admission: _Admission, check: Callable[[], object]) -> None:
-        """Runs `check`. If the class cannot use the state, notes the attempt, so that this process's later attempts do
-        not replace an actor that starts in between."""
+        """Runs `check`. If it raises `MigrationFailed`, notes the failed attempt.
+
+        This process tries again at its next call. Meanwhile the user may have started another actor with a corrected
+        class, which the retry must not replace. `CurrentInstance.note_attempt` explains how the note prevents that."""
         try:
             check()
         except MigrationFailed:
@@ -128,7 +131,7 @@ class Loader:
         while True:
             try:
                 state = self._read(self._take(trial))
-                self.current.compare()  # the pages were of one state only if no successor wrote between them
+                self.current.compare()  # `_read` scans page by page, so a successor's write could have mixed two states
                 return state
             except (HeadChanged, GenerationChanged):
                 continue
@@ -139,7 +142,7 @@ class Loader:
         found, old = admission.found, admission.manifest
         if old is not None and (admission.predecessor is not None or old.version != self.settings.version):
             if (state := read_generation(self.current.store, self.current.keys, old)) is None:
-                raise HeadChanged
+                raise HeadChanged  # the manifest has changed during the read, so `load` begins again
             # The running instance may still change these attributes, so `_read` reads them again.
             self._check_and_record_attempt(admission, lambda: trial(old, state.stored))
         manifest = old or ActorManifest(
@@ -150,6 +153,8 @@ class Loader:
             cluster=self.succession.cluster,
         )
         manifest = self.succession.taken_over(manifest, admission.predecessor)
+        # Change only these two fields of the stored manifest. Its version and format stay until the start has
+        # succeeded, so that the earlier class can still load the state if the start fails.
         if found is not None and manifest != old:
             found = replace(found, value=found.value | {"replaced": manifest.replaced, "job": manifest.job})
         self.current.committed_s = admission.committed_s
@@ -173,6 +178,8 @@ class Loader:
             # Any other key is removed, except for notes that this Ray actor has written and that are not empty.
             elif key != keys.notes or not any(ActorNotes.of_actor(self.current.actor_id, value)):
                 leftovers.append((key, MISSING))
-        for step in in_steps(leftovers):  # they may be an unfinished copy, which must then fail (admin/copying.py)
+        # The leftovers may belong to a copy that is still being written. Removing the copier's guard key with them
+        # makes that copy fail, instead of completing with keys missing (admin/copying.py).
+        for step in in_steps(leftovers):
             self.current.write(step | {keys.guard: MISSING})
         return state

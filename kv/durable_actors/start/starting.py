@@ -66,6 +66,7 @@ _MIGRATE: Final = (
     "if __setstate__ has failed because an earlier class saved other attributes, raise version= in @kv.durable, and "
     "pass a migrate= function that converts them"
 )
+"""The note on an error that the user's code raises while the object gets a saved state."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,7 +105,8 @@ class ObjectBuilder:
         self._process, history = dependencies.process, dependencies.history
         self._groups = InitGroups(self._process, history.groups, history.note_groups)
         self._scope = stand_ins.scope_of(settings.store)
-        """Set in a test. An object whose first connection has failed must not connect to the next test's store."""
+        """The test in which the object was created; None outside a test. If the first connection fails, a later attempt
+        must not connect to the store of the next test."""
         self.timers: Final = Timers()
         self._thread = BackgroundThread(dependencies.pool)
         self._store_lock = threading.Lock()
@@ -114,7 +116,8 @@ class ObjectBuilder:
         self.meter: Final = ActorMeter()
         self.meter.observers.extend(dependencies.observers)
         self.has_left_resources = False
-        """Whether a build has failed after `__init__` had started threads, tasks or child actors."""
+        """Whether a failed build has left resources behind: threads, tasks or child actors that `__init__` had started.
+        `__init__` must then not run again in this process."""
         self._has_reported = False
         """Whether a build of this process has come as far as `_report`, which logs only once."""
         register_types(*settings.types)
@@ -167,13 +170,18 @@ class ObjectBuilder:
             new_threads = [thread for thread in outside_pools(threading.enumerate()) if thread not in threads]
             arguments = (*self._construction.args, *self._construction.kwargs.values())
             installer = StateInstaller(live, self._settings.transient, new_threads, arguments)
+        # `sent`: the writes of `kv.send` and `kv.enqueue` that `__init__` has made.
         created, sent = installer.created, tuple(live.unsent.items)
         with live.scheduler.hold():  # steps 2 to 4
             trial = partial(self._try_state, live, installer)
             stored = await self._in_store(waiter, lambda: self._loader().load(trial), waits=waits)
+            # If this actor may have run calls before, a deletion or a copy has removed their records with the old
+            # state.
             live.current.may_lack_records |= stored.is_replaced and (self._process.is_restarted() or not is_first)
             if stored.exists:
                 tracker, attributes = self._load_attributes(live, installer, stored.manifest, stored.attributes)
+                # A new actor, as opposed to a restart, replaces saved handles of dead actors by those of its
+                # `__init__`.
                 if stored.is_inherited or (is_first and not self._process.is_restarted()):
                     attributes = installer.revived(attributes)
             with _blaming_the_class(has_state=stored.exists, is_inherited=stored.is_inherited):
@@ -188,7 +196,8 @@ class ObjectBuilder:
             remembered = self._remembered_calls(stored)
 
             def commit_start() -> tuple[ActorManifest, Changes]:
-                # What `__init__` has enqueued or recorded belongs to the start that created the state.
+                # `__init__` runs at every start, but its queue items and records must be committed only once: by the
+                # start that creates the state.
                 if stored.exists:
                     live.unsent.items, live.unsent.endings = [], {}
                 manifest = self._next_manifest(created, stored.manifest)
@@ -264,7 +273,8 @@ class ObjectBuilder:
     # -- the store ----------------------------------------------------------------------------------------------------
 
     async def _in_store(self, waiter: CallWaiter, job: Callable[[], T], *, waits: bool) -> T:
-        """Runs a job that blocks: in this thread, or beside its event loop."""
+        """Runs a job that blocks on the store, and returns its result. If the caller's thread must not block, as on an
+        event loop, the job runs in the background thread. `waits`: whether to retry the job through any outage."""
         if waiter.may_call_store:
             return self._retrying(job, waits=waits)
         future, ended = self._thread.submit(partial(self._retrying, job, waits=waits)), Latch()
@@ -288,8 +298,10 @@ class ObjectBuilder:
                     outage.pause(failure)
 
     def _admit_before_init(self) -> None:
-        """Spares an actor's `__init__` if the load is going to fail. The load checks the same again, so an object that
-        is loaded often saves this read."""
+        """Raises now if this actor may not take the state, so that a slow `__init__` does not run in vain.
+
+        The load makes the same check again. So an entity, which is loaded often, skips this first check and its
+        read."""
         if (loader := self._loader()).succession.belongs_to_an_actor:
             loader.admit()
 
@@ -330,11 +342,14 @@ class ObjectBuilder:
     ) -> Changes:
         """Commits what the start has changed. Returns the changes that have to wait because the store is full."""
         assert self.current is not None
-        # Even if nothing is written here, because write-behind answers a change before it is written.
+        # Wait even if this start writes nothing. Every write waits by itself, but with write-behind a call answers
+        # before its write, and so could show a change while the previous process still has its lease.
         self.current.outwait_earlier_leases()
         keys, old = self.current.keys, stored.manifest
         writes = {keys.prefix(manifest.fields_generation) + path: value for path, value in changes.items()}
         writes |= {keys.prefix(manifest.records_generation) + path: value for path, value in calls.repairs.items()}
+        # A manifest that differs only in `format` or `sent_by_init` is written too, but does not fail the start in a
+        # full store (see below).
         must_write_manifest = (
             manifest != replace(old, format=FORMAT, sent_by_init=manifest.sent_by_init) or not stored.exists
         )
@@ -356,8 +371,8 @@ class ObjectBuilder:
                 self.meter.committed(CommitMeasurement(took_s, size_bytes, 0, None, costs, self.current.last_op_id))
         except StoreFull:
             # A full store should not keep an existing state from loading, so the changes may wait. That is impossible
-            # if the manifest has to change, or if the load has given a new field its default: an answer could show that
-            # default, and the next start might compute another one.
+            # if the manifest has to change, or if the load has given a default to a field that a saved object's class
+            # has gained: an answer could show that default, and the next start might compute another one.
             if must_write_manifest or has_new_fields:
                 raise
             # Raise the format number now, before a call writes what an earlier release would misread.
@@ -395,7 +410,7 @@ def _blaming_the_class(*, has_state: bool = False, is_inherited: bool = False) -
         yield
     except Exception as failure:
         if isinstance(failure, TypeMismatch | DurableActorError) and _is_raised_by_a_check(failure):
-            failure.__traceback__ = None  # the message says it all, and our frames would only bury it
+            failure.__traceback__ = None  # the message says it all, and this library's frames would only bury it
         elif has_state and not isinstance(failure, OUTAGES):
             failure.add_note(_MIGRATE)
         if is_inherited:

@@ -3,12 +3,16 @@
 In `StateSuccession` itself, any instance may take the state, as an entity's does when it moves to another host. A state
 that belongs to a Ray actor needs the further rules of `ActorSuccession`:
 
-- Ray restarts an idle actor that was replaced long ago, and that actor must not take the state back. So the manifest
-  lists the replaced actors.
+- Ray restarts an idle actor that was replaced long ago, and that actor must not take the state back. So the *manifest*,
+  the key that describes the state, lists the replaced actors.
 - Two jobs each create an actor named "progress". The second job may be a retry of the first, and need its state. Or it
   may be unrelated, and would skip all its work with that state. Only the user knows, and says so with `across_jobs=`.
-  Without that argument, the second actor ends with an error that asks for the argument. For that, the manifest names
-  the job of the actor that has last started with the state.
+  Without that argument, the second actor ends with an error that asks for the argument. To detect this case, the
+  manifest names the job of the actor that has last started with the state.
+
+These classes also choose the state's key (`chosen_key`, `choose_key`), log the warnings of a first start
+(`note_start`), and end an instance that a later one has replaced (`step_down`). An *instance* is one process of the
+actor, and the *head* is the key that names the one instance which may write the state.
 """
 
 from __future__ import annotations
@@ -49,7 +53,8 @@ CHOICES: Final = (
 def chosen_key(
     settings: DurableSettings, process: Process, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> str | None:
-    """Returns the key that the class's arguments give this actor; None: the process's default key. Raises
+    """Returns the key that follows from `key=` and `across_jobs=` of `@kv.durable`. None: neither decides, so the
+    process's default key applies. `args` and `kwargs`: those of `__init__`, for a `key=` that is a function. Raises
     `ConfigError`."""
     if settings.across_jobs and settings.key is None and not process.is_named:
         raise ConfigError(
@@ -62,20 +67,22 @@ def chosen_key(
 
 
 class StateSuccession:
-    """The rules for a state that belongs to no Ray actor. One instance uses them."""
+    """The rules for a state that belongs to no Ray actor, such as an entity's. Each instance has its own object."""
 
     actor_id: str = NO_RAY_ACTOR
     """The Ray actor that the head names."""
     cluster: str | None = None
     """The Ray cluster that a new manifest names."""
     belongs_to_an_actor = False
-    """If so, a start checks its admission before `__init__` too, and takes the head even from a busy predecessor."""
+    """Whether the state belongs to a Ray actor. If so, a start calls `admit` before `__init__` as well as after it, and
+    takes the head without comparing the head's version, so that a busy predecessor cannot starve the start."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
 
     def choose_key(self, chosen: str | None) -> str:
-        """Returns the state's key. `chosen`: the key in the `Construction`. Blocks."""
+        """Returns the state's key. `chosen`: the key that was decided when the object was created, as by `chosen_key`;
+        None: the default key. Blocks."""
         assert chosen is not None
         return chosen
 
@@ -94,7 +101,7 @@ class StateSuccession:
         """Called once, after the instance's first start. Blocks."""
 
     def note_state_replaced(self, key: str) -> None:
-        """Called when the instance has loaded a state that was restored, deleted or replaced under it."""
+        """Called when the instance has loaded a state that was restored, deleted or replaced while the instance ran."""
 
     def step_down(self, key: str, successor: ActorHead) -> ActorReplaced:
         """Ends this instance, and returns the error for its calls."""
@@ -115,7 +122,9 @@ class ActorSuccession(StateSuccession):
         self.actor_id, self.cluster = process.actor_id, process.cluster
         self._settings, self._class_name, self._history = settings, class_name, history
         self._asks = False
-        """Whether the actor is new, and must not continue from another job's state. `choose_key` finds out."""
+        """Whether this actor, on finding another job's state, ends with the error that asks its user for
+        `across_jobs=`. That applies to a named actor that has never loaded a state, and has neither `across_jobs=` nor
+        `key=`. An actor that is detached in a namespace of its user's choice is exempt. `choose_key` sets this."""
 
     def choose_key(self, chosen: str | None) -> str:
         """Raises `DurableActorError` and `HeadUnreachable`."""
@@ -133,6 +142,7 @@ class ActorSuccession(StateSuccession):
 
     def admit(self, current: CurrentInstance, head: ActorHead | None, manifest: ActorManifest | None) -> str | None:
         """Raises `ActorReplaced`, `DurableActorError`, and the store's errors."""
+        # `owner`: the head, if it names another Ray actor. `is_own`: whether this Ray actor has held the state before.
         owner = head if head is not None and head.actor != self.actor_id else None
         is_own = current.has_begun or (head is not None and owner is None)
         if self._asks and not is_own and manifest is not None and manifest.job != self._process.job():
@@ -144,8 +154,11 @@ class ActorSuccession(StateSuccession):
         return owner and owner.actor
 
     def _require_no_former_state(self, current: CurrentInstance, key: str) -> None:
-        """In format 1, the actors of one name in all UUID namespaces shared a key. Only the user knows whose state that
-        is, and starting empty beside it would look like a loss."""
+        """Raises if a release before 1.0.0 has left a state under `key`, the key that such a release gave this actor.
+
+        Those releases (format 1) left a namespace that is a UUID out of the key, so actors of one name in several such
+        namespaces shared a key. Only the user knows whose state that is. If this actor started with an empty state
+        under its present key, the old state would seem to be lost."""
         found = current.store.get(ActorKeys(key).manifest)
         if isinstance(found, dict) and found.get("format") == 1:
             raise IncompatibleVersion(
@@ -165,6 +178,8 @@ class ActorSuccession(StateSuccession):
                 may_be_unlisted and not self._process.is_dead(owner.actor)
             ):
                 current.yield_to(owner)
+        # Two jobs without a namespace may each run an actor "counter" at once. The two actors are unrelated, but have
+        # the same default key, so the second must not take the state from the first.
         if self._process.is_other_tenant(owner.actor):
             raise DurableActorError(
                 f"an actor in another namespace is using the durable state {current.key!r}, because a namespace "
@@ -177,11 +192,12 @@ class ActorSuccession(StateSuccession):
         return replace(manifest, replaced=tuple(replaced[:REPLACED_MAX]), job=self._process.job())
 
     def note_start(self, current: CurrentInstance, *, has_state: bool) -> None:
-        """Logs what may surprise the user of a new actor, and lets an unnamed one clean up after dead ones."""
+        """Logs what may surprise the user of a new actor, and lets an unnamed actor delete the states of dead unnamed
+        actors (cleanup.py)."""
         if self._asks:
             self._history.note_load()
         if self._asks and not stand_ins.is_replaced(self._settings.store):  # a test's store has no next job
-            warn_once(  # now, because the next job may be an unattended retry
+            warn_once(  # warn in this job already, because the next one may be a retry that nobody watches
                 "%s keeps its state under the name %r, so in a later job it will not start unless you choose: "
                 + CHOICES,
                 self._class_name,
@@ -218,7 +234,8 @@ class ActorSuccession(StateSuccession):
 
 
 def _question(class_name: str, key: str, *, is_in_use: bool) -> StateRejected:
-    """`is_in_use`: whether the state's actor is alive. That actor would suffer from a deletion or a take-over."""
+    """Returns the error for an actor that has found another job's state. `is_in_use`: whether that job's actor is still
+    alive. If so, the error must not advise deleting the state or taking it over."""
     if is_in_use:
         return StateRejected(
             f"a running actor of another job is using the durable state {key!r}, so this {class_name} has not started: "

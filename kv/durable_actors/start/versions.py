@@ -4,8 +4,12 @@ For example, the new `__init__` also sets `self.errors = 0`. `fit` keeps the sav
 its initial value. If the class's `version=` has risen, its `migrate=` function converts the attributes first. Before
 that, `require_compatible` rejects the state of a newer version or of another class.
 
-The *manifest* is the key that names the state's class and version. Its field `initial` has a hash of each attribute
-that `__init__` created earlier. That tells a new attribute from one that a method has deleted.
+The *manifest* is the key that names the state's class and version. Its field `initial` has a hash (*fingerprint*) of
+each attribute that an earlier `__init__` created. Suppose that `errors` is not among the saved attributes. If `initial`
+lists `errors`, a method has deleted the attribute, and it stays deleted. Otherwise the attribute is new.
+
+If `__init__` now creates a `kv.Table` or a `kv.List` where a plain dict or list was saved, `fit` converts the saved
+one.
 """
 
 from __future__ import annotations
@@ -29,9 +33,10 @@ from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Encoded
 
 A_TABLE: Final = "table"
-"""Takes the place of the fingerprint if `__init__` creates a table."""
+"""The fingerprint of every `kv.Table`, whatever its contents."""
 A_LIST: Final = "list"
-"""Begins the text that does so for a `kv.List`. The `maxlen` follows, so that a start logs a changed one."""
+"""The first word of a `kv.List`'s fingerprint, such as "list 100". The second word is the list's `maxlen`, so that a
+start can log that `__init__` now gives another `maxlen`."""
 _IN_USE: Final = "a running actor is using that state, so call that actor, or give the new one another name or key"
 _USE_NEWER: Final = (
     "create the actor from the newer class, or first put an older copy of the state back with kv.admin.copy_durable"
@@ -49,7 +54,8 @@ def require_compatible(
     manifest: ActorManifest, settings: DurableSettings, class_name: str, key: str, is_in_use: Callable[[], bool]
 ) -> None:
     """Raises `StateRejected` or `MigrationFailed` if the manifest alone shows that the class cannot use the state.
-    `is_in_use`: whether another actor is running with the state, which the error must not advise to replace."""
+    `is_in_use`: whether another actor is running with the state. If so, the error must not advise replacing the
+    state."""
     if manifest.version > settings.version:
         raise StateRejected(
             f"the state of {key!r} has version {manifest.version}, and {class_name} has {settings.version}, so this "
@@ -71,9 +77,11 @@ class CreatedState:
     fingerprints: dict[str, str]
     """A hash of each attribute's value, or `A_TABLE` or `A_LIST`."""
     made_again: ResourceAttributes
-    """The further attributes, which hold only resources and are not saved."""
+    """The attributes that are not in `attributes` because they hold only resources, such as threads. They are not
+    saved: each `__init__` makes them again."""
     places: Places
-    """The classes in the attributes that hold a `Table` or a `List`."""
+    """The class at each place inside the attributes that hold a `Table` or a `List`. `fit` warns if the saved state has
+    a plain container where `__init__` has put one of those two (state/warnings/places.py)."""
 
     @staticmethod
     def of(attributes: dict[str, Any], made_again: ResourceAttributes, places: Places) -> CreatedState:
@@ -85,7 +93,8 @@ class CreatedState:
         return [name for name, x in created if differ(x, earlier.get(name)) and not self.converts(name, manifest)]
 
     def converts(self, name: str, manifest: ActorManifest) -> bool:
-        """Whether `__init__` has begun to create a `Table` or a `List` for this attribute."""
+        """Whether `__init__` now creates a `Table` or a `List` for this attribute, and the earlier `__init__` did
+        not."""
         kind = self.fingerprints[name].partition(" ")[0]
         return kind in (A_TABLE, A_LIST) and not manifest.initial.get(name, "").startswith(kind)
 
@@ -101,7 +110,9 @@ class CreatedState:
 
 
 def _fingerprint(value: Any) -> str:
-    if kind_of(value) is TypeKind.PLACEMENT_GROUP:  # each `__init__` makes another one, and no load ignores that one
+    # Each `__init__` makes a different placement group. With a fingerprint, a start would wrongly warn that it ignores
+    # the new value of `__init__`.
+    if kind_of(value) is TypeKind.PLACEMENT_GROUP:
         return ""
     if type(value) is List:
         return f"{A_LIST} {value.maxlen}"
@@ -111,13 +122,15 @@ def _fingerprint(value: Any) -> str:
 def fit(
     saved: dict[str, Any], created: CreatedState, manifest: ActorManifest, settings: DurableSettings, actor: object
 ) -> dict[str, Any]:
-    """Returns the attributes with which the object continues. The saved ones win. An attribute of `__init__` that is
-    not saved is new, unless a method has deleted it. Raises `MigrationFailed`, and whatever `migrate` raises."""
+    """Returns the attributes with which the object continues. A saved value takes precedence over the value from
+    `__init__`. An attribute of `__init__` that is not saved is new, unless a method has deleted it. Raises
+    `MigrationFailed`, and whatever `migrate` raises."""
     saved = {name: value for name, value in saved.items() if name not in settings.transient}
     deleted = manifest.initial.keys() - saved.keys()
     if has_to_migrate(manifest, settings):
         saved = _migrated(saved, created, manifest, settings)
-    # Release 1.0.0 saved metrics, and release 1.1.0 an empty pool of children.
+    # Drop what earlier releases saved, but now counts as a resource that each `__init__` makes again: metrics (release
+    # 1.0.0), and an empty pool of child actors (release 1.1.0).
     saved = {name: value for name, value in saved.items() if not created.made_again.is_unsaved(name, value)}
     for name, value in created.attributes.items():
         if created.converts(name, manifest) and isinstance(saved.get(name), PLAIN[type(value)]):
@@ -134,6 +147,7 @@ def _migrated(
     # `migrate` must return every saved attribute, except those that `__init__` has stopped creating.
     retired = manifest.initial.keys() - created.attributes.keys()
     needed = saved.keys() - retired
+    # A value whose class no longer exists could not be unpickled, and reaches `migrate` as `Encoded` bytes.
     unreadable = [value for value in saved.values() if type(value) is Encoded]
     migrated: Any = settings.migrate(saved, manifest.version)
     if not isinstance(migrated, Mapping) or not all(isinstance(name, str) for name in migrated):
@@ -152,9 +166,11 @@ def _migrated(
 
 
 def _converted(name: str, saved: dict[str, Any], created: Table[Any, Any] | List[Any], actor: object) -> Any:
-    """Converts a saved dict, list or deque, because `__init__` has begun to create a `Table` or a `List`. Raises
-    `MigrationFailed` if anything else holds the saved one, even one of its own values: the two would diverge."""
+    """Converts a saved dict, list or deque, because `__init__` now creates a `Table` or a `List` in its place. Raises
+    `MigrationFailed` if another attribute, or one of the container's own values, refers to the saved container. That
+    reference would keep the plain container, and miss all later changes."""
     old = saved[name]
+    # Search every attribute for `old`. In `old`'s own attribute, search only its values, or `old` would find itself.
     for holder, value in (saved | {name: list(old.values() if isinstance(old, dict) else old)}).items():
         if saved_among({id(old)}, [value], skipped=[actor], separate_tables=()):
             plain, new = "dict" if isinstance(old, dict) else type(old).__name__, type(created).__name__

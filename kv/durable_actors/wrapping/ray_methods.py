@@ -1,5 +1,8 @@
 """Adapts the subclass that Ray makes of a durable class, so that whatever Ray lets a caller call is a durable call.
 
+`@ray.remote` derives a class from the user's class, and instantiates that subclass in the actor's process. Here, `cls`
+is usually Ray's subclass, and `cls.__base__` is the user's class.
+
 Ray reaches an actor's code in two ways, which need different forms of one method:
 
 - For `actor.add.remote()`, Ray invokes the function that it has found in its subclass. In an async actor every function
@@ -14,8 +17,12 @@ Four methods are added or wrapped, although the user may not have written them:
 - `__ray_call__`, with which Ray runs any function on the actor, commits what the function has changed.
 - `__ray_shutdown__` commits the calls that write-behind has already answered, and then runs the user's own hook.
 
-Ray pickles its subclass by value, so the subclass's functions reach this process's instances only through importable
-functions.
+A static method or a class method is no durable call. It is wrapped only so that Ray does not retry it forever if it
+kills the process (`_counted`).
+
+Ray pickles its subclass by value, including the nested functions below and the global variables that they use. A nested
+function that used `INSTANCES` directly would get a copy of that dict. So the nested functions call module-level
+functions such as `confirm`, which are pickled by name.
 """
 
 from __future__ import annotations
@@ -45,11 +52,12 @@ from raft_actors.network import ray_internals
 RAYS_CLASS: Final = "_kv_durable_rays_class"
 """The attribute of a facade's class that holds Ray's subclass."""
 _UNREACHABLE: Final = frozenset({"__annotate__", "__annotate_func__", *HANDLE_ATTRIBUTES})
-"""No caller can call these: `actor.__repr__` is the handle's own method. The first two are Python's annotations."""
+"""The names that no caller can call through a handle. The first two are functions that Python generates for
+annotations. The others are attributes of the handle itself, such as `actor.__repr__`."""
 
 
 def reachable_members(cls: type) -> dict[str, Any]:
-    """Returns the attributes of the class that a caller could call through a handle, if they are methods."""
+    """Returns all attributes of the class by name, methods or not, except those that no handle can call."""
     return {name: inspect.getattr_static(cls, name, None) for name in dir(cls) if name not in _UNREACHABLE}
 
 
@@ -58,10 +66,12 @@ def adapt(cls: Any, *, is_async: bool) -> None:
     class."""
 
     def new(wanted: type, /, *args: Any, **kwargs: Any) -> Any:
+        # Where Ray asks for an object of its subclass, create one of the facade's class instead.
         create, wanted = cls.__base__.__new__, facade_class(cls) if wanted is cls else wanted
         return create(wanted) if create is object.__new__ else create(wanted, *args, **kwargs)
 
     for name, member in reachable_members(cls.__base__).items():
+        # `is_entry`: the user's class already has a wrapper in the form that Ray needs, async or sync.
         is_entry = hasattr(member, WRAPPED) and methods.is_async_function(member) == is_async
         if inspect.isfunction(member) and not is_entry and name not in vars(cls):
             setattr(cls, name, wrap(getattr(member, WRAPPED, None) or method_of(name, member), is_async=is_async))
@@ -76,6 +86,8 @@ def adapt(cls: Any, *, is_async: bool) -> None:
 def _added_entry(
     name: str, serve: Callable[[object, CallWaiter, Any], Coroutine[Any, Any, Any]], *, is_async: bool
 ) -> Callable[..., Any]:
+    """Returns a sync or async method called `name`, which passes its one argument to `serve`."""
+
     def call(self: Any, argument: Any) -> Any:
         return run(serve(self, Blocking(), argument))
 
@@ -89,14 +101,20 @@ def _added_entry(
 
 @functools.lru_cache(256)
 def facade_class(cls: Any) -> type:
-    """Returns the class of the objects that Ray, or a test, creates from Ray's subclass."""
+    """Returns the class of the objects that Ray, or a test, creates from Ray's subclass.
+
+    The class derives from Ray's subclass, and puts the methods of the user's class back, so that a sync method is sync
+    again."""
     own: dict[str, Any] = {name: x for name, x in reachable_members(cls.__base__).items() if inspect.isfunction(x)}
     own_hook = own.pop("__ray_shutdown__", None)
+    # wrappers.py leaves most special methods, such as `__iadd__` and `__len__`, without a wrapper.
     special = [method_of(name, each) for name, each in own.items() if not hasattr(each, WRAPPED)]
     calls = {method.name: wrap(method, is_async=method.is_async) for method in special}
 
     def look_up(self: Any, name: str) -> Any:
-        """A compiled graph gets `__iadd__` by its name, which makes a call. An operator does not come here."""
+        """The facade's `__getattribute__`. A compiled graph looks a special method such as `__iadd__` up by name, and
+        gets a wrapper that makes a durable call. An operator such as `+=` bypasses `__getattribute__`, and makes no
+        call."""
         return MethodType(calls[name], self) if name in calls else cls.__getattribute__(self, name)
 
     def shut_down(self: Any) -> Any:
@@ -126,12 +144,14 @@ def inspected(facade: object, method: Callable[[Any], Any], fallback: object) ->
 
 
 def _counted(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
-    """Wraps what Ray runs without a durable call, such as a static method, so that its deaths are counted too."""
+    """Wraps a function that Ray runs outside any durable call, such as a static method. If the function kills the
+    process too often, the wrapper raises instead of running it again (start/crashes.py)."""
     return within(functools.partial(counting_deaths, name, methods.is_generator(function)), function)
 
 
 def counting_deaths(name: str, is_stream: bool, *_: object) -> contextlib.AbstractContextManager[None]:
-    """A static method has no `self`, so the instance is the one to which this process belongs."""
+    """Returns the block in which `_counted` runs its function. A static method has no `self` that would lead to the
+    instance. So this looks for the instance that is this process's Ray actor."""
     instance = next((each for each in reversed(INSTANCES.copy().values()) if each.process.has_own_process), None)
     return contextlib.nullcontext() if instance is None else instance.counting_deaths(name, is_stream=is_stream)
 
@@ -143,10 +163,12 @@ async def confirm(facade: object, waiter: CallWaiter, object_id: str | None) -> 
 
 
 async def deliver(facade: object, waiter: CallWaiter, message: DueMessage) -> bool:
+    """Serves `__kv_deliver__` (messages/delivery.py)."""
     return await delivery.deliver(INSTANCES[id(facade)], waiter, message)
 
 
 def before_exit(facade: object) -> None:
+    """Commits the calls that write-behind has answered, and flushes the actor's measurements."""
     if isinstance(instance := INSTANCES.get(id(facade)), WriteBehindInstance):
         instance.before_exit()
     if instance is not None and instance.live is not None:
@@ -156,9 +178,12 @@ def before_exit(facade: object) -> None:
 def _committing(ray_call: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:
     """Wraps `__ray_call__`, whose function may change attributes directly, so that those changes are committed.
 
-    In general the function is no call, because a compiled graph sends a function that loops over calls for ever. In an
-    async actor it runs beside the event loop, as in the plain class. There the user's function is one call, or another
-    call's commit could hold half of its changes."""
+    A compiled graph sends a function that invokes the actor's methods in an endless loop, and each of those has to
+    commit. So by default the function is not a durable call itself, and its direct changes are committed when it ends.
+
+    In an async actor, the function runs in a thread beside the event loop, as in the plain class. Another call's commit
+    could then hold half of the function's changes. So in an async actor, a function that the user has sent runs as one
+    durable call, under the mutex. A function of Ray's own still does not."""
     method = Method(name=ray_call.__name__, function=ray_call, is_async=False, is_stale=True)
     as_one_call = wrap(method, is_async=False)
 
@@ -188,19 +213,23 @@ def has_state(facade: object) -> bool:
 
 
 async def in_own_thread(job: Callable[[], Any]) -> Any:
-    """`asyncio.to_thread` would wait for a free thread of the user's pool, and a compiled graph would keep one."""
+    """Runs the job in a new thread. `asyncio.to_thread` would use the event loop's executor, which the user's code
+    needs too. The job would have to wait for a free thread there, and a compiled graph's loop would occupy that thread
+    forever."""
     return await asyncio.shield(asyncio.wrap_future(submit_once(functools.partial(copy_context().run, job))))
 
 
 async def commit_direct_changes(facade: object, waiter: CallWaiter) -> None:
-    """Commits what the function has changed, by making a call whose method (`id`) does nothing."""
+    """Commits what a function of `__ray_call__` has changed. Every call ends with a dirty check and a commit, so this
+    makes a call that does nothing: its method is the built-in `id`."""
     instance = INSTANCES.get(id(facade))
     if instance is not None and instance.live is not None and not instance.live.is_discarded:
         await instance.call(waiter, Method(name="", function=id, is_async=False, is_stale=True), (), {})
 
 
 async def before_direct_changes(facade: object, waiter: CallWaiter) -> None:
-    """Commits the calls that write-behind has answered. The function runs without the mutex, so the timer of
-    write-behind must find nothing to pickle meanwhile."""
+    """Commits the calls that write-behind has answered, before a function of `__ray_call__` runs. That function runs
+    without the mutex. If answered calls were still unsaved, the timer of write-behind could pickle the attributes while
+    the function changes them."""
     if isinstance(instance := INSTANCES.get(id(facade)), WriteBehindInstance):
         await instance.commit_answered(waiter)

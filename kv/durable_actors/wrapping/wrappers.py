@@ -15,7 +15,7 @@ The file has two halves:
   does the same for each subclass. `@ray.remote` also derives two classes from the user's class, and `_adapt_subclass`
   adapts those.
 - When an object is created, the wrapper of `__init__` (`_constructor`) starts a `DurableInstance` for the facade.
-  `_new_instance` hands messages and write-behind to that instance.
+  `_new_instance` gives that instance the features that the runtime must not import: `kv.send` and write-behind.
 """
 
 from __future__ import annotations
@@ -57,11 +57,12 @@ SETTINGS: Final = "_kv_durable_settings"
 FORWARDS: Final = "_kv_durable_forwards"
 """The attribute of a forwarder (`_forwarder`), and of its wrapper, that holds the inherited method."""
 FINALIZED: Final = "_kv_durable_finalized"
-"""The attribute that a facade's `__del__` leaves in the `__dict__` that it shares."""
+"""The attribute which says that `__del__` has run, in the `__dict__` that a facade and its inner object share."""
 SPECIAL_METHODS: Final = frozenset(
     {"__call__", "__getitem__", "__setitem__", "__delitem__", "__next__", "__setstate__"}
 )
-"""The special methods that are calls of any durable object. The others are calls only through Ray (ray_methods.py)."""
+"""The special methods that are wrapped like ordinary methods. Any other one, such as `__iadd__`, is a durable
+call only if Ray invokes it by name (ray_methods.py)."""
 
 
 def instance_of(facade: object) -> DurableInstance | None:
@@ -69,8 +70,10 @@ def instance_of(facade: object) -> DurableInstance | None:
 
 
 def choose_process(facade: object) -> Process:
-    """Returns a `RayProcess` if the facade is this process's Ray actor, and otherwise a `LocalProcess`. Raises
-    `ConfigError`."""
+    """Returns a `RayProcess` if the facade is this process's Ray actor, and otherwise a `LocalProcess`. The argument of
+    `LocalProcess` is the state's default key; with None, the object gets a key of its own.
+
+    Raises `ConfigError` where the object could not work as a durable one (process/libraries.py)."""
     if not ray_internals.is_actor_class(cls := type(facade)):
         if getattr(cls, SETTINGS).key is None:
             libraries.require_driver(cls)
@@ -85,7 +88,7 @@ def choose_process(facade: object) -> Process:
 
 
 def make_durable(cls: type, settings: DurableSettings) -> None:
-    """Raises `ConfigError`."""
+    """Wraps the methods of the class, and of its future subclasses. Raises `ConfigError` if it cannot be saved."""
     if not hasattr(cls, SETTINGS):
         _extend_to_subclasses(cls)
     setattr(cls, SETTINGS, settings)
@@ -93,6 +96,7 @@ def make_durable(cls: type, settings: DurableSettings) -> None:
 
 
 def _extend_to_subclasses(cls: type[Any]) -> None:
+    """Installs an `__init_subclass__` that adapts each subclass, after running the hook that the class had before."""
     own_hook = vars(cls).get("__init_subclass__")
 
     def hook(subclass: type, /, **options: Any) -> None:
@@ -106,8 +110,11 @@ def _extend_to_subclasses(cls: type[Any]) -> None:
 
 
 def _adapt_subclass(cls: Any) -> None:
-    """Adapts a new subclass of a durable class. That is the class of what `ray.remote` returns, or a subclass of the
-    user's own, or the subclass that Ray instantiates in the actor's process."""
+    """Adapts a new subclass of a durable class. There are three kinds, in the order of the branches:
+
+    - The class of the object that `ray.remote` returns, whose `.remote()` creates actors.
+    - A subclass that the user has written.
+    - The subclass that Ray instantiates in the actor's process."""
     if ray_process.is_actor_factory(cls):
         creation.adapt_factory(cls)
     elif not ray_internals.is_actor_class(cls):
@@ -118,7 +125,8 @@ def _adapt_subclass(cls: Any) -> None:
 
 
 def _functions(cls: type) -> dict[str, Any]:
-    """Returns the methods that can be calls: no static or class methods, and few of the special ones."""
+    """Returns the methods that can be calls. That excludes static methods, class methods, and the special methods that
+    are not in `SPECIAL_METHODS`."""
     names = [
         name for name in dir(cls) if name in SPECIAL_METHODS or not (name.startswith("__") and name.endswith("__"))
     ]
@@ -141,6 +149,7 @@ def is_async_class(cls: type) -> bool:
 
 
 def _wrap_methods(cls: type[Any]) -> None:
+    """Replaces `__init__`, `__del__` and each method that can be a call, including inherited ones, by a wrapper."""
     _require_saveable(cls)
     _replace_descriptors(cls)
     creation.hook_default_retries(cls)
@@ -148,6 +157,8 @@ def _wrap_methods(cls: type[Any]) -> None:
     if inspect.isfunction(finalizer) and not (hasattr(finalizer, WRAPPED) or inspect.iscoroutinefunction(finalizer)):
         cls.__del__ = _finalizer(finalizer)
     for name, present in {**_functions(cls), "__init__": cls.__init__}.items():
+        # `present` is what the class has now, and `definition` is the same method without forwarders. If the definition
+        # is inherited, the wrapper wraps a forwarder to it.
         definition = _definition(cls, name)
         if hasattr(present, WRAPPED) and getattr(present, FORWARDS, present) is definition:
             continue  # the class has a wrapper of this very definition already
@@ -168,6 +179,7 @@ def _replace_descriptors(cls: type) -> None:
         is_static = isinstance(getattr(member, "func", None), staticmethod | classmethod)
         if is_static or not hasattr(type(member), "__get__"):
             continue
+        # `shown` is the function that Ray would find on the class.
         # From Python 3.14 on, a class no longer returns a function for a `singledispatchmethod`.
         shown = member.func if isinstance(member, functools.singledispatchmethod) else getattr(cls, name, None)
         if inspect.isfunction(shown):
@@ -175,6 +187,9 @@ def _replace_descriptors(cls: type) -> None:
 
 
 def _as_function(descriptor: Any, shown: Callable[..., Any], name: str) -> Callable[..., Any]:
+    """Returns a function that invokes the descriptor. It takes its docstring, and the options of decorators such as
+    `kv.once` and `ray.method`, from `shown`."""
+
     def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         return descriptor.__get__(self, type(self))(*args, **kwargs)
 
@@ -219,6 +234,7 @@ def _forwarder(cls: type, name: str, definition: Any) -> Callable[..., Any]:
     return forward
 
 
+# Gives its signature and its docstring to the constructor of a class that has no `__init__`.
 def _no_constructor(self: object) -> None:
     """Loads the saved attributes."""
 
@@ -227,6 +243,9 @@ def _no_constructor(self: object) -> None:
 
 
 def _constructor(init: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:
+    """Returns the wrapper of `__init__`. On a facade, the wrapper starts an instance, which builds the inner object. On
+    any other object, such as that inner object, the wrapper runs the user's `init`."""
+
     @functools.wraps(init)
     def construct(self: Any, /, *args: Any, **kwargs: Any) -> None:
         if _is_facade(self):
@@ -250,9 +269,13 @@ def _constructor(init: Callable[..., Any], *, is_async: bool) -> Callable[..., A
 def _is_facade(new: object) -> bool:
     """Whether the object whose `__init__` begins is a facade, and so gets a durable state.
 
-    An inner object is no facade. Neither is an object that a method creates with `type(self)(...)`, which would take
-    the state from its creator. The exception is a class whose `key=` is a function: that object can have its own
-    key."""
+    Three kinds of object are no facades:
+
+    - An inner object.
+    - Any object in the run of a crash test that uses the plain class for comparison (`is_plain`).
+    - An object that a method creates with `type(self)(...)`. It would have the same key as its creator, and take the
+      creator's state over. But if the class's `key=` is a function, the new object can have its own key, and is a
+      facade."""
     if live_object_of(new) is not None or (probing.probe is not None and probing.probe.is_plain):
         return False
     creator = live_object_of(running_object())
@@ -263,6 +286,9 @@ def _is_facade(new: object) -> bool:
 async def _start(
     facade: Any, waiter: CallWaiter, init: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> None:
+    """Creates the facade's `DurableInstance`, and lets it build the first inner object."""
+    # In a Ray actor, the facade has a class of its own (ray_methods.py). Use Ray's subclass, from which that one
+    # derives.
     cls: type = vars(type(facade)).get(ray_methods.RAYS_CLASS, type(facade))
     settings, process = getattr(cls, SETTINGS), choose_process(facade)
     construction = Construction(
@@ -271,13 +297,18 @@ async def _start(
         init=init,
         args=args,
         kwargs=kwargs,
+        # The attributes that were set before `__init__`. `__dictoffset__` is 0 if the object has no `__dict__`.
         preset=dict(vars(facade)) if cls.__dictoffset__ else {},
         key=chosen_key(settings, process, args, kwargs),
     )
     try:
+        # The instance must not keep the facade alive. When the facade is freed, its entry in `INSTANCES` is removed.
+        # `atexit = False` keeps the entry while the program exits.
         reference: Callable[[], Any] = weakref.ref(facade)
         weakref.finalize(facade, INSTANCES.pop, id(facade), None).atexit = False
-    except TypeError:  # a class with `__slots__`, outside Ray: the facade stays alive, so that its id stays its own
+    except TypeError:
+        # Outside Ray, a class with `__slots__` may allow no weak reference. The entry in `INSTANCES` then stays, so the
+        # facade has to stay alive too. Otherwise another object could get its `id()`.
 
         def reference() -> Any:
             return facade
@@ -296,7 +327,9 @@ def _new_instance(
     process: Process,
     share_attributes: Callable[[LiveObject], None],
 ) -> DurableInstance:
-    """Puts the runtime together with the features of a durable actor."""
+    """Creates the instance of a durable actor, with messages (`kv.send`) and, if the class asks for it, write-behind.
+
+    `share_attributes`: gives the facade the `__dict__` of each new inner object."""
     class_name, messages = construction.cls.__name__, OwnMessages(is_on_ray=process.has_own_process)
     history = CrashHistory(process, class_name, is_async=construction.is_async)
 
@@ -312,7 +345,8 @@ def _new_instance(
         on_built=on_built,
         before_call=messages.resume,
     )
-    # A crash test turns write-behind off: lost calls would hide every other difference.
+    # A crash test (`probing.probe`) compares the actor's results with those of the plain class. Write-behind may lose
+    # answered calls in a crash, which would hide every other difference, so a crash test turns it off.
     if settings.write_behind_s is None or probing.probe is not None:
         instance = DurableInstance(construction, settings, dependencies)
     else:
@@ -323,7 +357,8 @@ def _new_instance(
 
 
 def _finalizer(function: Callable[[Any], None]) -> Callable[[Any], None]:
-    """A facade and its inner object share their attributes, so `__del__` runs for only one of them."""
+    """Wraps `__del__`. A facade and its inner object share their attributes, so the wrapper runs the user's `__del__`
+    only for the first of the two that is freed."""
 
     @functools.wraps(function)
     def finalize(self: Any) -> None:

@@ -3,10 +3,13 @@
 With `@kv.durable(write_behind_s=0.05)`, `add()` answers at once, and its change is committed up to 50 ms later
 (deferring.py). `WriteBehindInstance` limits what can be lost in between, and reports a loss:
 
-- If the store falls behind, new calls wait until the oldest unsaved answer is recent enough (`ready`).
-- If a commit fails, the loss is recorded for the next caller, and for a while calls wait for their commit (`_adopt`).
+- If the store falls behind, new calls wait until the oldest answered calls are committed (`ready`).
+- If a commit fails, the answered calls in it are lost. The next caller gets `ChangesLost` (`_before_new_call`), and for
+  ten seconds every call waits for its commit (`_adopt`).
 - At the end of a caller's `kv.committed` block, the answered calls are committed (`confirm`).
-- Before the process exits, they are committed too (`before_exit`).
+- Before the process exits, the answered calls are committed too (`before_exit`).
+
+The cause of a loss is kept in the actor's crash history (`_crashes`, start/crashes.py) until a caller has been told.
 """
 
 from __future__ import annotations
@@ -37,8 +40,8 @@ from raft_actors.kv.durable_actors.write_behind.deferring import ANSWER_NOW, Wri
 CONFIRM: Final = "__kv_committed__"
 """The name of the method that `kv.committed` calls."""
 CAUTION_S: Final = 10.0
-"""Seconds for which calls wait for their commit after a failed one. A call that repeats the cause then gets the error
-itself, and takes no answered call with it."""
+"""Seconds after a failed commit during which every call waits for its commit. If another call then causes the same
+failure, that call gets the error itself, and no answered call is lost."""
 STATE_REPLACED: Final = "the state was restored, deleted or taken over"
 
 
@@ -48,8 +51,10 @@ class WriteBehindInstance(DurableInstance):
     live: WriteBehindObject | None
 
     def _adopt(self, live: LiveObject) -> None:
+        """Makes a newly loaded object the instance's present one. `self.live` is still the discarded object, if any."""
         live.committer.on_loss = partial(_note_loss, self._crashes, self._class_name)
-        live.current.has_unsaved_answers = live.committer.unsaved_age_s  # an age of 0 means that there are none
+        # The age serves as a truth value: it is 0 if every answered call is committed.
+        live.current.has_unsaved_answers = live.committer.unsaved_age_s
         assert isinstance(live, WriteBehindObject)
         if self.live is not None:
             live.learn_from(self.live)
@@ -59,25 +64,34 @@ class WriteBehindInstance(DurableInstance):
         super()._adopt(live)
 
     def _prepare(self, live: LiveObject, method: Method, call: ActorCall, given: Arguments | None) -> Arguments | None:
+        """Decides whether the call may share one dirty check with other answered calls (deferring.py). Returns the
+        arguments with which the call can run again if its run is undone; None: no copy is kept.
+
+        A call that already runs again never shares, so that a dirty check of its own shows whether it is at fault."""
         assert isinstance(live, WriteBehindObject)
         if call.earlier_runs.exist or not live.may_share(method):
             return super()._prepare(live, method, call, given)
         call.sharing = MAY_SHARE
         if given is None or are_scalars(given):
             return given
-        # A copy can cost more than the call. It is needed only if an overlapping call's rejection undoes this one, or
-        # if this call finds that the state was replaced.
+        # Copying the arguments can cost more than the call. The copy is needed only if the call may have to run again:
+        # because an overlapping call's commit is rejected, or because this call compares the head key and finds that
+        # the state was replaced.
         may_run_again = live.must_check_owner() or not self.process.takes_one_call_at_a_time()
         return copy_arguments(given) if may_run_again else None
 
     def _before_new_call(self, call: ActorCall, method: Method) -> None:
-        """Raises `ChangesLost` if answered calls were lost. No caller would get that error from a call of our own, such
-        as the commit after `__ray_call__`, whose method has no name."""
+        """Raises `ChangesLost` if answered calls were lost, and no caller has been told yet.
+
+        The error is raised only once, so a user's call has to get it. It is therefore not raised in the calls that
+        raft-actors makes itself, such as a message's delivery, or the commit after `__ray_call__`, whose method has no
+        name."""
         if self._crashes.loss is not None and method.name and not method.is_internal:
             self._raise_loss(f"this call of {call.name}", is_in_doubt=call.earlier_runs.may_have_part)
 
     def _raise_loss(self, rejected: str, *, is_in_doubt: bool = False) -> None:
-        """Raises `ChangesLost` if no caller has been told of a loss. `rejected`: what is then not run."""
+        """Raises `ChangesLost` if there is a loss of which no caller has been told. `rejected`: names the call or block
+        that is therefore not run. `is_in_doubt`: whether an earlier run of that call may be partly committed."""
         if (cause := self._crashes.take_loss()) is not None:
             raise ChangesLost(
                 f"{self._class_name} could not commit calls that it had already answered, and is back at its saved "
@@ -87,10 +101,12 @@ class WriteBehindInstance(DurableInstance):
             )
 
     async def _commit(self, waiter: CallWaiter, live: LiveObject, call: ActorCall, checkpoint: StateCheckpoint) -> bool:
+        """Waits for the call's commit, unless `end_call` (deferring.py) has decided that the call answers at once."""
         return checkpoint is ANSWER_NOW or await super()._commit(waiter, live, call, checkpoint)
 
     async def ready(self, waiter: CallWaiter, call: ActorCall) -> LiveObject:
-        """Also waits while the oldest unsaved answer is too old. Raises `Timeout`."""
+        """Returns the object on which a call runs, like the base class. But first waits while an answered call has been
+        uncommitted for longer than `age_s_max`, which limits what a crash can lose. Raises `Timeout`."""
         if (live := self.live) is not None and live.committer.is_busy and live.unsaved_age_s > live.age_s_max:
             await self._wait_for_store(waiter, live, call)
         return live if live is not None and not live.is_discarded else await super().ready(waiter, call)
@@ -109,8 +125,10 @@ class WriteBehindInstance(DurableInstance):
             await waiter.wait(drained, finite_s(left_s))
 
     async def confirm(self, waiter: CallWaiter, object_id: str | None) -> str | None:
-        """Serves a `kv.committed` block. At the entry, `object_id` is None, and the result is the present object's id.
-        At the exit, that same object must commit its answered calls. Raises `ChangesLost`."""
+        """Answers the two calls of a `kv.committed` block (confirmation.py).
+
+        At the block's entry, `object_id` is None, and the result is the present object's id. At the exit, `object_id`
+        is that id, and the same object must commit its answered calls. Raises `ChangesLost` otherwise."""
         if object_id is None:
             ready = await super().ready(waiter, ActorCall("kv.committed"))
             assert isinstance(ready, WriteBehindObject)
@@ -131,7 +149,8 @@ class WriteBehindInstance(DurableInstance):
         if (live := self.live) is None:
             return
         live.pause_until_s = math.inf  # from now on, every call waits for its commit
-        # A commit waits through any outage, and an exit must not.
+        # A commit keeps trying through any outage of the store, but the exit must not hang. So another thread commits,
+        # and this thread waits only for `timeout_s`.
         thread = threading.Thread(target=run, args=[live.commit_answered(Blocking())], daemon=True)
         thread.start()
         thread.join(finite_s(self._settings.timeout_s))
@@ -142,8 +161,9 @@ class WriteBehindInstance(DurableInstance):
 def _note_loss(crashes: CrashHistory, class_name: str, failure: Exception | None) -> None:
     """Notes why answered calls were not committed, so that the next caller gets `ChangesLost`."""
     if failure is None:
-        # As at a SIGTERM, which is an ordinary crash. So the cause is only kept in memory, in case this process
-        # lives to take another call.
+        # No commit was rejected: the process is being ended, as at a SIGTERM. That counts as an ordinary crash, which
+        # the next process does not report. So the cause is kept only in memory, in case this process survives and takes
+        # another call.
         crashes.loss = "a method or a commit was abandoned half-way"
         return
     is_replaced = isinstance(failure, HeadChanged)

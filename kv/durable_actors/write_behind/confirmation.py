@@ -3,8 +3,9 @@
 An actor with `write_behind_s` answers a call before committing it. A single `flush()` call could not confirm the
 commit: after a crash Ray would retry the flush in the new process, where nothing is unsaved, and it would succeed.
 
-So the block calls the actor twice. Its entry learns the id of the actor's present object, and its exit asks that same
-object to commit. If the object was replaced in between, the exit raises `ChangesLost`. answering_early.py is the
+So the block calls the actor twice. On entry, the block fetches the random id of the actor's in-memory object. On exit,
+it asks the object with that id to commit. If a crash or a failed commit has replaced the object in between, the exit
+raises `ChangesLost`. answering_early.py is the
 actor's side.
 """
 
@@ -31,7 +32,8 @@ from raft_actors.network.actors import head_timeout, result_of
 
 
 async def confirm(instance: DurableInstance | None, waiter: CallWaiter, object_id: str | None) -> str | None:
-    """Serves the entry or the exit of a block. Without write-behind, every answered call is committed already."""
+    """Runs in the actor, and answers the entry or the exit of a block (`WriteBehindInstance.confirm`). Returns None for
+    an actor without write-behind, whose answered calls are always committed already."""
     return await instance.confirm(waiter, object_id) if isinstance(instance, WriteBehindInstance) else None
 
 
@@ -64,8 +66,9 @@ class committed:
         check_timeout(self._timeout_s)
         self._actor = actor
         self._local = target if isinstance(target := target_of(actor), DurableInstance) else None
+        """The instance of a durable object outside Ray, which is called directly. None: `actor` is a Ray handle."""
         self._object_id: str | None = None
-        """None: the block is not open, or the actor has no write-behind."""
+        """The id that the entry has fetched. None: the block is not open, or the actor has no write-behind."""
         if self._local is None and not hasattr(getattr(actor, CONFIRM, None), "remote"):
             raise InvalidArgument(
                 f"kv.committed cannot wait for this {type(actor).__name__}: use the block in the caller, and pass the "
@@ -96,8 +99,11 @@ class committed:
         self._object_id = object_id
 
     def _ask(self, object_id: str | None) -> Any:
+        """Calls `confirm` in the actor, and returns its result. `object_id` is None for the block's entry."""
         with self._explaining_errors(is_exit=object_id is not None):
-            if (local := self._local) is not None:  # in a thread, because a commit cannot be interrupted
+            # A commit cannot be interrupted. So it runs in another thread, and this thread can stop waiting at the
+            # timeout.
+            if (local := self._local) is not None:
                 answer = submit_once(lambda: run(confirm(local, Blocking(), object_id)))
                 return answer.result(finite_s(self._timeout_s))
             with head_timeout(self._timeout_s):
@@ -112,6 +118,7 @@ class committed:
 
     @contextlib.contextmanager
     def _explaining_errors(self, *, is_exit: bool) -> Iterator[None]:
+        """Turns Ray's errors and plain timeouts into errors that say what has become of the block's calls."""
         try:
             yield
         except RayTaskError as failure:
@@ -121,7 +128,7 @@ class committed:
                 raise block_not_committed("the actor has died, or cannot be reached") from failure
             raise
         except TimeoutError as failure:
-            if isinstance(failure, Timeout):
+            if isinstance(failure, Timeout):  # the store's own `Timeout` has an explanation already
                 raise
             consequence = "the block's calls may not be committed yet" if is_exit else "the block was not run"
             raise Timeout(

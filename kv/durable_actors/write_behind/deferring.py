@@ -1,24 +1,31 @@
-"""Defers the dirty check and the commit of calls with write-behind, in a subclass of `LiveObject` (commit/live.py).
+"""Lets calls with write-behind answer at once, and later runs one dirty check and one commit for many of them.
 
-Suppose that 200 calls end within 50 ms. Each adds its *record*, the id and result, to the next checkpoint, and answers.
-A timer then runs one *dirty check*, which pickles the state to find what has changed, and commits the checkpoint.
+Suppose that 200 calls end within 50 ms. Each call adds its record (its id and result) to the next checkpoint, and
+answers. A timer then runs one dirty check, which pickles the state to find the changes of all 200 calls, and commits
+the checkpoint. These calls share the dirty check, and until the timer runs, that dirty check is owed.
 
-No checkpoint may hold a record without the call's changes, so `checkpoint` runs any dirty check that is still owed.
-So a crash loses a call's record and its changes together, and no retry applies a call twice.
+No checkpoint may hold a call's record without the call's changes, so `checkpoint` first runs any dirty check that is
+owed. A crash therefore loses a call's record and its changes together, and no retry applies a call twice.
 
-A call takes one of three paths (`end_call`):
+When its method has ended, a call takes one of three paths (`end_call`):
 
 - Usually the call answers at once, and leaves its changes to the timer's dirty check (`may_share`). It is not yet known
-  if the call has changed anything, so even a read gets a record.
-- A generator, or a method with large results, runs its own dirty check first, and needs no record if it has only read.
-- The call waits for its commit, as without write-behind, if it uses `kv.once` or `kv.enqueue`, if it is a generator
-  that has changed something, or if answering early is too risky at present (`_admit_answer`).
+  whether the call has changed anything, so even a read gets a record.
+- A generator, or a method with large results, runs a dirty check of its own before it answers. If the call has only
+  read, it then needs no record, and its result is not stored.
+- The call waits for its commit, as without write-behind, if it uses `kv.once`, `kv.enqueue` or `kv.send`, if it is a
+  generator that has changed something, or if answering early is too risky at present (`_admit_answer`).
 
-Suppose that an idle actor's state is replaced by a copy, and a read arrives. No commit is due that would notice the
-copy. So after the lease (commit/lease.py), a call runs its own dirty check, and asks the store if that check finds no
-change (`must_check_owner`).
+Suppose that an operator replaces an idle actor's state by a copy, and the actor then gets only reads. The actor would
+notice the copy at its next commit, but it has nothing to commit. So once the actor's lease has expired
+(commit/lease.py), a call runs a dirty check of its own. If that check finds no change, the call compares the head key
+before it answers (`must_check_owner`).
 
-An *author* of a dirty check is a call whose changes the check may find.
+`WriteBehindObject` extends `LiveObject` (commit/live.py), and uses these of its attributes:
+
+    unsent          the next checkpoint, which is still being filled; `unsent.items` are its queue items and messages
+    _author         the call whose code has run under the mutex since the last dirty check
+    _unscheduled    the calls for which code has run without the mutex since then, as in a thread
 """
 
 from __future__ import annotations
@@ -43,7 +50,7 @@ from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, 
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 
 ANSWER_NOW: Final = StateCheckpoint()
-"""Stands for the checkpoint of a write-behind call, which does not wait for it."""
+"""A sentinel that `end_call` returns in place of a checkpoint: the call answers without waiting for a commit."""
 GRACE_S: Final = 5.0
 """Calls wait once the oldest unsaved answer is older than `write_behind_s` plus this many seconds."""
 PACE_FACTOR: Final = 3
@@ -51,13 +58,15 @@ PACED_DELAY_S_MAX: Final = 1.0
 """No call runs during a dirty check. So that slow dirty checks do not starve the calls, the timer waits at least
 `PACE_FACTOR` times as long as its last dirty check took, up to this many seconds."""
 RESULT_BYTES_MAX: Final = 16 * 1024
-"""A larger result is worth a dirty check that shows whether the call has only read, and so needs no record."""
+"""Once a method has returned a larger result, each of its calls runs a dirty check of its own. If the call has only
+read, it needs no record, which saves storing the result."""
 UNSENT_RESULT_BYTES_MAX: Final = 1024 * 1024
 """With more bytes of results in the next checkpoint, a call waits for its commit."""
 
 
 def _paced_delay_s(began_s: float) -> float:
-    """Returns for how long calls may run after a dirty check that has begun then, and has just ended."""
+    """Returns the least time until the timer's next dirty check, after a dirty check that has lasted from `began_s`
+    until now."""
     return min(PACE_FACTOR * (time.monotonic() - began_s), PACED_DELAY_S_MAX)
 
 
@@ -80,15 +89,16 @@ class WriteBehindObject(LiveObject):
         self._paced_delay_s = 0.0
         """The timer's least delay, from the duration of its last dirty check (`PACE_FACTOR`)."""
         self._paced_until_s = 0.0
-        """The timer's earliest time, by the monotonic clock, from the duration of a dirty check for
-        `must_check_owner`."""
+        """The timer's dirty check does not begin before this time of the monotonic clock. A call sets it after running
+        a dirty check because of `must_check_owner`, so that the two checks do not follow each other at once."""
         self._answered_calls = ActorCall(f"the answered calls of {cls.__name__}", stage=ENDED)
         """One placeholder call, which is the author of the changes of all answered calls. If those changes cannot be
         saved, the placeholder gets the error, and not a call that happens to be running."""
         self._owes_dirty_check = False
         """Whether calls have been answered since the last dirty check."""
         self._possible_read: str | None = None
-        """The id of the only call since the last dirty check. Its record is dropped if nothing has changed."""
+        """The id of the only call since the last dirty check. If the owed dirty check finds no change, that call has
+        only read, and its record is dropped. None: there is no such call, or there are several."""
         self._result_bytes = 0
         """The size of the results in `unsent`."""
         self._method_needs_commit: dict[str, bool] = {}
@@ -104,13 +114,14 @@ class WriteBehindObject(LiveObject):
         self._method_needs_commit = discarded._method_needs_commit
         self._methods_with_large_results = discarded._methods_with_large_results
 
-    # -- before a body ------------------------------------------------------------------------------------------------
+    # -- before a call's method runs -----------------------------------------------------------------------------------
 
     def may_share(self, method: Method) -> bool:
         """Whether a call of this method may share a dirty check with the answered calls before it. Any thread may ask.
 
-        A method that can let other calls run in its middle may not. Without a dirty check before it, a call that only
-        waits would count as an author of the earlier calls' changes, and a crash would interrupt it."""
+        A method that lets other calls run before it ends, as at an `await`, may not share. Suppose that such a call
+        only waits. The next dirty check would find the earlier calls' changes, count the waiting call as an author, and
+        give it a partial record. After a crash, its retry would then raise `Interrupted` needlessly."""
         if method.may_commit_midway or (method.may_suspend and not method.is_exclusive):
             return False
         return not (
@@ -118,18 +129,22 @@ class WriteBehindObject(LiveObject):
         )
 
     def must_check_owner(self) -> bool:
-        """Whether the lease has run out, and no change is known to be unsaved. Any thread may ask.
+        """Whether a call has to find out that this instance still holds the head key. That is so if the lease has
+        expired, and no known change awaits a commit, which would compare the head key anyway. Any thread may ask.
 
-        Answered calls without a dirty check do not count as a change, or steady reads would never ask the store."""
+        An owed dirty check does not count as a known change. Otherwise an actor that gets a steady stream of reads
+        would never compare the head key."""
         return not (self.current.has_lease or self.unsent.changes or self.committer.has_queued_changes)
 
     def _must_calls_wait(self) -> bool:
-        """Whether all calls wait for their commit at present: a rejection is likely, or `pause_until_s` says so."""
+        """Whether all calls wait for their commit at present. They do if the next commit may be rejected, for example
+        by a full queue for one of its items, and until `pause_until_s`."""
         return bool(self.unsent.items) or self.committer.expects_rejection() or time.monotonic() < self.pause_until_s
 
     def _expects_commit(self, method: Method) -> bool:
-        """Whether the method's calls will probably wait for their commit. The first guess comes from the method's
-        code."""
+        """Whether the method's calls will probably wait for their commit. The first guess looks for the names
+        `enqueue`, or `kv` and `send`, in the method's code. `end_call` corrects the guess if a call does need its
+        commit."""
         if (known := self._method_needs_commit.get(method.name)) is None:
             uses = partial(cpython.uses_name, method.function)
             guess = method.is_internal or method.once_by is not None or uses("enqueue") or (uses("kv") and uses("send"))
@@ -139,8 +154,8 @@ class WriteBehindObject(LiveObject):
     def before_step(self, call: ActorCall) -> None:
         """Runs the dirty check that is owed, unless the call may share that check with the answered calls."""
         unscheduled = self._unscheduled
-        # Since the last dirty check, only answered calls, and background work that runs without the mutex, may have
-        # changed the state.
+        # True if the only code that has run since the last dirty check belongs to answered calls, or is background work
+        # without the mutex. No unfinished call then has changes that must be told apart from this call's.
         has_no_author = self._author is None and (not unscheduled or unscheduled == {self.scheduler.background})
         if call.sharing.is_allowed and has_no_author:
             self._author = self._last_call = call
@@ -148,17 +163,21 @@ class WriteBehindObject(LiveObject):
             self._possible_read = None
             return
         if call.method is not None and self._expects_commit(call.method):
-            # The answered calls get a checkpoint of their own, so a full queue's rejection undoes only this call.
+            # This call may use `kv.enqueue`, and a full queue would reject its checkpoint. Give the answered calls a
+            # checkpoint of their own first, so that such a rejection undoes only this call.
             self.queue_deferred()
-        elif self._owes_dirty_check and not unscheduled:  # if code runs without the mutex, the base class checks
+        elif self._owes_dirty_check and not unscheduled:  # with `unscheduled`, the base class runs the dirty check
             self.find_changes(call)
         super().before_step(call)
 
-    # -- after a body -------------------------------------------------------------------------------------------------
+    # -- after a call's method has run ---------------------------------------------------------------------------------
 
     def end_call(self, call: ActorCall, ending: BodyEnding, *, is_recorded: bool, is_stale: bool) -> StateCheckpoint:
-        """Takes one of the three paths at the head of this file. Returns `ANSWER_NOW`, or else the checkpoint for which
-        the call has to wait."""
+        """Takes one of the three paths at the top of this file. Returns `ANSWER_NOW`, or else the checkpoint for which
+        the call has to wait.
+
+        `is_recorded`: whether the call needs a record even without a change. `is_stale`: whether the call may skip the
+        comparison of the head key, as with `kv.stale`."""
         method = call.method
         assert method is not None
         call.close()
@@ -180,6 +199,7 @@ class WriteBehindObject(LiveObject):
         if isinstance(ending.failure, ACTOR_EXITS):
             self.pause_until_s = math.inf  # the process is about to exit, so this call and all later ones wait
         waits = call.needs_commit or method.once_by is not None or (method.is_generator and call.has_changed)
+        # The third path: the call waits for its commit, or for a comparison of the head key.
         if waits or (checks_owner and not self.unsent.changes) or not self._admit_answer():
             if not has_own_dirty_check:
                 self.find_changes(call)
@@ -201,11 +221,13 @@ class WriteBehindObject(LiveObject):
         return ANSWER_NOW
 
     def may_send_uncommitted(self, stream: ActorCall, *, is_stale: bool) -> bool:
+        """Whether a generator's next item may go to the caller without waiting for a commit."""
         waits = stream.has_changed or stream.needs_commit or (not is_stale and self.must_check_owner())
         return not waits and self._admit_answer()
 
     def _admit_answer(self) -> bool:
-        """Returns whether an answer may leave now, and if so makes sure that a commit follows."""
+        """Returns whether a call may answer before its commit. If so, makes sure that the timer is set for that
+        commit."""
         if self.is_discarded or self._must_calls_wait() or self._result_bytes > UNSENT_RESULT_BYTES_MAX:
             return False
         if not self._is_timer_set or (self._timer_loop is not None and self._timer_loop.is_closed()):
@@ -235,8 +257,9 @@ class WriteBehindObject(LiveObject):
 
     def checkpoint(self, waiting: ActorCall, *, is_stale: bool = False) -> StateCheckpoint:
         if self._owes_dirty_check:
-            # A call that has run its body has a dirty check before its checkpoint. So if `_author` is set here, it is a
-            # repeat that was answered from its record, and has changed nothing.
+            # A call whose method has run always has a dirty check before its checkpoint. So if `_author` is still set
+            # here, that call is a retry that was answered from its record. It has changed nothing, and must not count
+            # as an author.
             self._author = None
             self.find_changes(waiting)
         self._result_bytes = 0
@@ -244,8 +267,9 @@ class WriteBehindObject(LiveObject):
 
     def queue_deferred(self) -> None:
         """Queues a checkpoint for the answered calls, if there are any, and starts its commit."""
-        if self.committer.answered_s is not None:
-            # Other code may have added records or items to the checkpoint, so its changes must be included too.
+        if self.committer.answered_s is not None:  # some answered call is not yet in a queued checkpoint
+            # An unfinished call or background work may have added records or queue items to this checkpoint. The
+            # changes of that code must then be in the same checkpoint.
             if self._author is not None or self._unscheduled:
                 self.find_changes(self._answered_calls)
             self.checkpoint(self._answered_calls)
@@ -263,7 +287,8 @@ class WriteBehindObject(LiveObject):
 
     async def commit_answered(self, waiter: CallWaiter, *, compares: bool = False) -> bool:
         """Commits the calls that have been answered, and returns False if any may be lost. Call without the mutex.
-        `compares`: whether to check the head even if nothing is unsaved, since a restore may have undone a commit."""
+        `compares`: whether to compare the head key even if nothing is unsaved, since a restore may have undone a
+        commit."""
         if compares or self.committer.answered_s is not None:
             async with self._between_steps(waiter):
                 if compares:
@@ -276,6 +301,7 @@ class WriteBehindObject(LiveObject):
 
     @contextlib.asynccontextmanager
     async def _between_steps(self, waiter: CallWaiter) -> AsyncIterator[None]:
+        """Holds the actor's mutex, so that no call's code runs during the block."""
         await self.scheduler.mutex.acquire(waiter, "the dirty check for write-behind")
         try:
             with self.scheduler.as_holder():

@@ -1,4 +1,9 @@
-"""Remembers the calls of an actor with write-behind, which may answer `keep_calls` calls within two seconds."""
+"""Keeps the records of more calls for an actor with write-behind than for an ordinary durable actor.
+
+An actor recognises a retry by the call's record, and normally keeps the records of its last `keep_calls` calls
+(commit/remembered_calls.py). With write-behind, an actor may answer that many calls within two seconds. A retry that
+Ray sends later than that would find no record, and the call would run twice.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +11,10 @@ from raft_actors.kv.durable_actors.commit.remembered_calls import RememberedCall
 
 
 class WriteBehindCalls(RememberedCalls):
-    """Ray can retry a call long after `keep_calls` further ones. So up to ten times as many calls are kept while they
-    are younger than a minute."""
+    """Keeps each record for at least a minute, as long as that makes no more than ten times `keep_calls` records."""
 
     _KEEP_S_MIN = 60.0
     _KEEP_FACTOR = 10
-    _DROPS_ONCE_RESULTS_LAST = True  # even reads have records here
+    _DROPS_ONCE_RESULTS_LAST = True
+    """When the stored results exceed `keep_bytes`, those of `kv.once` calls are dropped last. With write-behind even
+    reads have records, and their results would otherwise push the `kv.once` results out."""

@@ -5,22 +5,33 @@ Each entry of a `kv.Table` is pickled alone, so a restart would turn a shared ob
 
     self.current = self.jobs["a"]  # an *alias*: it is recorded, and a load makes the two one object again
     self.tags = self.jobs["a"].tags  # a mutable part of an entry: the dirty check raises `TypeMismatch`
-    self.jobs["b"].after = self.jobs["a"]  # a whole entry in another one: the same, unless both are aliases
+    self.jobs["b"].after = self.jobs["a"]  # a whole entry in another: `TypeMismatch`, unless both are aliases
     self.jobs["b"].tags = self.jobs["a"].tags  # a part of two entries: a warning, because shared options are common
 
-The items of a `kv.List` are entries too, but cause no error. Where a table's entry would cause one, the item is treated
-as an alias, and so are the other items and entries that are involved:
+An alias is pickled a second time, by the attributes' pickler, and a load takes the entry from that pickle. So aliases
+keep whatever they share with the attributes and with each other. To treat an entry as an alias means to pickle it in
+that way, although no attribute holds the whole entry.
+
+The items of a `kv.List` are entries too, but what they share causes no error. Where a table's entry would cause the
+error, the item is treated as an alias, and so are the items and entries with which it shares the object:
 
     self.waiting.append(self.jobs["a"])  # the item and the entry are pickled together, and load as one object
 
-The third case stays an error while a list holds the entry too. Otherwise the call that pops the item would fail.
+In the third case above, a list may hold `self.jobs["a"]` too. That case is still an error. If it were accepted because
+of the list, the error would come later, in the innocent call that pops the item from the list.
 
-A restart must not fail on a state that was committed. So where `__setstate__` or a migration would cause the error, the
-entries are treated as aliases, which is correct but costs time at every dirty check. So are entries that share an
-object which may well be immutable, such as a `functools.partial`: no list of such classes would be complete.
+In two situations the error is not raised, and the entries are treated as aliases, which is correct but costs time at
+every dirty check:
+
+- `__setstate__` or a migration has caused the sharing. A restart must not fail on a state that was committed.
+- An entry holds another entry that is not evidently mutable, such as a `functools.partial`. The object may well be
+  immutable, and no list of immutable classes would be complete.
 
 Code has to use an entry in order to share anything with that entry. So only the entries that the dirty check compares
 anyway are examined, and no table is scanned.
+
+`find_aliases` handles the first two cases, and calls `_check_among_entries` for the last two. `AliasCost` warns when
+aliases slow the actor down.
 """
 
 from __future__ import annotations
@@ -86,13 +97,14 @@ class AliasCost:
         """In how many dirty checks in a row the aliases were slow."""
 
     def check(self, aliases: list[UsedEntry], comparing_s: float, total_s: float) -> None:
-        """`comparing_s`: the dirty check's time for comparing entries. `total_s`: including the search for aliases."""
+        """Warns if the aliases are many or slow. `comparing_s`: the CPU time that this dirty check has spent on
+        comparing entries. `total_s`: that time plus the time for finding and pickling the aliases."""
         if not aliases:
             self._slow_count = 0
             return
         tables, counts = {x.entries for x in aliases}, Counter(x.entries.attribute for x in aliases)
-        # Entries that the call has merely used take time too. The aliases get the same share of the search as they
-        # have had of the comparison.
+        # `total_s` includes entries that are no aliases. Only `comparing_s` was measured for the aliases separately, so
+        # assume that the aliases have the same share of `total_s`.
         share = sum(x.aliases_s for x in tables) / comparing_s if comparing_s else 0
         self._slow_count = self._slow_count + 1 if share * total_s >= ALIASES_SLOW_S else 0
         slowest = [max(tables, key=lambda x: x.aliases_s)] if self._slow_count >= ALIASES_SLOW_COUNT else []
@@ -109,8 +121,8 @@ class AliasCost:
 
 
 def repeated_parts(compared: Iterable[tuple[TableEntries, Comparison]]) -> set[int]:
-    """Returns the ids of the mutable objects that are in the pickles of several compared entries, and of the owners
-    of memory in which the entries' views overlap."""
+    """Returns the ids of the mutable objects that are in the pickles of several compared entries. If entries hold array
+    views that overlap, the result also has the id of the object that owns the viewed memory."""
     if not (parts := [part for _, comparison in compared for part in comparison.parts]):
         return set()
     groups = changing_together(list(filter(is_loose, buffers_among(parts))), parts)
@@ -155,12 +167,17 @@ def find_aliases(
     candidates = {key for key in common.difference(whole_entries) if _can_change(parts[key])}
     among = partial(saved_among, skipped=[codec.actor, *whole_entries.values()], separate_tables=tables)
     held_directly = candidates and among(candidates, list(attributes.values()))  # no search for an empty set
+    # An object that is saved by its name, such as a logger, is one object again after a load.
     shared = {key for key in held_directly if not codec.is_saved_by_name(parts[key])}
-    overlaps = partial(overlapping_between, pickled.pickler, pickled.views.loose)  # such as a `memoryview` of an entry
+    # An attribute may also share memory with an entry without sharing an object, as a `memoryview` of the entry does.
+    # `views.loose` are the attributes' buffers that show memory which they do not own.
+    overlaps = partial(overlapping_between, pickled.pickler, pickled.views.loose)
     may_overlap = overlaps(list(parts.values()))
     for entry in used if shared or may_overlap else ():
         shared_here = [part for key, part in parts_of([entry.value]).items() if key in shared]
-        if may_overlap and id(entry.value) not in whole_entries:  # `parts` has the bases of views, which are not saved
+        # `parts` includes the bases of views, which are not saved. So check the overlap again with the entry's real
+        # pickle.
+        if may_overlap and id(entry.value) not in whole_entries:
             shared_here += overlaps(cpython.written_by(codec.dump([entry.value]).pickler))
         if shared_here:
             # Sharing is tolerated if a restart has caused it, or if the last dirty check has tolerated it already.
@@ -170,7 +187,9 @@ def find_aliases(
                 holders = [name for name, value in attributes.items() if among({id(part)}, [value])]
                 dumps = ((name, codec.dump([value], lambda _: 0).pickler) for name, value in attributes.items())
                 in_frames = (name for name, pickler in dumps if cpython.written_among(pickler, {id(part)}))
-                name = next(chain(holders, in_frames), "")  # `among` does not enter frames
+                # `among` does not search inside pandas frames. If it finds no attribute, pickle each one to find the
+                # part.
+                name = next(chain(holders, in_frames), "")
                 raise _shared_part_error(f"{type(codec.actor).__name__}.{name}", part, entry)
             entry.acts_as_alias = entry.is_tolerated = True
     if repeated and not all(id(entry.value) in whole_entries for entry in used):
@@ -191,7 +210,9 @@ def _check_among_entries(
     """Treats the entries that share a whole entry as aliases, and warns of those that share only a part. Raises
     `TypeMismatch` if entries of tables share a whole entry that is evidently mutable. Aliases are pickled together, so
     they may share anything."""
-    whole = {id(entry.value): entry for entry in sorted(used, key=lambda x: not x.entries.is_list)}  # a table's wins
+    # The entries by the id of their value. For an object that is both a list's item and a table's entry, the sorting
+    # keeps the table's entry.
+    whole = {id(entry.value): entry for entry in sorted(used, key=lambda x: not x.entries.is_list)}
     holders, objects = defaultdict[int, list[UsedEntry]](list), dict[int, Any]()
     for entry in used:
         parts = parts_of([entry.value])
@@ -201,11 +222,13 @@ def _check_among_entries(
             holders[key].append(entry)
 
     def can_diverge(key: int) -> bool:
-        """Two copies do no harm unless something in them can change. A tuple of constants and the actor cannot."""
+        """Whether the shared object with this id has a mutable part, so that two loaded copies could come to differ.
+        That is not so for a tuple of constants, or for one that holds the actor itself."""
         inside = parts_of([objects[key]]).items()
         return any(each in repeated and not codec.is_saved_by_name(part) for each, part in inside)
 
     shared = [key for key in holders if len(holders[key]) > 1]
+    # First the shared objects that are whole entries. `apart`: the entries with the object that are pickled alone.
     for key in filter(whole.__contains__, shared):
         apart = [x for x in holders[key] if not (x.is_tolerated or id(x.value) in aliases)]
         if not (apart and can_diverge(key)):
@@ -221,7 +244,9 @@ def _check_among_entries(
         for entry in apart:
             entry.acts_as_alias, entry.is_tolerated = True, is_among_tables
 
-    warned = set[str]()  # `can_diverge` is slow, and an attribute gets only one warning
+    # Then the shared objects that are only parts. An attribute gets one warning, and `warned` saves the slow
+    # `can_diverge` after that.
+    warned = set[str]()
     for key in filterfalse(whole.__contains__, shared):
         apart = [x for x in holders[key] if not (x.acts_as_alias or id(x.value) in aliases)]
         unwarned = {x.entries.attribute: x for x in apart if x.entries.attribute not in warned}
@@ -232,7 +257,8 @@ def _check_among_entries(
 
 
 def _used_entries(tables: Mapping[int, TableEntries]) -> list[UsedEntry]:
-    """Returns the compared entries whose identity can matter. Other constants, such as dates, only come back equal."""
+    """Returns the compared entries whose identity a load must keep: mutable values, frozen dataclasses and named
+    tuples. Any other constant, such as a date, may come back as an equal copy."""
     return [
         UsedEntry(entries, key, value)
         for entries in tables.values()
@@ -270,7 +296,8 @@ def _is_evidently_mutable(value: Any) -> bool:
 
 
 def _can_change(part: Any) -> bool:
-    """Whether the object itself can change. What the object holds are parts of their own."""
+    """Whether the object itself can change. The objects inside it are not considered here."""
     kind = kind_of(part)
-    is_variable = type(part) is CellType  # of a closure; pickle separates those even within one attribute
+    # A cell holds a variable of a closure. Pickling does not keep cells shared even within one attribute.
+    is_variable = type(part) is CellType
     return not (kind in NO_STATE or kind in FROZEN or is_variable or is_read_only(part))

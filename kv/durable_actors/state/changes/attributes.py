@@ -53,11 +53,12 @@ def _merged(state: Any) -> Any:
 
 
 def set_attributes(actor: object, attributes: dict[str, Any], created: Collection[str]) -> None:
-    """Gives the object a loaded state. `created`: the names in the state that `__init__` has created."""
+    """Gives the object a loaded state. `created`: the names of the attributes that `__init__` has created. Those that
+    the loaded state lacks are deleted."""
     cls = type(actor)
     for name in created:
         if name not in attributes:
-            with contextlib.suppress(AttributeError):  # the name may be an invention of `__getstate__`
+            with contextlib.suppress(AttributeError):  # `__getstate__` may return a name that is no attribute
                 object.__delattr__(actor, name)
     if hasattr(cls, "__setstate__"):
         if (state := attributes.get(WHOLE, attributes)) is not None:
@@ -68,7 +69,7 @@ def set_attributes(actor: object, attributes: dict[str, Any], created: Collectio
     # name. That is enough if the existing names are the first of the saved names, in the same order.
     is_in_order = [name for name in own if name in attributes] == list(attributes)[: len(own.keys() & attributes)]
     for name, value in attributes.items():
-        if isinstance(getattr(cls, name, None), MemberDescriptorType):
+        if isinstance(getattr(cls, name, None), MemberDescriptorType):  # a slot
             object.__setattr__(actor, name, value)
             continue
         if not is_in_order:  # remove only if necessary: a thread of `__init__` may be reading the attribute

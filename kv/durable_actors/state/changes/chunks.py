@@ -37,10 +37,14 @@ if TYPE_CHECKING:
 COMPRESSED: Final = "z"
 """Begins the name of a chunk that is stored compressed."""
 PARTS: Final = ("outline", "lengths", "buffers")
+"""The keys of the dict that is stored for a divided pickle."""
 DIVIDED_BYTES_MIN: Final = 1024
-"""A pickle stays divided down to this size. Uncompressed, a shorter pickle might not fit into a full store."""
+"""A divided pickle that shrinks stays divided down to this size. A divided pickle is partly compressed, and a small
+pickle is not. So an earlier switch could need more space although the value has shrunk, and a full store would reject
+that."""
 DIVIDED_MARGIN: Final = 1.25
-"""A divided pickle may miss the limits of packing.py by this factor, because storing it undivided writes all chunks."""
+"""packing.py has limits for when dividing is worthwhile. A pickle that is divided already may miss those limits by this
+factor, because switching to the undivided form writes all chunks again."""
 WRITES_BETWEEN_SEARCHES: Final = 32
 """Whether to divide a pickle is decided again after so many writes, or when its frames have doubled."""
 
@@ -101,9 +105,10 @@ class ChunkedValues:
 class _StoredChunk(NamedTuple):
     name: str
     data: memoryview
-    """Uncompressed. The view keeps its piece alive, so no other piece gets that piece's id."""
+    """The chunk's bytes, uncompressed. The view keeps its piece alive, so the piece's id stays valid as a dict key."""
     fast_hash: int
-    """Finds the chunk that new bytes may equal. SHA-256 takes many times as long as this hash and a comparison."""
+    """Finds the stored chunk that may equal some new bytes, which are then compared with `data`. Both together are many
+    times as fast as computing the SHA-256 for the chunk's name."""
 
 
 class _LargeValue:
@@ -171,8 +176,9 @@ class _LargeValue:
 
         - The frames have doubled since the last decision, or `WRITES_BETWEEN_SEARCHES` writes have passed.
         - This write may switch between the two. A divided value must have grown. An undivided value must not have
-          shrunk, and must have more than a chunk of frames. After a write that shrinks the value, a switched value
-          might not fit into a full store."""
+          shrunk, and must have more than a chunk of frames. The reason: a switch can need more space, and a full store
+          must still accept a write that shrinks the value."""
+        # A piece of exactly `CHUNK_BYTES` is taken for a part of a large buffer, even if it begins like a frame.
         frame_bytes = sum(len(x) for x in pieces if len(x) != CHUNK_BYTES and frame_start(x) is not None)
         self._writes_since_decision += 1
         is_due = (
@@ -227,6 +233,7 @@ class _ChunkWriter:
         """Returns the chunk for `piece[start:end]`, and adds it to the changes unless the path has an equal chunk."""
         view = memoryview(piece)[start:end]
         known = self._by_fast_hash.get(fast_hash := xxh3_64_intdigest(view))
+        # `startswith` compares the bytes without a copy, and is faster than `==` on views.
         if known is not None and len(known.data) == len(view) and piece.startswith(known.data, start):
             return _StoredChunk(known.name, view, fast_hash)
         name = (COMPRESSED if compress else "") + hashlib.sha256(self._salt + view).hexdigest()[:32]

@@ -1,7 +1,8 @@
 """Finds which entries of a `kv.Table` have changed, without scanning the table.
 
-For example, a call runs `self.jobs["a"].done = True` on a table of a million jobs. The table notes that "a" was taken.
-The next *dirty check* (tracker.py) pickles that one entry, and compares the pickle with the entry's previous bytes.
+For example, a call runs `self.jobs["a"].done = True` on a table of a million jobs. The table notes that "a" was taken,
+which means that the table has handed the entry's value to some code. The next *dirty check* (tracker.py) pickles that
+one entry, and compares the pickle with the entry's previous bytes.
 
 Code can also change an entry that it has taken earlier. So a dirty check compares all of these entries:
 
@@ -18,6 +19,8 @@ A dirty check calls four methods of `TableEntries`, in this order:
 2. `compare` pickles the entries in the list above. It may raise, so it changes no saved entry.
 3. `apply` makes the new pickles the saved ones, and adds the writes.
 4. `watch` updates the list for the next dirty check.
+
+`TableEntries` also fills a table from its stored keys (`load`), and unpickles each entry at its first use (`_read`).
 
 An entry is stored under a number that counts insertions (pages.py). So the numbers give the table's order, and a key
 may have any length. The stored bytes are the key as JSON, a newline, and the encoded value.
@@ -55,11 +58,13 @@ from raft_actors.kv.errors import PickleForbidden, ValueUnreadable
 from raft_actors.kv.protocol.encoded import Encoded
 
 SHARED_ENTRIES_WARNING: Final = 1000
-"""The actor logs a warning when something unsaved makes every dirty check compare this many entries of one table. The
-limit is high, because a call's result or variable may hold a whole history."""
+"""The actor logs a warning when something that is not saved, such as a thread or a transient attribute, refers to this
+many entries of one table in two dirty checks in a row. The limit is high, because a call's result or local variable may
+briefly hold a whole chat history."""
 BACKGROUND_ENTRIES_MAX: Final = 100
-"""How many of the entries that background work has taken last are still compared, in case the work holds a part of one.
-Unlike a call, background work has no end after which its entries could be left alone."""
+"""Background work may take an entry, keep only a part of it, and change that part later. So every dirty check compares
+the entries that background work has taken last, up to this many. A call's entries are compared until the call ends, but
+background work may never end, hence this limit."""
 _ABSENT: Final = object()
 
 
@@ -89,7 +94,8 @@ class Comparison:
     parts: list[Any] = field(default_factory=list)
     """The objects in the pickles of the compared entries, once for each entry. Scalars are left out."""
     held_parts: dict[Any, Counts] = field(default_factory=dict)
-    """For each compared item of a list, the result of `ListItems.count`."""
+    """For each compared item of a list: the item's mutable parts to which something outside the item refers, with their
+    reference counts (`ListItems.count`)."""
 
 
 class TableEntries:
@@ -110,13 +116,14 @@ class TableEntries:
         self._uses = TableUses(dict.fromkeys(table))
         """The keys that code has assigned, taken and removed, for the next dirty check to save."""
         self._new_uses = TableUses()
-        """Where the table notes further such keys."""
+        """The record in which the table notes such keys right now. `collect_uses` moves them into `_uses`."""
         self._takers: dict[Any, set[Author]] = {}
         """The open calls that have taken each entry, and may change it after an await."""
         self._shared: set[Any] = set()
         """The entries to which a task, an attribute or a variable still refers."""
         self.aliased: dict[Any, bool] = {}
-        """The aliases of the last dirty check, each with its `UsedEntry.is_tolerated` (aliases.py)."""
+        """The keys of the entries that the last dirty check has pickled with the attributes, the aliases (aliases.py).
+        True: the entry shares an object in a way that is normally an error, and that dirty check has tolerated it."""
         self.aliases_s = 0.0
         """The CPU time that the last `compare` has spent on the aliases."""
         self._in_background: dict[Any, None] = {}
@@ -126,8 +133,8 @@ class TableEntries:
         """For a list, from `compare` to `watch`: the items that this dirty check examines in full."""
         self._loss_check = LossCheck()
         self._references: dict[Any, list[SavedReference]] = {}
-        """The `ObjectRef`s in each entry that has any. This keeps their outcomes alive
-        (state/objects/references.py)."""
+        """The `ObjectRef`s in each entry that has any. This keeps alive the value or error that has been fetched for
+        each reference (state/objects/references.py)."""
         self._pending: dict[Any, list[SavedReference]] = {}
         """For each entry, the references that were not ready when the entry was last pickled."""
         table._uses = self._new_uses
@@ -179,9 +186,11 @@ class TableEntries:
         saved = self._saved[key]
         try:
             value, is_outdated = self._codec.decode_entry(b"".join(saved.pieces))
-            # The call that takes the entry commits what differs from the stored bytes, such as an id that
-            # `__setstate__` has given. Without such code only the form can differ, such as the order of a set, and a
-            # read need not write.
+            # The loaded value may pickle to other bytes than the stored ones. If the class has changed, or the user's
+            # code has run during the load, the difference may be real, such as an id that `__setstate__` has assigned.
+            # Then keep the stored bytes, so that the next dirty check finds the difference and commits it. Otherwise
+            # only the form can differ, such as the order of a set. Then keep the new bytes, so that merely reading the
+            # entry causes no write.
             pieces = self._codec.encode_pieces(value, saved.pieces, parts := list[Any]())
             if not (is_outdated or any(map(is_built_by_user, set(map(type, parts))))):
                 saved.pieces = pieces
@@ -196,18 +205,22 @@ class TableEntries:
         return value
 
     def collect_uses(self) -> bool:
-        """Takes over what the table has noted, so that what a thread does during a dirty check is left for the next
-        one. Returns whether any entry has to be compared or removed."""
-        # If another durable object has this table too, that object has got the notes. Then any entry may have changed,
-        # so treat all saved entries as removed, and all present entries as new.
+        """Moves the keys that the table has noted into `_uses`, and gives the table an empty record. So if a thread
+        uses the table during this dirty check, the next dirty check sees that use. Returns whether any entry has to be
+        compared or removed."""
+        # If a second durable object holds this table too, the table has noted its uses in that object's record. Any
+        # entry may then have changed, so treat all saved entries as removed, and all present entries as new.
         if self.table._uses is not self._new_uses:
             self._new_uses = self.table._uses = TableUses(dict.fromkeys(self.table), set(self._saved))
-        with self.table._order.lock if self.is_list else contextlib.nullcontext():  # no change is half made
+        # A list's lock keeps this from seeing a thread's half-made change. `_order.save` updates the entry that stores
+        # the order of the items (lists.py).
+        with self.table._order.lock if self.is_list else contextlib.nullcontext():
             if self.is_list:
                 self.table._order.save(self.table)
             if (new := self._new_uses).touched or new.removed:
                 self._new_uses = self.table._uses = TableUses()
         self._examined = None
+        # True if the record was replaced above, that is, if the table had noted anything.
         if new is not self._new_uses:
             for key in new.removed:
                 self._uses.touched.pop(key, None)
@@ -246,10 +259,16 @@ class TableEntries:
         return comparison
 
     def _compare_items(self) -> Comparison:
-        """Skips the items that a quick check finds unchanged, and adds those that share with a changed one."""
+        """Compares the items of a `kv.List`, in three steps:
+
+        1. Leave out the items that a quick check of many items at once finds unchanged (`ListItems.unchanged`).
+        2. Compare the remaining items one by one.
+        3. If a changed item shares a part with items that were not compared, add those items, and compare again."""
+        # A removed item may live on in a variable, and so hold a part of other items. Compare those other items.
         self._uses.touched |= dict.fromkeys(self._items.sharers(self._uses.removed) - self._uses.removed)
         old: Iterable[Any] = filter(self._saved.__contains__, keys := self._compared_keys())
-        for others in filter(None, (self._uses.removed, self._references)):  # these need the full comparison
+        # The quick check is only for items that are saved already, were not removed, and hold no `ObjectRef`.
+        for others in filter(None, (self._uses.removed, self._references)):
             old = filterfalse(others.__contains__, old)
         same = self._items.unchanged(self.table._entries, old, self._saved)
         keys = self._examined = dict.fromkeys(filterfalse(same.__contains__, keys))
@@ -258,10 +277,11 @@ class TableEntries:
         if not (sharers := self._items.sharers(changed).difference(keys, self._uses.removed)):
             return comparison
         keys |= dict.fromkeys(sharers)
-        del comparison  # its parts would count as outside references
+        del comparison  # it refers to the items, and the next comparison would take that for an outside holder
         return self._compare_each()
 
     def _compare_each(self) -> Comparison:
+        """Pickles each entry that may have changed, and compares with the entry's saved bytes."""
         # Find the shared entries first. Otherwise a thread could change an entry that is already pickled, and then drop
         # its reference, so that no later dirty check would compare the entry.
         comparison = Comparison({}, {key for key in self._compared_keys() if self._is_shared(key)})
@@ -305,6 +325,7 @@ class TableEntries:
         for key, references in comparison.references.items():
             self._keep_references(key, references)
         first_new = self._next_number
+        # If this dirty check adds many entries, the small ones among them share keys (pages.py).
         is_bulk = sum(key not in self._saved for key in comparison.changed) >= BULK_ENTRIES_MIN
         for key, pieces in comparison.changed.items():
             if (saved := self._saved.get(key)) is None:
@@ -336,10 +357,12 @@ class TableEntries:
         the calls and the background work that have run since the last dirty check.
 
         The table does not note who has taken an entry, so each of the authors counts as having taken it. A call stays
-        among the entry's takers until a dirty check finds that the call has ended."""
+        in the entry's `_takers` until a dirty check finds that the call has ended."""
         self._examined = None
         calls = {call for call in authors if not call.is_background}
         open_calls = {call for call in calls if call.is_open}
+        # Only a call that is still open, or background work, can change a taken entry later. `len(calls) <
+        # len(authors)` means that one of the authors is background work.
         for key in self._uses.touched if open_calls or len(calls) < len(authors) else ():
             if type(self.table._entries.get(key)) not in SCALARS:
                 self._takers.setdefault(key, set()).update(calls)
@@ -348,7 +371,7 @@ class TableEntries:
                     self._in_background[key] = None
         self._uses.touched.clear()
         if open_calls:
-            for key in (*self._shared, *self.aliased):  # a call can have reached these without the table
+            for key in (*self._shared, *self.aliased):  # a call may have got these from another holder, unnoticed
                 self._takers.setdefault(key, set()).update(open_calls)
         for key in list(self._in_background)[:-BACKGROUND_ENTRIES_MAX]:
             del self._in_background[key]
@@ -382,7 +405,9 @@ class TableEntries:
 
         The argument is the key, because a variable with the value would count as a holder."""
         entries = self.table._entries
-        bases = dict(enumerate(same_memory(entries[key])[1:]))  # {0: the base of an array}, or empty
+        # A slice of a reshaped array refers to the array's base, and not to the array. So count the base's references
+        # too. `bases` is {0: the base} or empty: `outside_references` takes a mapping and a key.
+        bases = dict(enumerate(same_memory(entries[key])[1:]))
         if bases and cpython.outside_references(bases, 0) > 1:  # one is the entry's, and any other is a slice's
             return True
         if not cpython.outside_references(entries, key):
@@ -398,8 +423,8 @@ class TableEntries:
         """Whether other code has a weak reference to the value, through which it could change the value."""
         if not (references := dict(enumerate(weakref.getweakrefs(value)))):
             return False
-        # Count who holds these weak references. One holder is expected for a pandas frame, which refers to itself, and
-        # for a lock or semaphore that our reducer follows. For any other value, none is expected.
+        # Count who holds these weak references. One holder is harmless for a pandas frame, which refers to itself, and
+        # for a lock or semaphore to which state/objects/primitives.py keeps a weak reference. Any other holder counts.
         kind = kind_of(value)
         has_own = kind is TypeKind.DATA_FRAME or (kind is TypeKind.PRIMITIVE and self._codec.primitives.follows(value))
         return sum(cpython.outside_references(references, key) for key in references) != int(has_own)

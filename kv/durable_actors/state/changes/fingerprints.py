@@ -1,17 +1,18 @@
 """Hashes a Python value by its content, so that equal values have the same fingerprint in every process.
 
 For example, a caller reuses a `kv.once` id with other arguments. The actor notices that, because the arguments'
-fingerprint differs from the stored one. Fingerprints also show that `__init__` creates other values than before
-(start/versions.py), and that the code of an entity's class differs (entities/deployment.py), and they shorten a long
-call id (scheduling/arguments.py). No fingerprint decides what is saved.
+fingerprint differs from the stored one. Fingerprints have three more uses: to notice that `__init__` creates other
+values than before (start/versions.py), to notice that the code of an entity's class has changed
+(entities/deployment.py), and to shorten a long call id (scheduling/arguments.py). No fingerprint decides what is saved.
 
 The hash of a pickle will not do: its bytes depend on the order of a set, on which equal strings are one object, and on
 the job that defined a class. Some values are normalized first, to leave out their layout in memory: the strides of an
 array, or the blocks of a pandas frame.
 
-Fingerprints are stored, so the result for a value must never change. A fingerprint that release 1.1.0 has stored is of
-a value that was not normalized, and has only digits. So a character after the digits says whether anything was
-normalized ("+") or not ("="), and a fingerprint with "+" is not compared with one that has only digits.
+Fingerprints are stored, so the result for a value must never change. A fingerprint is 32 hex digits, followed by "+" if
+anything was normalized, and by "=" otherwise. Release 1.1.0 normalized nothing, and stored only the digits. For an
+equal value, those digits may differ from the digits of a "+" fingerprint. So `differ` never reports a difference
+between these two forms.
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ def differ(first: str | None, second: str | None) -> bool:
     """Whether two fingerprints prove that their values differ."""
     if not (first and second):
         return False
+    # The suffixes "" and "+" are those of release 1.1.0 and of a normalized value, whose digits are not comparable.
     return first[:DIGITS] != second[:DIGITS] and {first[DIGITS:], second[DIGITS:]} != {"", "+"}
 
 
@@ -99,7 +101,8 @@ def _digest(value: Any, walk: _Walk, outer: tuple[int, ...]) -> bytes:
 
 @lru_cache(1000)
 def _normal_form(cls: type) -> Callable[[Any], Any] | None:
-    """Returns the function for a class whose pickle tells equal values apart."""
+    """Returns the function that normalizes a value of this class, or None if the class needs none. A class needs one if
+    two equal values can have different pickles."""
     if is_dataclass(cls) and not all(field.compare for field in fields(cls)):
         return lambda value: (cls.__name__, [getattr(value, each.name, None) for each in fields(cls) if each.compare])
     rows = [(names, content_of) for names, content_of in _NORMAL_FORMS if issubclass(cls, imported(*names.split()))]
@@ -110,7 +113,7 @@ def _of_array(array: Any) -> Any:
     if array.dtype.names:  # the bytes between the fields are arbitrary
         return {name: array[name] for name in array.dtype.names}
     is_masked = hasattr(array, "filled")
-    items = array.ravel().tolist() if array.dtype.hasobject else array.tobytes()  # which fills the masked cells
+    items = array.ravel().tolist() if array.dtype.hasobject else array.tobytes()  # `tobytes` hides masked values
     extras = sys.modules["numpy"].ma.getmaskarray(array) if is_masked else getattr(array, "__dict__", None)
     return str(array.dtype), array.shape, items, extras
 
@@ -120,7 +123,8 @@ def _of_tensor(tensor: Any) -> Any:
     if data.layout != torch.strided:
         return tuple(data.shape), (data := data.to_sparse_coo().coalesce()).indices(), data.values()
     data = data.dequantize() if data.is_quantized else data
-    dense = torch.empty(data.shape, dtype=data.dtype).copy_(data)  # a slice's own storage has its neighbours too
+    # Copy, because the storage of a slice also holds the elements outside the slice.
+    dense = torch.empty(data.shape, dtype=data.dtype).copy_(data)
     return str(tensor.dtype), tuple(data.shape), bytes(memory_of(dense.untyped_storage()))
 
 
@@ -136,7 +140,8 @@ def _of_pandas(data: Any) -> Any:
 def _of_column(column: Any) -> Any:
     if type(column) is sys.modules["pandas"].arrays.NumpyExtensionArray:
         return column.to_numpy()
-    is_hashed = column.dtype.kind != "O" or column.dtype.name in ("str", "string")  # objects are hashed as their `str`
+    # `hash_array` would hash arbitrary objects by their `str`, so it gets only strings and columns without objects.
+    is_hashed = column.dtype.kind != "O" or column.dtype.name in ("str", "string")
     return str(column.dtype), sys.modules["pandas"].util.hash_array(column) if is_hashed else column.to_numpy(object)
 
 
@@ -151,12 +156,13 @@ _NORMAL_FORMS: Final[list[tuple[str, Callable[[Any], Any]]]] = [
     ("builtins.memoryview", lambda view: (view.format, view.shape, view.tobytes())),
     ("collections.defaultdict", dict),
 ]
-"""The classes, whose text is hashed too and must stay, and the function that returns the content."""
+"""Each row has the names of some classes, and the function that returns the normalized content of their values. The
+string of names enters the fingerprint, so it must never be edited."""
 
 
 def _parts(value: Any) -> list[Any]:
     """Returns what a pickle of the object would hold. An object that cannot be pickled has only its type."""
-    if kind_of(value) in (TypeKind.REFERENCE, TypeKind.HANDLE, TypeKind.THREAD):  # new ones in each process
+    if kind_of(value) in (TypeKind.REFERENCE, TypeKind.HANDLE, TypeKind.THREAD):  # these differ in each process
         return []
     try:
         return [list(part) if isinstance(part, Iterator) else part for part in value.__reduce_ex__(4)]

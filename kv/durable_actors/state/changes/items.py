@@ -7,6 +7,9 @@ adds two cases:
   as long as the part's reference count shows such a holder (`count`, `is_held`).
 - A chat reads its whole history for each prompt. `unchanged` checks many items at once, many times as fast as the
   comparison of entries.py, which then sees only the other items.
+
+A part is an object inside an item, such as the list `chunks` above. A holder is anything that refers to an item or
+part.
 """
 
 from __future__ import annotations
@@ -28,16 +31,19 @@ from raft_actors.kv.durable_actors.state.objects.parts import NO_STATE, saved_pa
 from raft_actors.kv.durable_actors.state.objects.pickling import OPAQUE, StateCodec
 
 SHARERS_MAX: Final = 16
-"""A part of more items than this, such as common options, is not followed: every call would compare all those items."""
+"""If more items than this share one part, such as a dict of common options, outside references to that part are
+ignored. Otherwise every call would compare all those items."""
 _DATA: Final = SCALARS | {dict, list, tuple}
 """These classes need none of the codec's rules, so `pickle.dumps` gives the same bytes in a fraction of the time."""
 _TRANSPARENT: Final = (TypeKind.CONTAINER, TypeKind.SCALAR, TypeKind.CONSTANT, TypeKind.TUPLE, TypeKind.RECORD)
+"""The kinds whose objects can be shared only through references that Python counts."""
 Counts: TypeAlias = dict[int, tuple[int, Counter[int]]]
-"""For the id of a part: the number of all references to the part, and of those from each object in the item, by id."""
+"""Maps the id of a part to a pair: the count of all references to the part, and the counts of the references from
+inside the item, by the id of the referring object."""
 
 
 class ListItems:
-    """Knows which items of one list share a part, in order to tell them from other holders of the part.
+    """Knows which items of one list share a part, so that an item is not mistaken for an outside holder of that part.
 
     For example, each step of a replay buffer shares an array with the next step, so two references to
     that array come from the steps. A third one belongs to a task, a thread or an attribute, which may change the array.
@@ -47,13 +53,15 @@ class ListItems:
     def __init__(self, codec: StateCodec) -> None:
         self._codec = codec
         self._counts: dict[Any, Counts] = {}
-        """The last result of `count` for each item, unless it was empty. The item keeps those ids in use."""
+        """The last result of `count` for each item, unless it was empty. The ids stay valid because the item keeps its
+        parts alive."""
         self._sharers: dict[int, dict[Any, Counter[int]]] = {}
         """The reverse: for each of those parts, the keys of its items, with the references from inside each item."""
 
     def count(self, item: Any, has_weak_holder: Callable[[Any], bool]) -> Counts:
         """Counts the references to those mutable parts of the item to which something outside the item refers."""
         try:
+            # `explained`: the references to each part that come from inside the item.
             parts, explained = ({}, {}) if _private_classes([item]) else _visible_parts(item, self._codec.actor)
             totals = {key: cpython.outside_references(parts, key) + has_weak_holder(parts[key]) for key in parts}
             shared = (key for key in parts if totals[key] > explained[key].total() and not is_constant(parts[key]))
@@ -62,7 +70,7 @@ class ListItems:
             return {id(item): (1, Counter())}
 
     def update(self, key: Any, counts: Counts) -> None:
-        """Notes the result of `count` for an item that was compared in full. An empty one stands for a removal too."""
+        """Notes the result of `count` for an item that was compared in full. For a removed item, pass an empty dict."""
         for part in self._counts.pop(key, ()):
             del self._sharers[part][key]
             if not self._sharers[part]:
@@ -73,26 +81,32 @@ class ListItems:
 
     def is_held(self, key: Any) -> bool:
         """Whether something other than the list's items referred to a part of this item when it was last counted."""
+        # `Counter.__or__` joins the references from all items that share the part, and counts a referring object once
+        # even if it is in several items. A larger `total` shows an outside holder.
         groups = ((total, self._sharers[part].values()) for part, (total, _) in self._counts.get(key, {}).items())
         return any(len(each) <= SHARERS_MAX and total > reduce(Counter.__or__, each).total() for total, each in groups)
 
     def with_other_parts(self, counted: Mapping[Any, Counts]) -> set[Any]:
-        """Returns the items that share other parts than before. Their bytes may be the same, as those of a copy are."""
+        """Returns the keys of the items whose set of shared parts has changed. The pickle does not show that: if code
+        replaces a shared part by a copy, the item has the same bytes."""
         return {key for key, counts in counted.items() if counts.keys() != self._counts.get(key, {}).keys()}
 
     def sharers(self, keys: Collection[Any]) -> set[Any]:
-        """Returns the items that share a part with one of these. They may have changed with it, or have a new holder.
-        These keys do not count towards `SHARERS_MAX`, because their items may have left the part."""
+        """Returns the keys of the items that share a part with one of the items `keys`. The shared part may have
+        changed, or have a new holder. The items `keys` do not count towards `SHARERS_MAX`, because they may no longer
+        hold the part."""
         groups = map(self._sharers.__getitem__, {part for key in keys for part in self._counts.get(key, ())})
         return set().union(*(group for group in groups if len(group) <= SHARERS_MAX + len(keys)))
 
     def unchanged(self, items: Mapping[Any, Any], keys: Iterable[Any], saved: Mapping[Any, Any]) -> set[Any]:
         """Returns those of the keys whose items still have their `saved` pieces, and to which nothing else refers, at
-        any depth. Such an item is no alias, and cannot change until code takes it again. Any doubt leaves items out."""
+        any depth. Such an item is no alias, and cannot change until code takes it again. In any doubt an item is left
+        out of the result, and entries.py then compares it in full."""
         with contextlib.suppress(Exception):  # a thread may have removed an item, and pickling may raise anything
             # Look for holders first, or a thread could change an item after its pickling and then drop its reference.
             alone = cpython.keys_without_references(items, filterfalse(self._counts.__contains__, keys))
             if (classes := _private_classes(values := list(map(items.__getitem__, alone)))) and classes <= _DATA:
+                # The saved bytes of a pickled entry begin with the byte `OPAQUE`.
                 pickles = zip(alone, map(pickle.dumps, values, repeat(pickle.HIGHEST_PROTOCOL)), strict=True)
                 return {key for key, data in pickles if OPAQUE + data == b"".join(saved[key].pieces)}
             if classes:
@@ -102,8 +116,11 @@ class ListItems:
 
 
 def _private_classes(values: list[Any]) -> set[type] | None:
-    """Returns the classes in the values, or None unless each mutable part evidently has only one reference. A shared
-    constant is not entered, and counts as of the class `object`."""
+    """Returns the classes that occur in the values, at any depth. Returns None if a mutable part may have a holder
+    other than the one object that contains it.
+
+    A constant with several holders is harmless, and its inside is not searched. It adds `object` to the classes, so
+    that `unchanged` does not take the values for plain built-in data."""
     level, classes = values, set[type]()
     while level:
         classes.update(map(type, level))
@@ -112,6 +129,7 @@ def _private_classes(values: list[Any]) -> set[type] | None:
         if SCALARS.issuperset(map(type, cpython.referents(*level))):  # flat items need no loop in Python
             break
         parts = dict(enumerate([each for each in cpython.referents(*level) if type(each) not in SCALARS]))
+        # The parts with more than one reference. `beyond=1` allows for that of the containing object.
         for key in parts.keys() - cpython.keys_without_references(parts, parts, beyond=1):
             if not is_constant(parts.pop(key)):
                 return None
@@ -121,9 +139,11 @@ def _private_classes(values: list[Any]) -> set[type] | None:
 
 
 def _shows_all_references(value: Any) -> bool:
-    """Whether all sharing shows in reference counts. That is not so for a view, a tensor or a frame."""
+    """Whether code can reach the value's content only through counted references. That is not so for an array view, a
+    tensor or a pandas frame, whose memory other objects may share, or for a value with a weak reference."""
     if (kind := kind_of(value)) is TypeKind.ARRAY:
         return value.base is None and not (value.dtype.hasobject or weakref.getweakrefcount(value))
+    # A class that keeps `object.__new__` has no base written in C, which could hide references.
     is_of_python = kind is TypeKind.MUTABLE and type(value).__new__ is object.__new__  # type: ignore[comparison-overlap]
     return (kind in _TRANSPARENT or is_of_python) and not weakref.getweakrefcount(value)
 
@@ -135,7 +155,9 @@ def _visible_parts(item: Any, actor: object) -> tuple[dict[int, Any], dict[int, 
     entered = {key for key, x in saved.items() if kind_of(x) not in NO_STATE and type(x) is not FunctionType}
     parts, explained, holders = dict[int, Any](), defaultdict[int, Counter[int]](Counter), [item]
     for holder in holders:  # the list grows
-        for each in cpython.referents(holder):  # a pickle may hold only a copy of a container, such as a `__dict__`
+        # Enter every list, dict and set, even one that is not in `saved`: the pickle may hold only a copy of it, as of
+        # a `__dict__`.
+        for each in cpython.referents(holder):
             if (id(each) in entered or kind_of(each) is TypeKind.CONTAINER) and each is not item:
                 explained[id(each)][id(holder)] += 1
                 if id(each) not in parts:

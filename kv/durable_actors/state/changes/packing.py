@@ -12,7 +12,8 @@ So the pickle of a deque of 1,000 arrays of 10 kB, for example, is divided into 
 The pickle arrives as a list of byte strings, its *pieces* (pieces.py). A piece is either one frame, or bytes of a large
 buffer, which the pickler writes outside the frames. Only frames are divided.
 
-The parts give the same bytes again wherever the pickle was cut. So a misread opcode costs space, and never data.
+`join_parts` gives exactly the pickle's bytes again, wherever they were cut. So if `_divide` misreads an opcode and cuts
+in the wrong place, that costs space, and never data.
 """
 
 from __future__ import annotations
@@ -37,14 +38,15 @@ PACK_BYTES: Final = 32 * 1024
 BYTES_LENGTH_MIN: Final = 16
 """Shorter `bytes` stay in the outline. So does a `str` below 256 bytes."""
 BUFFER_SHARE_MIN: Final = 0.1
-"""A pickle is divided only if buffers are this share of its frames."""
+"""A pickle is divided only if the buffers make up more than this share of its frames."""
 OUTLINE_SHARE_MAX: Final = 0.2
 """If the buffers are tiny, or smaller in sum than the outline, the compressed outline may be at most this share of the
-frames. The removal of one item may write the whole outline again."""
+frames. The limit exists because removing one item may write the whole outline again."""
 TINY_BYTES: Final = 256
 """Buffers are tiny if their average size is below this."""
 BUFFER_DISTANCE_MIN: Final = 40
-"""The least bytes of frames for each buffer. With fewer, as in a list of hashes, dividing costs more than it saves."""
+"""A pickle is divided only if its frames have at least this many bytes per buffer. With more buffers than that, as in a
+list of hashes, dividing costs more than it saves."""
 _PREFIX_BYTES: Final = 64
 """How many bytes `pack_starts` compares before it computes a hash."""
 _LENGTH_WIDTHS: Final = {
@@ -169,7 +171,8 @@ class DividedPickle:
         return b"".join(struct.pack(f"<{len(each.lengths)}Q", *each.lengths) for each in self._divided)
 
     def pack_starts(self, stored: Collection[memoryview]) -> list[int]:
-        """Returns where the packs begin in `buffers`: where one of the stored packs does, if possible.
+        """Returns the offsets in `buffers` at which the packs begin. `stored`: the packs of the last write. Wherever
+        the bytes of a stored pack occur again, a pack begins, so that the stored pack need not be written again.
 
         A stored pack below `PACK_BYTES` is not looked for. So it merges with new neighbours, and packs stay large."""
         full = [pack[:PACK_BYTES] for pack in stored if len(pack) >= PACK_BYTES]

@@ -5,7 +5,8 @@ An entry normally has a key of its own. But the store's work depends on the numb
 with 100,000 small entries, each 32 of them share a key: a *page*. A later change of such an entry writes its page
 again.
 
-An entry is in one place only. It leaves its page for a key of its own when it grows too large, and never returns.
+An entry is stored either in a page or under its own key, never both. An entry that grows above `ENTRY_BYTES_MAX` moves
+from its page to its own key, and never returns.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from raft_actors.kv.durable_actors.state.changes.pieces import Pieces, size_of
 from raft_actors.kv.protocol.conditions import MISSING
 
 PAGE: Final = "p"
+"""Begins the last part of a page's key. The key of a single entry ends in the entry's number alone, in hex."""
 PAGE_ENTRIES: Final = 32
 """Part of the stored format: page 1 has the entries 32 to 63."""
 ENTRY_BYTES_MAX: Final = 256
@@ -56,7 +58,8 @@ class EntryKeys:
         return entries | {number: [data] for number, data in self._paged.items()}
 
     def put(self, number: int, pieces: Pieces, changes: Changes, *, is_bulk: bool) -> None:
-        """`is_bulk`: whether this is one of many new entries."""
+        """Stores an entry. A change of a page enters `changes` only at `flush`. `is_bulk`: whether the entry is new,
+        and this dirty check adds at least `BULK_ENTRIES_MIN` entries."""
         if (is_bulk or number in self._paged) and size_of(pieces) <= ENTRY_BYTES_MAX:
             self._paged[number] = b"".join(pieces)
             self._changed_pages.add(number // PAGE_ENTRIES)

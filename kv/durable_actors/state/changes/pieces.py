@@ -20,7 +20,8 @@ Pieces: TypeAlias = list[bytes]
 
 
 class PieceFile(list[bytes]):
-    """The file of a pickler. Holds only immutable pieces, so a later change of an array does not reach them."""
+    """The file to which a pickler writes, as a list of pieces. Every piece is a `bytes` object and no view, so changing
+    an array afterwards does not change its pickle."""
 
     earlier: Iterable[Pieces] = ()
     """The pickles of the last dirty check."""
@@ -81,7 +82,8 @@ class _KnownPieces:
 
 
 def frame_start(piece: bytes) -> int | None:
-    """Returns where the opcodes begin, or None if the piece does not look like a frame. A mistake only costs time."""
+    """Returns where the opcodes begin, or None if the piece does not look like a frame. A wrong guess costs time, and
+    no data."""
     if piece[:1] == pickle.FRAME:  # 8 bytes of length follow, of which the 5 high bytes are zero in a real frame
         return 0 if piece.startswith(bytes(5), 4) else None
     start = piece.find(_FIRST_FRAME, 0, 1 + len(_FIRST_FRAME))  # a table's entry begins with a byte for its kind
@@ -94,8 +96,9 @@ def size_of(pieces: Pieces) -> int:
 
 def same_bytes(first: Pieces, second: Pieces | None) -> bool:
     """Whether the concatenations are equal. A pickle that was read from the store is cut in other places."""
-    if second is None or first == second:
+    if second is None or first == second:  # None, for no earlier pickle, equals nothing
         return second is not None
+    # The lists differ. If they are cut in the same places, or differ in total length, so do their concatenations.
     lengths, other_lengths = list(map(len, first)), list(map(len, second))
     if lengths == other_lengths or sum(lengths) != sum(other_lengths):
         return False

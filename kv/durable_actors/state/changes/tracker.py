@@ -4,20 +4,27 @@ That comparison is a *dirty check*. For example, after `self.count += 1`, `Chang
 new pickle of `count`, under its key. `load` is the reverse, and builds the attributes from the stored keys.
 
 All attributes go through one pickler, so that an object which two of them share is one object again after a load. The
-pickle of an attribute may therefore refer to the earlier ones, by counting their objects. The largest attributes come
-first, so that a change of a small one does not shift these numbers in a large one. Tables (entries.py) and large flat
-containers (diffs/) are stored apart, and the pickles only refer to them. The key `index` lists the attributes.
+pickle of an attribute may therefore refer to an object in an earlier attribute's pickle. Such a reference is the
+object's position in the pickler's memo, which shifts when an earlier attribute gains or loses an object. The largest
+attributes are pickled first, so that a change of a small attribute does not shift the references in a large one.
+
+Tables (entries.py) and large containers of immutable items (diffs/) are stored under keys of their own, and the
+attributes' pickles only refer to them. The key `index` lists the attributes. In this file, a path is a key without the
+actor's prefix, and a pickle is held as a list of byte strings, its pieces (pieces.py).
 
 `take` has four steps. If one of the first three raises, the bytes of the last dirty check stay as they were.
 
 1. Pickle the attributes.
 2. Compare those entries of the tables that may have changed.
-3. Find each entry that an attribute or a list holds too, an *alias* (aliases.py). Pickle the aliases as a further
-   attribute.
+3. Find each entry that an attribute or a list holds too, an *alias* (aliases.py). Pickle the aliases after the
+   attributes, as the pseudo-attribute `ALIASES`.
 4. Keep the new bytes for the next dirty check, and return the changes that have to be written.
 
 There is one shortcut. If all attributes are scalars or tables, and only numbers were replaced, `_take_numbers` pickles
 only those numbers.
+
+A dirty check also loads some pickles on trial, to reject a value that no restart could load (`_require_loadable`). And
+it logs warnings: of slow pickling (`_warn_if_slow`), and of the cases in state/warnings/.
 """
 
 from __future__ import annotations
@@ -74,8 +81,8 @@ _Compared: TypeAlias = list[tuple[TableEntries, Comparison]]
 
 
 def read_index(data: bytes) -> tuple[list[str], list[str], dict[str, str]]:
-    """Returns the names of the attributes in the object's order, the names in the order of their pickles, and an
-    attribute for the path of each container that is saved as diffs."""
+    """Decodes the key `index`. Returns the attributes' names in the object's order, the names in the order of their
+    pickles, and a dict that maps the path of each container saved as diffs to an attribute that holds the container."""
     try:
         names, order, *further = json.loads(data)
         return names, order, dict(*further[:1])  # the third element is absent if there is no such container
@@ -84,8 +91,8 @@ def read_index(data: bytes) -> tuple[list[str], list[str], dict[str, str]]:
 
 
 class ChangeTracker:
-    """Runs the dirty checks of one object, and keeps the bytes of the last one. Only the holder of the mutex uses
-    it."""
+    """Runs the dirty checks of one object, and keeps the bytes of the last one. Only the holder of the actor's mutex
+    uses the tracker."""
 
     def __init__(self, class_name: str, codec: StateCodec, stored: Mapping[str, Any]) -> None:
         """`stored`: the stored keys of the attributes, by path; empty for a new state. Raises `ValueUnreadable`."""
@@ -103,36 +110,37 @@ class ChangeTracker:
         """The pieces of each attribute's pickle, in the order of the pickles."""
         self._containers = TrackedContainers(codec, self._chunks, values, holders)
         self._is_restart = bool(values)
-        """Whether the bytes to compare with were read from the store, and come from no dirty check."""
+        """True from reading a stored state until the first dirty check has succeeded."""
         self._tables: dict[int, TableEntries] = {}
         """The tables in the attributes, by the id of the `Table`."""
         self._stored_tables: dict[int, TableEntries] = {}
         """The loaded tables, by number, until the first dirty check."""
         self.places: Places = {}
-        """The classes in the attributes that hold tables, as of the last time that a table came or went
-        (state/warnings/places.py)."""
+        """The class of each value inside the attributes that hold tables, as of the last time that a table was added or
+        removed. Shows when a plain dict or list has replaced a table (state/warnings/places.py)."""
         self._next_table = 0
         """The number for the next new table."""
         self._simple_values: list[Any] | None = None
-        """The attributes' values at the last dirty check, if each was a scalar or a table. None: no shortcut
-        applies."""
+        """The attributes' values at the last dirty check, if each was a scalar or a table. None: the next dirty check
+        cannot use `_take_numbers`."""
         self._references: list[SavedReference] = []
-        """The `ObjectRef`s in the attributes. This list only keeps their outcomes alive
-        (state/objects/references.py)."""
+        """The `ObjectRef`s in the attributes. The list is never read. It keeps alive the value or error that has been
+        fetched for each reference (state/objects/references.py)."""
         self.growth_bytes = 0
         """How much larger the last dirty check has found the state; negative for smaller. This counts the pickles, and
         not the form in which they are stored. A full store accepts changes without growth (commit/committer.py)."""
         self._slow_count = 0
         """How many dirty checks in a row were slow."""
         self._tried_hashes: dict[str, object] = {}
-        """For some attributes with hooks (state/objects/load_hooks.py), the result of `_hash_alone` that has passed a
-        trial."""
+        """For attributes whose loading runs the user's code, such as `__setstate__`: the result of `_hash_alone` when
+        the attribute last passed a trial load. Saves repeating that trial (`_require_loadable`)."""
         self._loss_check = LossCheck()
         self._alias_cost = AliasCost()
         self.has_new_fields = False
-        """Whether the load has given an object the default of a new field."""
+        """Whether a loaded object lacked a field that its class has now, and so has got the field's default."""
         self.cancelled = ""
-        """The loaded value of the pseudo-attribute `CANCELLED`, which `load` keeps out of the attributes."""
+        """The loaded pseudo-attribute `CANCELLED`, which lists the cancelled tasks and timers of `__init__`
+        (state/objects/init_tasks.py). `load` keeps it out of the attributes."""
         self._load_tables(values)
 
     # -- loading ------------------------------------------------------------------------------------------------------
@@ -160,14 +168,19 @@ class ChangeTracker:
         is_readable: Callable[[Any], bool] = lambda _: True,
         in_place: InPlaceLoad | None = None,
     ) -> None:
-        """Puts the stored attributes into the dict. After a failure the dict has those before the one that failed.
-        `is_readable`: whether `find` has found a value's classes. Raises whatever the objects' own methods raise."""
+        """Unpickles the stored attributes into the dict `attributes`. If one attribute fails to load, the dict has the
+        attributes that were loaded before it. Raises whatever the objects' own methods raise.
+
+        `find`: replaces pickle's import of each class or function that a pickle names.
+        `is_readable`: tells whether `find` has found all classes of an alias. If not, the table keeps its own entry.
+        `in_place`: lets a restart keep the locks, events and queues of `__init__` (state/objects/in_place.py)."""
         loaded: list[Any] = []
         data = b"".join(piece for pieces in self._pickles.values() for piece in pieces)
         order = list(self._pickles)
 
         def table_of(number: int) -> Table[Any, Any]:
             entries = self._stored_table(number)
+            # `loaded` grows during the load, so `order[len(loaded)]` is the attribute that is being unpickled.
             entries.attribute = entries.attribute or f"{self._class_name}.{order[len(loaded)]}"
             return entries.table
 
@@ -198,8 +211,8 @@ class ChangeTracker:
         return list(self._tables.values())
 
     def bytes_by_attribute(self, changes: Changes) -> dict[str, int]:
-        """Returns how many bytes belong to each attribute. `changes`: of the last dirty check, or the keys just
-        loaded."""
+        """Returns how many bytes belong to each attribute. `changes`: the result of the last `take`, or the keys that
+        were just loaded."""
         tables = {each.number: each.attribute.removeprefix(f"{self._class_name}.") for each in self._tables.values()}
         written = defaultdict[str, int](int)
         for path, size_bytes in sizes_by_path(changes).items():
@@ -220,12 +233,14 @@ class ChangeTracker:
         self.growth_bytes = 0
         if (numbers := self._replaced_numbers(attributes)) is not None:
             compared = _compare_entries(self._tables)
-            # With nested tables, an attribute's table may be an entry too.
+            # The shortcut does not search for shared objects, so it is ruled out if two entries share a part. It is
+            # also ruled out if an entry holds a table, because an attribute may hold that same table.
             if not (self._codec.has_nested_tables or repeated_parts(compared)):
                 return self._take_numbers(attributes, numbers, compared, authors)
-            del compared  # its parts would count as holders of the entries
+            del compared  # it refers to the entries, and the next comparison would take that for an outside holder
         met = self._codec.references.met  # grows by each `ObjectRef` that is pickled
         met_before = len(met)
+        # Step 1. Steps 2 and 3 are `_compare_entries` and `find_aliases`.
         pickled, pickles, tables = self._pickle_attributes(attributes, may_search=not (is_trial or self._is_restart))
         references = met[met_before:]
         began_s = time.thread_time()
@@ -235,18 +250,21 @@ class ChangeTracker:
         if aliases := find_aliases(attributes, pickled, tables, repeated, self._codec, is_restart=self._is_restart):
             rows = [(each.entries.number, each.entries.key_text(each.key), each.value) for each in aliases]
             dump = partial(self._codec.dump, number_of=lambda table: getattr(tables.get(id(table)), "number", None))
-            # The same pickler continues, so the rows refer to the very objects in the attributes' pickles. It cannot
-            # start again, so it needs the roots of overlapping views beforehand (state/objects/views.py).
+            # The attributes' pickler continues with the rows, so the rows refer to the very objects in the attributes'
+            # pickles. Normally the codec pickles a second time if it finds array views that overlap, now knowing the
+            # memory that they share (`roots`, state/objects/views.py). A continued pickler cannot start again. So a
+            # separate dump first finds the `roots` of the aliases that the pickler may not have written yet.
             unwritten = [each.value for each in aliases if each.acts_as_alias]
             roots = dump([unwritten]).views.roots if unwritten else None
             pickles[ALIASES] = dump([rows], after=pickled, roots=roots).values[-1]
         self._alias_cost.check(aliases, comparing_s, time.thread_time() - began_s)
 
-        # From here on, the new bytes replace those of the last dirty check.
+        # Step 4. From here on, the new bytes replace those of the last dirty check.
         changes: Changes = {}
         self._save_attributes(pickles, list(attributes), changes)
         warn_of_secrets(self._class_name, attributes, pickled.classes)
-        may_lose = bool(pickled.classes) and not self._is_restart  # a loaded value has nothing left to lose
+        # The pickle of built-in data loses nothing, and a value that was just loaded has already lost what it would.
+        may_lose = bool(pickled.classes) and not self._is_restart
         if may_lose and self._loss_check.is_due(self._codec.class_count, has_changed=bool(changes)):
             names = [name for name in reversed(pickles) if name in attributes]
             warn_of_losses([(f"{self._class_name}.{name}", attributes[name]) for name in names], self._codec.actor)
@@ -258,8 +276,9 @@ class ChangeTracker:
             self.growth_bytes += self._tables[key].remove(changes)
         self._tables, self._is_restart, self._references = tables, False, references
         self._stored_tables.clear()
-        # The shortcut for numbers updates neither aliases nor tracked containers. Even a state of scalars can have such
-        # a container, if a scalar's bytes look like a reference to the container (diffs/tracking.py).
+        # `_take_numbers` updates neither aliases nor containers that are saved as diffs, so there must be none. Even a
+        # state of scalars can still list such a container: the bytes of a scalar may happen to look like pickle's
+        # reference to the container (diffs/tracking.py).
         is_simple = not (aliases or self._containers.holders) and _CONSTANT.issuperset(map(type, attributes.values()))
         self._simple_values = list(attributes.values()) if is_simple else None
         self._save_entries(compared, authors, changes)
@@ -273,7 +292,7 @@ class ChangeTracker:
         self, attributes: Mapping[str, Any], *, may_search: bool
     ) -> tuple[Pickled, dict[str, list[bytes]], dict[int, TableEntries]]:
         """Returns the pickler's outcome, each attribute's pickle with the largest first, and the tables by id.
-        `may_search`: whether to look for further containers to save as diffs.
+        `may_search`: whether to look for large containers that are not yet saved as diffs.
 
         One pass of pickling is usually enough. But a pass can show that its own pickles will not do, and the
         attributes are then pickled again:
@@ -328,7 +347,8 @@ class ChangeTracker:
     def _take_numbers(
         self, attributes: Mapping[str, Any], names: list[str], compared: _Compared, authors: Collection[Author]
     ) -> Changes:
-        """The dirty check of a state of counters and tables, for which no other attribute has to be pickled."""
+        """Completes a dirty check in which the attributes `names` hold new numbers, and all other attributes are the
+        same scalars and tables as before. Pickles only those numbers."""
         changes: Changes = {}
         for name in names:
             if (pieces := [pickle.dumps(attributes[name], pickle.HIGHEST_PROTOCOL)]) != self._pickles[name]:
@@ -353,7 +373,7 @@ class ChangeTracker:
                 yield attributes[current]
 
         def number_of(table: Table[Any, Any]) -> int:
-            if id(table) in found:  # the codec pickles a second time
+            if id(table) in found:  # the codec pickles the attributes twice if it finds overlapping views
                 return found[id(table)].number
             entries = (known or self._tables).get(id(table))
             if entries is None:
@@ -370,15 +390,20 @@ class ChangeTracker:
             raise self._error(attributes, order[failure.position], failure) from None
 
     def _require_loadable(self, pickled: Pickled, attributes: Mapping[str, Any], order: list[str]) -> None:
+        """Loads the pickles on trial if they hold a new class, or if loading a changed attribute runs the user's code.
+        Raises `TypeMismatch` if the trial fails."""
         hashes = {name: each for name, each in self._tried_hashes.items() if name in attributes}
 
         def changed() -> Iterator[int]:
-            is_after_change = bool(self._containers.changed_paths())  # a load builds those first
+            """Yields the position of each attribute whose load may now have another outcome."""
+            # A load builds the containers that are saved as diffs first, so a changed one precedes every attribute.
+            is_after_change = bool(self._containers.changed_paths())
             for position, name in enumerate(order):
                 if pickled.values[position] != self._pickles.get(name):
                     is_after_change = True
                     yield position
-                # An unchanged pickle may refer to a list in an earlier one, and give the changed list to a hook.
+                # This pickle is unchanged, but may refer to a list in an earlier attribute that has changed. A
+                # `__setstate__` in this attribute would then get the changed list, and could fail on it.
                 elif is_after_change and any(map(is_built_by_user, pickled.classes_by_value[position])):
                     hashes[name] = self._hash_alone(attributes[name], pickled)
                     if hashes[name] != self._tried_hashes.get(name):
@@ -391,8 +416,9 @@ class ChangeTracker:
         self._tried_hashes = hashes
 
     def _hash_alone(self, value: Any, pickled: Pickled) -> object:
-        """Returns a hash of an attribute, including what it shares with other attributes. The result is a new object
-        if the attribute holds a container with a new diff, whose items are not in the pickle."""
+        """Returns a hash of an attribute, including what it shares with other attributes. If no hash can show a change,
+        returns a new `object()`, which equals no earlier result. That is so if the attribute holds a changed container
+        that is saved as diffs, because the container's items are not in the pickle."""
         try:
             alone = self._codec.dump([value], lambda _: 0, earlier=pickled.values, initial_memo=pickled.initial_memo)
         except Unsaveable:  # on its own, a chain of objects can be too deep
@@ -401,11 +427,13 @@ class ChangeTracker:
         return object() if changed and any(changed & paths_in(piece) for piece in pieces) else hash(pieces)
 
     def _error(self, attributes: Mapping[str, Any], failed: str, failure: Unsaveable) -> Exception:
-        """Returns the error for the attribute that has failed, and for every other one that would."""
-        if failed == WHOLE:  # `transient=` has no effect on such a state
+        """Returns one error that names the attribute `failed`, and every other attribute that cannot be saved."""
+        if failed == WHOLE:  # `__getstate__` has returned no dict of attributes, so `transient=` cannot help
             failure.advice = failure.advice or "leave that object out in __getstate__"
             return cannot_be_saved({f"the state of {self._class_name}": failure})
-        failures, dispensable = {}, {}  # dispensable: holds no data of a call, so `transient=` can be advised
+        # `dispensable` gets the failed attributes that hold no data of a call. For those the error advises
+        # `transient=`.
+        failures, dispensable = {}, {}
         for name, value in attributes.items():
             if (found := failure if name == failed else self._failure_of(value)) is not None:
                 failures[what := f"the attribute {self._class_name}.{name}"] = found

@@ -3,19 +3,19 @@
 Start with pickling.py. A reduction is what `__reduce__` returns: the recipe by which a load builds an object.
 
 - pickling.py: pickles and loads attributes, table entries and results, with the rules of the other files.
-- kinds.py: the table of types, which says what can change.
+- kinds.py: the table of types, which says whether a class's values can change, and which rule saves them.
 - parts.py: lists the objects inside a value.
 - primitives.py: saves locks, events, semaphores and queues without their waiters.
 - in_place.py: loads the queues and events of threads into the objects that `__init__` has made.
 - resources.py: what is saved of threads, executors, child actors and handles.
-- ended.py: saves threads and tasks as ended.
+- ended.py: saves threads and tasks so that they load as having ended.
 - init_tasks.py: which tasks and timers of `__init__` a restart cancels.
 - references.py: saves an `ObjectRef` as its value or error.
 - views.py: saves views of arrays and dicts as views.
 - overlaps.py: finds the arrays and buffers that share memory.
 - frames.py: keeps the copy-on-write of pandas working after a load.
 - load_hooks.py: whether loading a pickle runs the user's code.
-- finalizers.py: keeps objects with a `__del__` out of a trial load.
+- finalizers.py: keeps objects with a `__del__` out of the trial load, which checks that a new pickle can be loaded.
 - unsaveable.py: the error for a value that cannot be saved.
 - unpickling.py: reads attributes without their classes.
 """

@@ -30,18 +30,20 @@ def reduce_future(future: concurrent.futures.Future[Any]) -> Any:
 
 
 class TaskReducer:
-    """A finished task keeps its result or exception, if that can be saved. Any other task comes back as cancelled."""
+    """Pickles asyncio tasks. A finished task keeps its result or exception, if that can be saved. Any other task comes
+    back as cancelled."""
 
     def __init__(self, try_to_save: Callable[[Any], object]) -> None:
         """`try_to_save`: raises `Unsaveable` if its argument cannot be saved."""
         self._try_to_save = try_to_save
         self._is_saveable = weakref.WeakKeyDictionary[Any, bool]()
+        """For each finished task, whether its result or exception can be saved. Each task is tried only once."""
 
     def reduce(self, task: asyncio.Task[Any]) -> tuple[Any, ...]:
         # The pair (result, exception), or () for a task that comes back as cancelled.
         ending = cpython.result_and_exception(task) if task.done() and not task.cancelled() else ()
         if ending and task not in self._is_saveable:
-            self._is_saveable[task] = True  # first, because the result may refer back to the task
+            self._is_saveable[task] = True  # set before the try, or a result that refers to the task recurses
             try:
                 self._try_to_save(ending)
             except Unsaveable:

@@ -19,7 +19,8 @@ def has_finalizer(kind: type) -> bool:
 
 
 def reduce_to_placeholder(obj: Any, *, is_state: bool) -> Any:
-    """Returns a reduction that loads all that the object holds, but not the object."""
+    """Returns a reduction (as `__reduce__` does) that loads as a `TrialPlaceholder`. The object's contents become the
+    placeholder's state, so the trial still loads those. `is_state`: False if the object is in a call's result."""
     if (reduction := reduce_by_rule(obj, is_state=is_state)) is NotImplemented:
         reducer = copyreg.dispatch_table.get(type(obj))
         reduction = reducer(obj) if reducer else obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
@@ -38,7 +39,8 @@ def is_due_to_placeholder(failure: BaseException | None) -> bool:
 
 class TrialPlaceholder:
     """Takes an object's place in a trial load, and ignores its state. Any other use raises an error that names this
-    class. So does `isinstance`, which reads `__class__`."""
+    class, which is how `is_due_to_placeholder` recognises the error. Even `isinstance` can raise that error, because it
+    reads `__class__`."""
 
     def __getattribute__(self, name: str) -> Any:
         if name != "__setstate__":

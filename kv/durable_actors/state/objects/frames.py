@@ -9,9 +9,12 @@ So this file pickles each block or index (`holder` in the code) together with a 
 values of `Groups`). The pickler writes each list once, so the blocks and indexes that had one tracker load with the
 same list, and `fill_holder` gives them one tracker again.
 
-The pickles of release 1.1.0 have no such lists. So a load first connects all blocks and indexes whose memory belongs to
-the same object. That is wrong only for frames that `copy=False` has made of one array, and a saved list then takes
-precedence.
+The pickles of release 1.1.0 have no such lists. So every load first guesses (`grouping`): it gives one tracker to all
+blocks and indexes whose memory belongs to the same object. The guess is wrong only for frames that the user has built
+from one array with `copy=False`. If the pickle does have the lists, they replace the guess.
+
+`groups_by_array` and `arrays_of_indexes` serve overlaps.py, which must know the arrays that pandas protects from
+writes.
 
 This file and kv/pickling/stored_names.py read private attributes of pandas.
 """
@@ -26,6 +29,7 @@ from raft_actors.kv.durable_actors.state.objects.kinds import imported
 from raft_actors.kv.pickling.stored_names import fill_holder, references_of
 
 Groups: TypeAlias = dict[int, list[Any]]
+"""One list for each group of blocks and indexes that share an array. The key is an `id()` that identifies the group."""
 
 HOLDER_MAKERS: Final = (
     "_unpickle_block",
@@ -38,30 +42,36 @@ HOLDER_MAKERS: Final = (
 
 
 def holder_classes() -> tuple[type, ...]:
-    """A series does not pickle its block, so the series' block manager stands for that block."""
+    """Returns the classes of pandas' indexes and blocks, if pandas is imported. A series does not pickle its block as
+    an object, so the series' block manager stands for that block."""
     return imported("pandas.Index", "pandas._libs.internals.Block", "pandas.core.internals.managers.SingleBlockManager")
 
 
 def reduce_holder(groups: Groups, copies: dict[int, Any], holder: Any) -> Any:
-    """Reduces a block or index. `groups`: this pickler's lists, by the tracker's id. `copies`: see `ViewReducer`."""
+    """Returns pandas' own reduction of a block or index, with the list for its tracker added to the state.
+
+    `groups`: this pickler's lists, by the tracker's id. `copies`: gets each copy that pandas would have pickled instead
+    of a block's array, by the array's id. views.py writes that copy if the array turns out to share nothing."""
     if (references := references_of(holder)[1]) is None:
         return NotImplemented
     make, arguments, *rest = holder.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
     if hasattr(holder, "refs") and hasattr(holder.values, "base") and arguments[0] is not holder.values:
         # pandas pickles a copy of an array that is not contiguous, and would hide what the array shares.
         copies[id(holder.values)], arguments = arguments[0], (holder.values, *arguments[1:])
+    # The sixth element of a reduction is the function that a load calls with the new object and its state.
     return make, arguments, (rest[0] if rest else None, groups.setdefault(id(references), [])), None, None, fill_holder
 
 
 def grouping(make: Any, groups: Groups, owner_of: Callable[[Any], Any]) -> Any:
-    """Returns what a load calls in place of one of `HOLDER_MAKERS`. `groups`: the load's lists, by the id of the
-    object that owns the memory."""
+    """Wraps `make`, one of `HOLDER_MAKERS`, for a load. The wrapper gives each new block or index the same tracker as
+    the earlier ones whose memory has the same owner. `groups`: the load's lists, by the id of the object that owns the
+    memory."""
 
     def join(made: Any) -> Any:
         holder, references = references_of(made)
         if references is not None:
             fill_holder(holder, (None, groups.setdefault(id(owner_of(_arrays(holder)[0])), [])))
-        elif hasattr(holder, "mgr_locs"):  # a block of a pandas that keeps its trackers elsewhere
+        elif hasattr(holder, "mgr_locs"):  # a block without a tracker, in another version of pandas: share nothing
             holder.values = holder.values.copy()
         return made
 
@@ -70,7 +80,7 @@ def grouping(make: Any, groups: Groups, owner_of: Callable[[Any], Any]) -> Any:
         manager.__setstate__(state)
         join(manager)
 
-    if isinstance(make, type):
+    if isinstance(make, type):  # a block manager, which has no block until its `__setstate__` has run
         return type(make.__name__, (make,), {"__slots__": (), "__setstate__": set_state})
     return lambda *arguments: join(make(*arguments))
 

@@ -2,7 +2,8 @@
 
 For example, `__init__` starts a thread that waits in `self.jobs.get()`. If the load replaced the queue, the thread
 would wait for ever. So such an object, if it is directly in an attribute, is pickled as `load_in_place("jobs", copy)`.
-A restart answers that call with `__init__`'s queue, and later moves the copy's contents into that queue.
+In the load after a restart, that function returns `__init__`'s queue, and the start later moves the copy's contents
+into that queue.
 
 `InPlaceReducer` writes such pickles. `InPlaceLoad` reads them, and calls the object of `__init__` the *original*. A
 start calls `resolve` for each object during the load, `fill` when it installs the attributes, and `wake` at its end.
@@ -35,7 +36,8 @@ class InPlaceReducer:
     """Reduces, for one pickler, the events, locks and queues that are directly in an attribute."""
 
     def __init__(self, attributes: Mapping[str, Any], primitives: PrimitiveReducer) -> None:
-        # One `_Copy` for each object ends the recursion if an item refers back to its queue.
+        # An item may refer back to its queue. The pickler then meets the same `_Copy` again, and does not recurse.
+        # `reversed`: if one object is in several attributes, the first name wins.
         self._arguments = {
             id(each): (name, _Copy(each, primitives)) for name, each in reversed(_by_name(attributes).items())
         }
@@ -46,7 +48,8 @@ class InPlaceReducer:
 
 
 class _Copy:
-    """Is unpickled as a copy of the original."""
+    """Is unpickled as a copy of an event, lock or queue. The object itself cannot be the argument of `load_in_place`,
+    because the pickler would reduce it to `load_in_place` again."""
 
     def __init__(self, original: Any, primitives: PrimitiveReducer) -> None:
         self._original, self._primitives = original, primitives
@@ -55,15 +58,18 @@ class _Copy:
         original = self._original
         if type(original) in _LOCKS:
             return self._primitives.reduce(original)
-        make, arguments, *rest = original.__reduce_ex__(1)  # later protocols require that `self` has the same class
+        make, arguments, *rest = original.__reduce_ex__(
+            1
+        )  # from protocol 2 on, pickle rejects another class than `_Copy`
         if isinstance(original, queue.Queue) and rest and type(rest[0]) is dict and "queue" in rest[0]:
-            with original.mutex:  # a thread may take an item while the pickler is at another one
+            with original.mutex:  # pickle a snapshot, because a thread may take an item during the pickling
                 rest[0] = rest[0] | {"queue": copy.copy(rest[0]["queue"])}
         return make, arguments, *rest
 
 
 class InPlaceLoad:
-    """The loads of one start. No original changes before `fill`, so a trial load simply does not call `fill`."""
+    """Loads saved events, locks and queues into the originals, during one start. A start may load several times, as for
+    a trial whose result is dropped. No original changes before `fill`, so such a load simply does not call `fill`."""
 
     def __init__(self, created: Mapping[str, Any]) -> None:
         """`created`: the attributes after `__init__`, without the transient ones."""
@@ -90,8 +96,9 @@ class InPlaceLoad:
         return original
 
     def fill(self) -> None:
-        """Gives the originals the saved contents. What a new thread has done since `__init__` returned comes on top:
-        an event stays set, and an item stays in its queue. The waiters continue to sleep.
+        """Gives the originals the saved contents. A thread of this process may have used an original since
+        `__init__` returned, and its changes are kept: an event stays set, and an item stays in its queue. Threads that
+        wait on an original sleep until `wake`.
 
         For example, the saved queue has [a, b], and a new thread has put c into the original. Then c is added to the
         loaded copy, and the original takes over the copy's attributes, [a, b, c]. The original keeps only its own
@@ -99,7 +106,7 @@ class InPlaceLoad:
         for name, loaded in self._loaded.items():
             if type(original := self.originals[name]) in _LOCKS:
                 continue
-            with _conditions(original)[0]:
+            with _conditions(original)[0]:  # acquires the original's one lock
                 added = _added_items(_contents(original), self._initial[name])
                 if isinstance(original, queue.Queue):
                     self._abandoned.append((original, cpython.items_in_progress(loaded)))

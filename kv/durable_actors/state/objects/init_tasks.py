@@ -1,13 +1,15 @@
 """Decides whether a restart cancels a task or a `threading.Timer` that `__init__` has put into an attribute.
 
-Suppose that `__init__` sets `self.task = create_task(...)`, and a method later sets `self.task = None`. The attribute
-is now saved, and looks the same in two cases:
+Suppose that `__init__` sets `self.task = create_task(...)`, and a method later sets `self.task = None`. An attribute
+that holds a task of `__init__` is not saved (resources.py), but this one now holds None, and is saved. After a restart,
+`__init__` creates the task again. The saved None does not say whether the task should run, since two cases lead to it:
 
     self.task.cancel(); self.task = None  # the actor has stopped the task, and a restart must not bring it back
     await self.task; self.task = None     # the task has filled a transient attribute, which a restart must fill again
 
 So the actor notes each `cancel()`, and saves the *place* of each cancelled task, such as "task" or "tasks[1]", in a
-pseudo-attribute. A restart cancels only the tasks in those places. Here, "task" includes the timers.
+pseudo-attribute: an extra name (`CANCELLED`) among the saved attributes, which the user's object does not have. A
+restart cancels only the tasks in those places. Here, "task" includes the timers.
 """
 
 from __future__ import annotations
@@ -33,15 +35,19 @@ def can_be_cancelled(value: Any) -> bool:
 
 
 class _WatchedTask:
-    """Takes the place of one task's `cancel` method. A timer does not show whether it has fired or was cancelled."""
+    """Replaces one task's `cancel` method, to note whether the actor itself has asked for the cancellation. The task
+    does not show who has cancelled it, and a timer does not even show whether it has fired or was cancelled."""
 
     def __init__(self, task: Any) -> None:
         self._task, task.cancel = task, self.cancel
         self._is_timer = isinstance(task, threading.Timer)
         self._has_request = False
+        """Whether the actor has called `cancel` while the task was unfinished."""
         self._stays_cancelled = False
+        """Whether `cancel_again` was called."""
         self._passed_on: set[tuple[int, int]] = set()
-        """The requests that waiting tasks have passed on: each waiter's `id()`, and its count of requests."""
+        """The cancellations that `_is_passed_on` has seen: each awaiting task's `id()`, and its `cancelling()`
+        count."""
 
     def cancel(self, *args: Any, **kwargs: Any) -> Any:
         has_ended = self._task.finished.is_set() if self._is_timer else self._task.done()
@@ -50,8 +56,11 @@ class _WatchedTask:
         return type(self._task).cancel(self._task, *args, **kwargs)
 
     def _is_passed_on(self) -> bool:
-        """Whether the present request was meant for a task that awaits this one, as when a caller cancels its call.
-        The actor's own request for another task of `__init__` counts for both tasks."""
+        """Whether the present `cancel()` was meant for another task, the waiter, which awaits this task.
+
+        For example, a method runs `await self.task`, and its caller cancels the call. asyncio passes the cancellation
+        on to `self.task`, although the actor does not want that task stopped. There is one exception: if the waiter is
+        a task of `__init__` too, and the actor has cancelled it, then both tasks count as cancelled by the actor."""
         requests = {
             (id(waiter), waiter.cancelling())
             for waiter in ([] if self._is_timer else cpython.cancelled_waiters(self._task))
@@ -75,13 +84,14 @@ class _WatchedTask:
 
 
 class InitTasks:
-    """The tasks of one run of `__init__`."""
+    """Watches the tasks of one run of `__init__`, and saves and restores their cancellations."""
 
     def __init__(self, class_name: str, resources: Mapping[str, Any]) -> None:
-        """`resources`: the attributes that `__init__` has filled only with resources."""
+        """`resources`: the attributes that `__init__` has filled only with tasks, threads and the like
+        (resources.py)."""
         self._class_name = class_name
         self._places: dict[str, dict[str, list[_WatchedTask]]] = {}
-        """The tasks by attribute and place. Only the tasks of a set that have the same name share a place."""
+        """The tasks by attribute and place. A place has one task, unless a set holds several tasks of one name."""
         watched: dict[int, _WatchedTask] = {}  # two attributes may hold the same task
         for name, value in resources.items():
             for place, task in _places_in(name, value):
@@ -140,7 +150,8 @@ def _places_in(name: str, value: Any) -> Iterator[tuple[str, Any]]:
         for key, each in value.copy().items() if type(value) is dict else enumerate(value):
             yield f"{name}[{key!r}]", each
     elif type(value) in (set, frozenset):
-        # A set's order differs between processes. Python numbers the tasks that have no name as they are created.
+        # A set's order differs between processes. So a task's place is its name. A default name, such as
+        # "Task-7", differs too, but its number grows in the order of creation. Such a task's place is its rank.
         tasks = filter(can_be_cancelled, list(value))
         names = {each: each.name if isinstance(each, threading.Timer) else each.get_name() for each in tasks}
         numbered = sorted((x[1], int(x[2]), x[0]) for x in map(_NUMBERED_NAME.fullmatch, names.values()) if x)

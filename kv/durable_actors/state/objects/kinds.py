@@ -1,10 +1,11 @@
 """The one table of types: what durable actors assume about a value, given its class.
 
-For example, a `UUID` is a constant, so a table's entry that is a `UUID` is never compared again. A class that the table
-does not know is mutable, whatever its `__hash__` and `__eq__` do. So a missing row costs time or raises an error, and
-only a wrong row can lose a change.
+For example, a `UUID` is a constant, so a dirty check need not look for changes inside a `UUID` in a `kv.Table`. A class
+without a row in `_ROWS` counts as mutable, whatever its `__hash__` and `__eq__` do. So a missing row costs time or
+raises an error, and only a wrong row can lose a change.
 
-A row names its class as text, so that this file imports no library.
+`kind_of` looks a value up. `is_constant` also looks inside tuples and other frozen values. A row names its class as
+text, so that this file imports no library.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ class TypeKind(Enum):
     REFERENCE = auto()
     """Ray's `ObjectRef`. It is saved as its value or error (references.py)."""
     HANDLE = auto()
-    """The handle of a Ray actor. It is saved as the actor's name or id, unless the actor is a child (resources.py)."""
+    """The handle of a Ray actor. It is saved as the actor's name or id, unless this actor has created that actor
+    without a name (resources.py)."""
     PLACEMENT_GROUP = auto()
     """It is saved as its id, unless `__init__` has made it (process/placement_groups.py)."""
 
@@ -53,9 +55,10 @@ class TypeKind(Enum):
     DICT_VIEW = auto()
     """The keys, values or items of a dict (views.py)."""
     DATA_FRAME = auto()
-    """A pandas frame or series. Even independent ones share internal objects, so those do not count as aliases."""
+    """A pandas frame or series. Even independent frames share internal objects, so the search for objects that two
+    values share (parts.py) does not look inside a frame."""
     THREAD = auto()
-    """A resource (resources.py) that can be saved as ended."""
+    """A thread. It is a resource: an object that ends with the process (resources.py). It can be saved as ended."""
     TASK = auto()
     """An asyncio task: a resource that can be saved as ended."""
     FUTURE = auto()
@@ -63,7 +66,7 @@ class TypeKind(Enum):
     EXECUTOR = auto()
     """A resource with threads or processes of its own."""
     EVENT_LOOP = auto()
-    """A resource that refers to much of the process."""
+    """An asyncio event loop: a resource that refers to much of the process, so searches do not look inside it."""
     RESOURCE = auto()
     """Any other resource, such as a metric."""
     OS_OBJECT = auto()
@@ -71,7 +74,7 @@ class TypeKind(Enum):
     GENERATOR = auto()
     """A sync or async generator. Its position is state that cannot be saved."""
     PROCESS = auto()
-    """Belongs to the process and refers to much of it, such as a logger."""
+    """Belongs to the process, such as a logger. It refers to much of the process, so searches do not look inside it."""
     MUTABLE = auto()
     """Every other class."""
 
@@ -80,6 +83,7 @@ SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
 """The classes of `TypeKind.SCALAR`, for loops in which a call of `kind_of` would be too slow."""
 
 _ROWS: Final = (
+    # Each row has a kind, a module, and names of classes in that module.
     # A name with + includes the subclasses. Other subclasses are mutable, because they may add attributes.
     (TypeKind.CONSTANT, "builtins", "complex range"),
     (TypeKind.CONSTANT, "types", "EllipsisType NotImplementedType GenericAlias UnionType"),
@@ -180,8 +184,9 @@ def imported(*names: str) -> tuple[type, ...]:
 
 
 def _is_record(cls: type) -> bool:
+    """Whether the class is a named tuple or a frozen dataclass whose objects can hold nothing but their fields."""
     if issubclass(cls, tuple):
-        return hasattr(cls, "_fields") and not cls.__dictoffset__
+        return hasattr(cls, "_fields") and not cls.__dictoffset__  # 0: its objects have no `__dict__`
     options = vars(cls).get("__dataclass_params__")  # a subclass that is no dataclass itself can set new attributes
     if options is None or not (options.frozen and options.eq):
         return False

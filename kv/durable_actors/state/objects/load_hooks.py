@@ -1,9 +1,10 @@
 """Tells whether loading a pickle runs the user's own code, so that the load's success depends on the data.
 
-For example, a set calls `__hash__` on each item that it loads. That works for two nodes, until a call links them to
-each other: one node is then hashed before it has its attributes. Other such hooks are `__setstate__` and `__new__`.
-Whenever a pickle with hooks changes, a trial load checks that it still loads (pickling.py). A hook may also change what
-was loaded (state/changes/entries.py).
+For example, a set calls `__hash__` on each item that it loads. Suppose that a user's graph node hashes its `name`,
+and keeps its neighbours in a set. The nodes load well until a call links two of them to each other: one node is then
+hashed before it has its `name`. This file calls a method that a load runs a hook. Others are `__setstate__` and
+`__new__`. Whenever a pickle with hooks changes, a trial load checks that it still loads (pickling.py). A hook may also
+change what was loaded (state/changes/entries.py).
 
 The hooks of enums and of a few libraries do not count. They are known to work, and a trial load takes as long as a
 dirty check.
@@ -32,7 +33,8 @@ _HOOKS: Final = ("__hash__", "__new__", "__reduce__", "__reduce_ex__", "__setsta
 
 @lru_cache(CLASSES_MAX)
 def _hooks_of(cls: type) -> set[str]:
-    names = _HOOKS if _is_frozen(cls) else (*_HOOKS, "__setattr__")  # a load sets slots with it
+    """Returns the names of the hooks that the user has written for this class."""
+    names = _HOOKS if _is_frozen(cls) else (*_HOOKS, "__setattr__")  # a load sets slots through `__setattr__`
     return set() if issubclass(cls, Enum | type) else {name for name in names if _is_users(getattr(cls, name, None))}
 
 
@@ -56,8 +58,11 @@ def has_hooks(cls: type) -> bool:
 
 
 def is_always_tried(cls: type) -> bool:
-    """Whether any change of a state with such an object needs a trial. An exception is rebuilt from its arguments. A
-    hand-written `__hash__` may fail in any attribute that refers to the object, also in one that does not pickle it."""
+    """Whether a state with an object of this class needs a trial load after every change, even of another attribute.
+
+    That holds for an exception, because a load calls its constructor with its `args`, which may or may not fit. It also
+    holds for a hand-written `__hash__`. An object that two attributes share is pickled only in the first attribute, but
+    a set in the second attribute hashes the object too."""
     return ("__hash__" in _hooks_of(cls) and not _is_frozen(cls)) or issubclass(cls, BaseException)
 
 
@@ -65,12 +70,12 @@ def runs_hooks(classes: Collection[type], pickler: Pickler, skipped: Iterable[An
     """Whether a load may call a hook of one of these classes. For `__hash__`, that needs an object in a set or among
     the keys of a dict: most frozen dataclasses are never hashed.
 
-    `pickler`: has written the pickle. `skipped`: the containers that are stored apart."""
+    `pickler`: has written the pickle. `skipped`: the large containers that are stored outside this pickle."""
     if any(map(is_built_by_user, classes)):
         return True
     if not (hashed := {cls for cls in classes if "__hash__" in _hooks_of(cls)}):
         return False
-    # The garbage collector ignores a dict of scalars, such as the attributes of most records.
+    # For speed, drop what the garbage collector does not track, such as a dict of scalars. That holds no user's object.
     written = list(filter(gc.is_tracked, cpython.written_by(pickler)))
     hashing = {cls for cls in set(map(type, written)) if issubclass(cls, dict | set | frozenset)}
     containers = {id(each): each for each in written if type(each) in hashing}

@@ -3,7 +3,8 @@
 Each such object is a *part*. For example, the parts of `{"tags": tags}` are the dict and the list `tags`. If an unsaved
 attribute also refers to `tags`, a restart would separate the two. There are two searches:
 
-- `saved_parts` finds what a pickle of the value would hold. It runs a pickler without output, and reads its memo.
+- `saved_parts` finds what a pickle of the value would hold. It runs a pickler without output, and reads its memo,
+  in which a pickler lists the objects that it has written.
 - `reachable` finds everything that the value refers to, whether or not that can be pickled.
 """
 
@@ -69,7 +70,8 @@ def _copied_by_getstate(value: Any) -> list[Any]:
 def saved_among(
     ids: set[int], values: list[Any], *, skipped: Collection[Any], separate_tables: Container[int]
 ) -> set[int]:
-    """Returns those of the ids that a pickle of the values would hold. Faster than `saved_parts` for large values."""
+    """Returns those of the `ids` whose objects a pickle of the values would hold. Faster than `saved_parts` for large
+    values."""
     return cpython.written_among(_search(values, skipped, separate_tables), ids.difference(map(id, skipped)))
 
 
@@ -97,7 +99,7 @@ def _reduce_to_parts(value: Any) -> Any:
     - `object, (), parts`: the value has these parts.
     - `NotImplemented`: the value's ordinary pickle shows its parts."""
     kind = kind_of(value)
-    if value is object:
+    if value is object:  # the dummy's own class, which the pickler meets in the reductions below
         return NotImplemented
     if kind in NO_STATE or kind is TypeKind.DATA_FRAME or id(value) in _SEPARATE_TABLES.get():
         return object, ()
@@ -111,7 +113,7 @@ def _reduce_to_parts(value: Any) -> Any:
         return object, (), [value._table]
     if kind is TypeKind.TABLE:  # nothing can share a part with an entry that is not loaded yet
         return object, (), [each for each in value._entries.copy().values() if type(each) is not UnreadEntry]
-    if type(value) is FunctionType and "<locals>" not in value.__qualname__:  # its variables are the program's
+    if type(value) is FunctionType and "<locals>" not in value.__qualname__:  # a global function is code, not state
         return object, ()
     if kind is TypeKind.RECORD and _has_own_pickle(type(value)) and not is_constant(value):
         return NotImplemented
@@ -128,7 +130,8 @@ def _reduce_to_parts(value: Any) -> Any:
 
 
 def _has_own_pickle(cls: type) -> bool:
-    """Whether a record's class has pickle methods. Those may leave out a field that cannot be pickled."""
+    """Whether a frozen dataclass or named tuple has pickle methods. Those may leave out a field that cannot be
+    pickled."""
     return any(isinstance(getattr(cls, name), FunctionType) for name in ("__getstate__", "__reduce__", "__reduce_ex__"))
 
 
@@ -141,7 +144,8 @@ def reachable(
 ) -> Iterator[Any]:
     """Yields the objects that the roots refer to, nearest first, whether or not they can be pickled.
 
-    The walk does not enter the actor, the program's globals, objects of the classes in `leaves`, or those whose ids
+    The walk does not enter `actor` (the user's durable object), the program's globals, this package's own objects
+    other than tables, objects of the classes in `leaves`, or those whose ids
     are in `skipped`. It ends after `limit` objects."""
     pending, seen = deque(roots), {id(actor), *skipped}
     while pending and len(seen) < limit:

@@ -1,9 +1,9 @@
 """Pickles and unpickles the attributes, table entries and results of one durable object.
 
-Most values follow Python's own rules. `StateCodec._reduce_first` has the exceptions: for example, a `kv.Table` is saved
-as its number, and an `ObjectRef` as its value. A pickle with a new class also gets a *trial*: it is loaded once,
-and the result is dropped. So a value that no restart could load fails the call that made it. A changed pickle whose
-loading runs the user's code gets a trial too (load_hooks.py).
+Most values follow Python's own rules. `StateCodec._reduce_first` has the exceptions. For example, an `ObjectRef` is
+saved as its value, and a `kv.Table` as the number under which its entries are stored in keys of their own. A pickle
+with a new class also gets a *trial*: it is loaded once, and the result is dropped. So a value that no restart could
+load fails the call that made it. A changed pickle whose loading runs the user's code gets a trial too (load_hooks.py).
 
 There are two ways in. `dump` and `load` handle several values with one pickler, such as all attributes. `encode` and
 `decode` handle one value on its own, such as a table's entry or a result. A pickler asks `_reduce` about each object
@@ -60,6 +60,7 @@ from raft_actors.kv.protocol import values
 from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, ValueKind
 
 OPAQUE: Final = bytes([ValueKind.OPAQUE])
+"""The first byte of an encoded value that is a pickle."""
 _OWN_REDUCTION: Final = methodcaller("__reduce_ex__", pickle.HIGHEST_PROTOCOL)
 _OF_THE_PROCESS: Final = (
     *RESOURCES,
@@ -69,6 +70,7 @@ _OF_THE_PROCESS: Final = (
     TypeKind.REFERENCE,
     TypeKind.HANDLE,
 )
+"""The kinds of objects that belong to this process or cluster (`_reduce_process_object`)."""
 _NO_PARTS: Final = SCALARS | {type, MethodType}
 """These objects hold no state of their own, and most picklers refer to some."""
 _HASH_ADVICE: Final = "a set or dict may hash an object before it is loaded, so link such objects in lists, or by ids"
@@ -82,13 +84,14 @@ class Pickled:
     file: PieceFile
     views: ViewReducer
     values: list[Pieces] = field(default_factory=list)
-    """The pieces of each value's pickle."""
+    """Each value's pickle, as a list of pieces of bytes (state/changes/pieces.py)."""
     classes: set[type] = field(default_factory=set)
     """The classes of the objects that were pickled by Python's own rules."""
     classes_by_value: list[set[type]] = field(default_factory=list)
     """The classes in each value. An object that two values share counts for the first."""
     initial_memo: Sequence[Any] = ()
-    """The objects that the pickler has treated as already written (state/changes/diffs/tracking.py)."""
+    """The large containers that are stored apart. The pickler has treated them as already written, and so has written
+    only references to them (state/changes/diffs/tracking.py)."""
 
 
 @dataclass(slots=True)
@@ -122,7 +125,7 @@ class StateCodec:
     def __init__(
         self, actor: object, *, allow_pickle: bool, timeout_s: float, primitives: PrimitiveReducer | None = None
     ) -> None:
-        """`timeout_s`: for the transfer of a reference's value."""
+        """`actor`: the user's object. `timeout_s`: limits the wait for an `ObjectRef`'s value from another node."""
         self.allow_pickle: Final = allow_pickle
         self.actor: Final = actor
         self.has_nested_tables = False
@@ -137,9 +140,9 @@ class StateCodec:
         self._tried_classes: set[type] = set()
         """The classes that have had a trial, passed or not."""
         self._loadable_classes: set[type] = set()
-        """The classes that have passed a trial, except those that are always tried."""
+        """The classes that have passed a trial, except those that need one after every change (`is_always_tried`)."""
         self._plain_classes: set[type] = set()
-        """Those of them whose loading never runs the user's code."""
+        """The loadable classes whose loading never runs the user's code."""
 
     @property
     def class_count(self) -> int:
@@ -167,7 +170,7 @@ class StateCodec:
         `after`: a dump to continue, with its pickler.
         `earlier`: the last pickles of the objects; what has not changed in their large arrays is not copied again.
         `initial_memo`: containers that are stored apart, and get only a reference (state/changes/diffs/tracking.py).
-        `roots`: a first dump has found objects that share memory, and this is the second (views.py).
+        `roots`: only for the second pass below. The buffers that cover the objects which share memory (views.py).
         `is_each_alone`: no pickle refers to an earlier one, and `classes_by_value` does not tell the values apart."""
         file = PieceFile()
         file.earlier = earlier
@@ -195,6 +198,8 @@ class StateCodec:
             raise Unsaveable(len(pickled.values), failure) from failure
         finally:
             _WRITING.reset(token)
+        # If some views were written as copies although they overlap, pickle everything a second time, with those views
+        # as parts of one buffer (views.py).
         if not views.loose or roots or after or not (roots := views.find_roots(pickled.pickler)):
             return pickled
         again = partial(self.dump, has_placeholders=has_placeholders, earlier=earlier, initial_memo=initial_memo)
@@ -212,12 +217,14 @@ class StateCodec:
             if cls is List and (self.allow_pickle or not writing.is_state):  # its own pickle is a plain list
                 return (List, ((), obj.maxlen), None, iter(obj)) if writing.is_state else NotImplemented
         if not self.allow_pickle:
+            # The pickler also asks about the functions that load tables and lists, which are permitted.
             if obj is load_table or obj is load_list or obj is list:
                 return NotImplemented
             raise Rejected(f"it holds a {cls.__name__}, and allow_pickle=False permits only built-in data")
         if (reducers := reducers_of(cls)) is not None and reducers.is_users:
             kind = TypeKind.MUTABLE  # a `kv.TypeRule` also decides for a file or a thread
         match kind:
+            # An entry in the dispatch table means that the pickler has another reducer for arrays, which then decides.
             case TypeKind.ARRAY if cls not in writing.pickled.pickler.dispatch_table:
                 reduce: Any = writing.pickled.views.reduce_array if writing.is_state else _OWN_REDUCTION
                 return writing.reducers.setdefault(cls, reduce)(obj)
@@ -225,7 +232,7 @@ class StateCodec:
                 return reduce_dict_view(obj) if kind is TypeKind.DICT_VIEW and writing.number_of else NotImplemented
             case TypeKind.PRIMITIVE | TypeKind.THREAD_SIGNAL:
                 return self._reduce_primitive(obj, writing)
-            case _ if cls is type(self.actor):
+            case _ if cls is type(self.actor):  # a reference to `self` loads as the new `self`
                 return (load_actor, ()) if obj is self.actor and writing.is_state else NotImplemented
             case TypeKind.PLACEMENT_GROUP if writing.is_state:
                 return resources.reduce_group(obj)
@@ -357,6 +364,7 @@ class StateCodec:
             return [values.encode(value, value_bytes_max=sys.maxsize).data]
         pickled = self.dump([value], is_state=is_state, earlier=[earlier or []])
         if parts is not None:
+            # The memo may also hold the pickler's own dicts and the actor, which are no parts of the value.
             own = id(pickled.pickler.dispatch_table), id(vars(pickled.pickler)), id(self.actor)
             parts += [x for x in cpython.written_by(pickled.pickler) if type(x) not in _NO_PARTS and id(x) not in own]
         first, *others = pickled.values[0]
@@ -432,7 +440,9 @@ def _sharing_reducer(cls: Any) -> Callable[[ViewReducer, Any], Any] | None:
 
 
 def _find_adapted(find: pickles.Finder | None, groups: frames.Groups, module: str, name: str, import_: Any) -> Any:
-    """A `Finder` under which arrays own their memory, and frames know what they share. `find` decides first."""
+    """Resolves a module and a name in a pickle, as a `pickles.Finder`. Wraps the constructors of NumPy and pandas, so
+    that loaded arrays own their memory (views.py), and frames know what they share (frames.py). The caller's `find`, if
+    there is one, decides first whether the name is imported at all."""
     if find is not None:
         return find(module, name, lambda *names: _find_adapted(None, groups, names[0], names[1], import_))
     if module.startswith("pandas.") and name in frames.HOLDER_MAKERS:
@@ -453,4 +463,5 @@ def find_only_tables(module: str, name: str, _: object) -> Any:
             f"the stored value names {module}.{name}, and opening it would run its writer's code: if you trust the "
             "writer, use allow_pickle=True"
         )
-    return list if permitted is list else lambda *given: permitted(*given)  # noqa: PLW0108 - a pickle can set attributes
+    # A pickle can set attributes on whatever it is given, so it gets a throwaway lambda instead of the real function.
+    return list if permitted is list else lambda *given: permitted(*given)  # noqa: PLW0108 - see above

@@ -1,15 +1,16 @@
 """Pickles locks, events, semaphores and queues with their flag, permits or items, and without their waiters.
 
 After a crash the waiters are gone, and so is the code that would release what it has acquired. So a permit is saved as
-free while a call or task that is still open holds it. A permit that its call has left acquired is state: the class
-hands out permits, and a later call releases this one. An asyncio lock counts as a semaphore with one permit.
+free while a call or task that is still open holds it. But if a call ends without releasing its permit, the permit
+is saved as acquired, because the class presumably releases it in a later call. An asyncio lock counts as a semaphore
+with one permit.
 
 For example, a semaphore has 3 permits, and a call acquires one and awaits. Dirty checks save 3 free permits while that
 call is open. If the call returns without a release, the next dirty check saves 2.
 
-The locks of `threading` are always saved as free. Its events, and `queue.Queue`, need no rule of their own, because
-they consist of locks, conditions and plain values. A permit that a thread holds is saved as acquired: Python does not
-show the `with` blocks of a running function.
+The locks of `threading` are always saved as free. A `threading.Event` and a `queue.Queue` need no rule of their own,
+because they consist of locks, conditions and plain values. A permit that a thread holds is saved as acquired: Python
+does not show the `with` blocks of a running function.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ _CONDITIONS: Final = (asyncio.Condition, threading.Condition)
 
 
 def is_held(value: Any) -> bool:
-    """Whether the value is a `threading` lock or condition that this thread may hold. A plain lock has no owner."""
+    """Whether the value is a `threading` lock or condition that this thread may hold. Only "may", because a
+    `threading.Lock` does not record which thread holds it."""
     lock = cpython.lock_of(value) if issubclass(type(value), threading.Condition) else value
     return type(lock) in _THREAD_LOCKS and cpython.may_hold(lock)
 
@@ -59,7 +61,8 @@ class _Permits:
 
 
 class PrimitiveReducer:
-    """Reduces the primitives of one object, and follows their permits from one dirty check to the next."""
+    """Pickles the locks, events, semaphores and queues (the primitives) of one durable object, and follows their
+    permits from one dirty check to the next."""
 
     def __init__(
         self,
@@ -83,7 +86,7 @@ class PrimitiveReducer:
         self._in_blocks = None
 
     def follows(self, primitive: object) -> bool:
-        """Whether this reducer has a weak reference to the primitive."""
+        """Whether this reducer counts the primitive's permits, and so has a weak reference to it."""
         return primitive in self._permits
 
     def followed(self) -> list[Any]:
@@ -96,12 +99,14 @@ class PrimitiveReducer:
         self.has_met_held_lock |= is_held(primitive)
         if kind in _THREAD_LOCKS:
             return _THREAD_LOCKS[kind], ()
+        # The standard class that the primitive derives from. The table lists the attributes that hold its waiters.
         base = next(each for each in kind.__mro__ if each in cpython.WAITER_ATTRIBUTES)
         state = {name: value for name, value in vars(primitive).items() if name not in cpython.WAITER_ATTRIBUTES[base]}
         if base is asyncio.Lock:
             is_free = not primitive.locked() or self._held_in_blocks(primitive) > 0
             state[cpython.LOCKED_ATTRIBUTE] = self._free_after_a_crash(primitive, int(is_free), at_first=1) == 0
         elif base is asyncio.Semaphore:
+            # Permits that a release has given to waiters which have not woken yet.
             handed_over = cpython.permits_handed_over(primitive)
             free = state[cpython.PERMITS_ATTRIBUTE] + handed_over + self._held_in_blocks(primitive)
             state[cpython.PERMITS_ATTRIBUTE] = self._free_after_a_crash(primitive, free, at_first=free)
@@ -119,6 +124,7 @@ class PrimitiveReducer:
         return new_primitive, arguments, state
 
     def _held_in_blocks(self, primitive: object) -> int:
+        """Returns how many open `with` blocks of the actor's coroutines are on this primitive."""
         if self._in_blocks is None:
             self._in_blocks = cpython.count_with_blocks(self._coroutines())
         return self._in_blocks[id(primitive)]

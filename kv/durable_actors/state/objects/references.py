@@ -4,8 +4,12 @@ For example, a method runs `self.open.append(work.remote())`. While the task run
 pickled as lost: after a restart, `ray.get` would raise an error for it. Once `poll` finds that the task has finished,
 the reference is pickled as the task's value or error. `ReferenceOutcome` represents these three cases.
 
-What a dirty check keeps of the attributes, or of a table's entry, includes the `SavedReference`s that the pickle has
-met. Nothing else holds them for long, so Ray can free an object as soon as the state has dropped the reference.
+A ready value that is slow to arrive from another node stays pending, and so lost, until it has arrived. A value that
+cannot be pickled is saved as lost permanently, with a warning.
+
+A `SavedReference` holds its `ObjectRef`, and so keeps Ray from freeing the value. Therefore this file's long-lived
+collections are weak. The dirty check keeps each `SavedReference` alive, beside the last pickle of the attributes or
+table entry that has the reference. So Ray can free the value as soon as the state has dropped the reference.
 """
 
 from __future__ import annotations
@@ -44,10 +48,11 @@ class SavedReference:
 
 
 class SavedReferences:
-    """The references of one object."""
+    """Pickles, polls and loads the `ObjectRef`s in the state of one durable object."""
 
     def __init__(self, class_name: str | None, timeout_s: float, try_to_save: Callable[[Any], object]) -> None:
-        """`class_name`: None for a reader from outside. `timeout_s`: for the transfer of a value that is ready.
+        """`class_name`: for warnings. None if the state is read without its actor, as by `raft-kv actor`.
+        `timeout_s`: for the transfer of a value that is ready.
         `try_to_save`: raises `Unsaveable` if its argument cannot be saved."""
         self.met: Final[list[SavedReference]] = []
         """The references that were pickled or loaded since the end of the last dirty check."""
@@ -71,13 +76,15 @@ class SavedReferences:
             self.pending.add(saved)
             self._fetch_ready([saved], self._first_transfer_s)
         self.met.append(saved)
-        if reference is not saved.reference:  # an equal object, whose value need not be written twice
-            return operator.getitem, ([saved.reference], 0)  # loads as `saved.reference` itself
+        if reference is not saved.reference:
+            # Two `ObjectRef` objects have the same id, and the value should be written only once. A reduction must be a
+            # call, so pickle this one as `[saved.reference][0]`, which loads as the same object as `saved.reference`.
+            return operator.getitem, ([saved.reference], 0)
         return load_outcome, (saved.token, *(saved.outcome or ("lost", "its task had not finished")))
 
     def poll(self, *, everywhere: bool) -> bool:
-        """Fetches the pending references that are ready, and returns whether there were any. `everywhere`: not only
-        those in `met`."""
+        """Fetches the pending references that are ready, and returns whether there were any. `everywhere`: poll all
+        pending references of the state, and not only those that this dirty check has pickled or loaded (`met`)."""
         pending = [each for each in set(self.pending if everywhere else self.met) if not each.outcome]
         self._fetch_ready(pending, LATE_TRANSFER_S)
         return any(each.outcome for each in pending)
@@ -93,6 +100,7 @@ class SavedReferences:
                 self._fetch(asked[reference], transfer_s)
 
     def _fetch(self, saved: SavedReference, transfer_s: float) -> None:
+        """Sets the outcome of a ready reference. After a timeout, the transfer continues in the background instead."""
         timeout_s = max(0, transfer_s - self._waited_s)
         if (outcome := ray_objects.outcome_of(saved.reference, timeout_s)) is None:
             self._waited_s += timeout_s
@@ -100,7 +108,8 @@ class SavedReferences:
             return
         try:
             self._try_to_save(outcome)
-        except Unsaveable as failure:  # the call that has stored the reference may have been answered long ago
+        except Unsaveable as failure:
+            # Only warn: the call that has stored the reference may have been answered long ago, and cannot fail now.
             outcome = "lost", f"its value could not be saved ({failure.reason})"
             warn_once(
                 "%s holds an ObjectRef whose value cannot be saved (%s), so a restart will lose it: let the task "

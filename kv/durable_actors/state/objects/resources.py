@@ -9,6 +9,15 @@ Such an object is a *resource*. What happens to a resource depends on where it i
 The table of types (kinds.py) says which classes are resources. A child actor, which this actor has created without a
 name, is a resource too, because Ray ends it with this actor's process. The handle of any other actor is saved as that
 actor's name or id.
+
+The file has four parts:
+
+- `ResourceAttributes` leaves the resources of `__init__` out of the saved attributes.
+- `reduce_handle`, `reduce_group` and `rejection` tell pickling.py how to save a handle or a placement group, and which
+  error to raise for an object that cannot be saved.
+- `revive` replaces a dead handle or placement group in a loaded attribute by the live one that `__init__` has made.
+- `needs_a_new_process` decides whether the process must exit after a failed commit, because resources are still
+  running.
 """
 
 from __future__ import annotations
@@ -64,6 +73,8 @@ class ResourceAttributes:
     """The attributes that `__init__` has filled only with resources."""
 
     def __init__(self, class_name: str, created: Mapping[str, Any]) -> None:
+        """`created`: the attributes after `__init__`. The name `WHOLE` is no real attribute: it stands for the result
+        of a `__getstate__` that returns no dict of attributes."""
         self.names: Final = frozenset(name for name, x in created.items() if name != WHOLE and holds_only_resources(x))
         self.tasks: Final = InitTasks(class_name, {name: x for name, x in created.items() if name in self.names})
         self._class_name = class_name
@@ -71,7 +82,9 @@ class ResourceAttributes:
         """The keys that `__init__` has put into each dict of threads or tasks."""
         members = [(name, each) for name in self.names for each in _members(created[name])]
         self._with_threads = {name for name, x in members if kind_of(x) is TypeKind.THREAD and not can_be_cancelled(x)}
+        """The attributes with a thread of `__init__`, other than a timer."""
         self._pools = {name for name, each in members if _is_child(each)}
+        """The attributes with child actors."""
         for name in sorted(self._pools):
             warn_once(
                 "%s holds child actors, which end with this actor's process, so after a crash the attribute "
@@ -81,8 +94,9 @@ class ResourceAttributes:
             )
 
     def is_unsaved(self, name: str, value: Any) -> bool:
-        """Whether a restart keeps what its `__init__` makes, if the attribute has this value. A pool that has lent out
-        all its children counts too, because those end with the process."""
+        """Whether the attribute, with its present value, is left out of the state, so that a restart keeps what its own
+        `__init__` makes. That holds while the attribute has only resources. It also holds for a container of child
+        actors from which methods have taken every child: saved as empty, it would hide the restart's new children."""
         is_empty_pool = name in self._pools and not _members(value)
         return name in self.names and (is_empty_pool or holds_only_resources(value))
 
@@ -125,14 +139,16 @@ def reduce_handle(handle: Any, *, is_state: bool) -> tuple[Any, ...]:
 
 
 def reduce_group(group: Any) -> Any:
-    """Saves a placement group that `__init__` has made by its position, and any other one by the ordinary rules."""
+    """Saves a placement group that `__init__` has made by its position among the groups of `__init__`, so that it
+    loads as the next `__init__`'s group (process/placement_groups.py). Any other group follows the ordinary rules."""
     made = placement_groups.MADE
     return (load_group, (made.index(key), key)) if (key := group.id.hex()) in made else NotImplemented
 
 
 def revive(saved: Any, created: Any) -> Any:
     """Returns an attribute's saved value, with the live handle or placement group of `__init__` in place of a dead one.
-    In a list, tuple or dict, that is the one with the same index or key. Raises `HeadUnreachable`."""
+    `created` is the attribute's value after `__init__`. In a list, tuple or dict, the replacement is the item of
+    `created` with the same index or key. Raises `HeadUnreachable`."""
 
     def choose(old: Any, new: Any) -> Any:
         return new if _is_alive(new) and _is_alive(old) is False else old
@@ -176,10 +192,11 @@ def releases_something(value: Any) -> bool:
 
 
 def needs_a_new_process(actor: object, saved: Iterable[Any], unsaved: Iterable[Any]) -> bool:
-    """Whether a discarded object must not be replaced within its process, as happens after a failed commit.
+    """After a failed commit, the user's object (`actor`) is discarded, and a new one is built. Returns whether that
+    needs a new process. `saved` and `unsaved`: the values of the old object's saved and unsaved attributes.
 
-    That is so if the values of its attributes hold something that would keep running beside the new object, such as a
-    thread. It is also so if dropping a saved value would release something that the new object needs, such as a
+    A new process is needed if these values hold something that would keep running beside the new object, such as a
+    thread. It is also needed if dropping a saved value would release something that the new object needs, such as a
     temporary directory. Tasks do not count, because they can be cancelled."""
     try:
         return any(map(_keeps_running, reachable(unsaved, actor))) or any(

@@ -1,9 +1,9 @@
 """Reads a durable actor's stored attributes in a process that lacks some of their classes, or may not import them.
 
 For example, `raft-kv actor` shows an actor whose `count` is an int, and whose `model` has a class that is not
-installed. The pickles of an object's attributes share one memo, so `model` cannot be skipped. Instead, its class is
-replaced by `_Absent`, which accepts whatever a pickle does to it. An attribute that holds an `_Absent` is returned as
-its bytes, in a `kv.types.Encoded`, and all others are returned as they are.
+installed. A later attribute's pickle may refer to objects in an earlier one (they share pickle's memo), so `model`
+cannot be skipped. Instead, its class is replaced by `_Absent`, which accepts whatever a pickle does to it. An attribute
+that holds an `_Absent` is returned as its bytes, in a `kv.types.Encoded`, and all others are returned as they are.
 """
 
 from __future__ import annotations
@@ -39,12 +39,13 @@ def readable_attributes(tracker: ChangeTracker, *, allow_pickle: bool) -> dict[s
 class _Absent(type):
     """Stands for a class or function, and for whatever a pickle builds with it.
 
-    Each stand-in is a class, because a pickle may instantiate anything that it has built. For example, a class of the
-    user's script is the result of a function."""
+    This is a metaclass, so each stand-in is a class. That is needed because a pickle may instantiate anything that it
+    has built. For example, cloudpickle saves a class of the user's script as a function call that returns the class."""
 
     def __call__(cls, *_: Any, **__: Any) -> Any:
         return cls
 
+    # Whatever else a pickle does to a stand-in is ignored in the same way.
     __setstate__ = __getitem__ = __or__ = __setitem__ = append = extend = add = __call__
 
 
@@ -62,7 +63,8 @@ def _import_if_present(module: str, name: str, find: Callable[[str, str], Any]) 
         found = find(module, name)
     except (ImportError, AttributeError):
         return _absent_class()
-    # These functions of ours create or fill an object, and would fail on an `_Absent`.
+    # Pickles name these functions of kv/pickling/stored_names.py to create or fill an object. They fail on an
+    # `_Absent`.
     if module == stored_names.__name__ and name.startswith(("new_", "fill_", "set_", "member_", "untyped_")):
         return partial(_unless_absent, found)
     return found

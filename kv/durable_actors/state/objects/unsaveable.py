@@ -38,8 +38,9 @@ class Unsaveable(Exception):
 def cannot_be_saved(failures: Mapping[str, Unsaveable], dispensable: Mapping[str, str] | None = None) -> TypeMismatch:
     """Returns one error for all the failures, which are keyed by a description such as "the attribute Server.socket".
 
-    `dispensable`: by description, the names of the attributes that hold no data of a call. `transient=` is advised only
-    for those, because it would lose that data."""
+    `dispensable`: maps a description to the attribute's name, if the attribute holds no data that a call has put there.
+    Only for such an attribute is the user told to list it in `transient=`. For any other attribute, a restart would
+    then lose the data, so the advice is to move the unsaveable part into an attribute of its own."""
     names = dispensable or {}
     problems = "; ".join(f"{what} cannot be saved ({failure.reason})" for what, failure in failures.items())
     leave_out = _leave_out([names[what] for what, each in failures.items() if what in names and not each.advice])

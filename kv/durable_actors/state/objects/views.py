@@ -4,8 +4,9 @@ For example, `self.weights = self.parameters[:10]` must still follow `self.param
 `self.by_name.keys()` its dict. An array is saved in one of three ways:
 
 - An array that owns its memory is saved with its data, and owns its memory again after a load.
-- A view of a known array is saved as an offset into that array. The array is known if the pickler has written it. In
-  the attributes, the base of a writable view counts as known too, and is saved with the view.
+- A view of a known array is saved as an offset into that array. An array is known if the pickler has already written
+  it. In the attributes, unlike in a table's entry, the base of a writable view counts as known too, and is saved with
+  the view.
 - Any other view is *loose*, and so are a `memoryview` and a tensor's memory that NumPy may share. A loose object is
   saved as a copy, so that a table's entry does not hold a whole array for one row. But if the finished pickle has two
   objects that overlap (overlaps.py), the value is pickled again, and both become views of one buffer that covers
@@ -41,12 +42,12 @@ from raft_actors.kv.pickling.stored_names import fill_array, new_array_view, new
 from raft_actors.kv.pickling.subclasses import attributes_of
 
 Roots: TypeAlias = dict[tuple[int, int], tuple[Any, int]]
-"""The buffer that covers a loose object, and that buffer's address, by the object's start and end. The key is no id,
-because a `__getstate__` may make new views for each pickler."""
+"""The buffer that covers a loose object, and that buffer's address, by the object's start and end. The key is the pair
+of addresses and not the object's `id()`, because a `__getstate__` may make new view objects for the second pickler."""
 
 _DICT_VIEWS: Final[dict[type, Any]] = {type(method({})): method for method in (dict.keys, dict.values, dict.items)}
 _NATIVE_FORMATS: Final = frozenset("cbB?hHiIlLqQnNfd")
-"""Those that `memoryview.cast` accepts."""
+"""The item formats that `memoryview.cast` accepts."""
 _NUMBER_KINDS: Final = "biufc"
 """The values of `dtype.kind` for booleans and numbers."""
 
@@ -54,13 +55,15 @@ _NUMBER_KINDS: Final = "biufc"
 def same_memory(value: Any) -> tuple[Any, ...]:
     """Returns the value, and its base too if the value is an array that shows all of its base.
 
-    The result of `reshape` is such a view, and NumPy gives its slices that base, not the array itself."""
+    For example, after `m = flat.reshape(2, 3)`, the base of `m[0]` is `flat` and not `m`. So a caller that looks for
+    views of `m` must look for views of `flat` too."""
     is_whole_view = kind_of(value) is TypeKind.ARRAY and _stays_a_view(value) and value.nbytes == value.base.nbytes
     return (value, value.base) if is_whole_view else (value,)
 
 
 def _stays_a_view(array: Any) -> bool:
-    """Whether the array is a writable view of a contiguous array (`forc`) of plain data."""
+    """Whether the array is a writable view of a contiguous array of plain data. NumPy's flag `forc` means
+    "contiguous in Fortran or C order"."""
     base = array.base
     if not (type(base) is type(array) and array.size and array.flags.writeable and base.flags.forc):
         return False
@@ -74,6 +77,8 @@ def reduce_dict_view(view: Any) -> Any:
 def reduce_wrapper(view: Any) -> Any:
     """Reduces a `MappingProxyType`, or one record of an array. Their own pickles hold a copy of what they show."""
     if type(view) is not MappingProxyType:
+        # `asarray` gives a view without dimensions of the record's memory, and indexing that with `()` gives the
+        # record.
         return getitem, (sys.modules["numpy"].asarray(view), ())
     [mapping] = cpython.referents(view)
     return (MappingProxyType, (mapping,)) if isinstance(mapping, dict) else NotImplemented
@@ -97,8 +102,10 @@ class ViewReducer:
     """The ids of the written arrays that own their memory."""
 
     def reduce_array(self, array: Any) -> Any:
-        """Does not look up the rules for arrays. A replay buffer has thousands of arrays, and the look-up takes longer
-        than pickling a small array."""
+        """Returns the reduction of a plain NumPy array, in one of the three ways at the head of this file.
+
+        This skips the rules of kv/pickling/type_rules.py. A state may have thousands of small arrays, and looking up a
+        rule takes longer than pickling such an array."""
         if (base := array.base) is None:
             self._written.add(id(array))
         elif self.saves_bases and _stays_a_view(array) and id(array) not in self.copies and base.flags.writeable:
@@ -122,6 +129,8 @@ class ViewReducer:
 
     def reduce_buffer(self, obj: Any) -> Any:
         """Reduces an object that may be loose. `NotImplemented`: the object's own pickle is the copy."""
+        # `IN_DEFINITION`: the object belongs to a pickled class's code, such as a global variable, and not to the
+        # state.
         if not is_loose(obj) or pickles.IN_DEFINITION.get():
             return NotImplemented
         if type(obj) is memoryview or is_array(obj):
@@ -131,6 +140,7 @@ class ViewReducer:
 
             return memoryview, (np.asarray(obj),)
         self.loose.append(obj)
+        # `root is obj` below: no overlap is known, as always in the first pickle, so the object is saved as a copy.
         root, start = self.roots.get((extent := extent_of(obj))[:2], (obj, 0)) if self.roots else (obj, 0)
         if root is obj and type(obj) is memoryview:
             return new_buffer_view, ((bytes if obj.readonly else bytearray)(obj), 0, obj.nbytes, memoryview, obj.format)
@@ -168,12 +178,13 @@ def _root_of(extents: list[Extent]) -> tuple[Any, int]:
 
 
 def _offset(array: Any, base: Any) -> Any:
-    is_whole = array.nbytes == base.nbytes and array.flags.forc  # `ctypes` is slow
+    is_whole = array.nbytes == base.nbytes and array.flags.forc  # a shortcut, because `array.ctypes` is slow
     return 0 if is_whole or not array.size else array.ctypes.data - base.ctypes.data
 
 
 def _reduce_array_view(array: Any, root: Any, offset: int) -> Any:
-    # Such items are addresses. A load sets them right only in an array of objects, and not in one of `StringDType`.
+    # With `hasobject`, the array's bytes are pointers, which mean nothing in another process. A load rebuilds them only
+    # if the root is an array of Python objects, and not for raw memory or `StringDType` (kind "T").
     if array.dtype.hasobject and (array.dtype.kind == "T" or not is_array(root)):
         raise Rejected(f"it holds overlapping arrays of {array.dtype}", "give one of the arrays a copy()")
     arguments = array.shape, array.dtype, root, offset, array.strides

@@ -16,7 +16,8 @@ ITEMS_MAX: Final = 100
 
 
 class ClassContainers:
-    """The containers among a class's attributes, as they were when the object had been built."""
+    """The containers among a class's attributes, each with a summary of its items at the end of the
+    actor's start."""
 
     def __init__(self, cls: type) -> None:
         self._class_name = cls.__name__
@@ -28,6 +29,7 @@ class ClassContainers:
         }
 
     def warn_of_changes(self) -> None:
+        """Warns once of each container whose summary has changed."""
         if not self._watched:
             return
         for name in [name for name, (each, summary) in self._watched.items() if _summary(each) != summary]:

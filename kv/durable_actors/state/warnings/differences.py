@@ -1,7 +1,7 @@
 """Finds where an object differs from the copy that its pickle has produced.
 
 For example, `differences({"self.index": index}, {"self.index": copy})` yields "self.index has length 3, and comes back
-with length 0". The walk follows attributes, items and lengths, nearest first, and visits a bounded number of objects.
+with length 0". The walk follows attributes, items and lengths, breadth first, and visits a bounded number of objects.
 
 A class with pickle methods of its own may drop a cache or rebuild its insides, so a difference in its private
 attributes does not count. The walk must not change the live object, so it calls no Python property, no `__getitem__`
@@ -58,11 +58,13 @@ class _Pair(NamedTuple):
     cause: type | None = None
     """The nearest class on the path that has pickle methods of its own."""
     is_public: bool = True
-    """False among the private attributes of `cause`, where a difference is not reported."""
+    """False if the path leads through an attribute of `cause` whose name begins with "_". A difference there is not
+    reported."""
 
 
 def _has_own_pickle(cls: type) -> bool:
-    """False if the pickle of an instance is known to hold all its attributes and items."""
+    """Whether the class has its own pickle methods, `copyreg` reducer or `kv.TypeRule`. Without these, the pickle of an
+    instance holds all its attributes and items."""
     reducers = type_rules.reducers_of(cls)
     if cls in copyreg.dispatch_table or (reducers is not None and reducers.is_users):
         return True
@@ -71,7 +73,7 @@ def _has_own_pickle(cls: type) -> bool:
 
 
 def differences(live: Mapping[str, Any], copies: Mapping[str, Any]) -> Iterator[Difference]:
-    """Compares the values of the same name. Each path begins with that name."""
+    """Compares each live value with the copy of the same name. The path of a difference begins with that name."""
     pairs = [_Pair(name, value, copies.get(name, _ABSENT)) for name, value in live.items()]
     seen: set[tuple[int, int, bool]] = set()
     for pair in pairs:  # the list grows, and keeps alive the objects whose ids are in `seen`
@@ -91,6 +93,7 @@ def differences(live: Mapping[str, Any], copies: Mapping[str, Any]) -> Iterator[
 
 
 def _is_compared(pair: _Pair) -> bool:
+    """Whether the pair is two distinct data objects. losses.py puts a placeholder for what it must not copy."""
     return pair.live is not pair.copy and kind_of(pair.live) in DATA and type(pair.copy) is not TrialPlaceholder
 
 
@@ -115,7 +118,8 @@ def _how_it_differs(pair: _Pair) -> str | None:
         is_equal = live == copy or repr(live) == repr(copy)  # NaN equals nothing
         return None if is_equal else "comes back with another value"
     if kind is TypeKind.ARRAY:
-        # The letters stand for numbers, times and fixed-width strings. Other bytes, such as addresses, may differ.
+        # Only the dtypes of numbers, times and fixed-width strings are compared by their bytes. The bytes of other
+        # dtypes may hold addresses, which differ in a copy.
         is_equal = live.shape == copy.shape and (live.dtype.kind not in "biufcmMSU" or _sample(live) == _sample(copy))
         return None if is_equal else "comes back with other items"
     has_gained_keys = type(live) is dict and 0 < len(live) < len(copy)  # a `__setstate__` may add default settings
@@ -133,8 +137,9 @@ def _container_base(value: Any) -> Any:
 
 
 def _length(value: Any) -> int | None:
-    """Returns the length of a container, or of an object with pickle methods of its own; else None. The attributes of
-    any other object show what it has lost, and its `__len__` may make a request to a server."""
+    """Returns the length of a container, or of an object with pickle methods of its own; else None. `len` is not called
+    on any other object, because its `__len__` may make a request to a server, and comparing its attributes shows any
+    loss."""
     if (base := _container_base(value)) is not None:
         return int(base.__len__(value))
     with contextlib.suppress(TypeError):
@@ -147,7 +152,7 @@ def _parts(pair: _Pair, has_own_pickle: bool) -> Iterator[_Pair]:
     cls, copied = type(pair.live), _attributes(pair.copy, has_own_pickle)
     for name, value in _attributes(pair.live, has_own_pickle).items():
         if hasattr(member := getattr(cls, name, None), "__get__") and not hasattr(member, "__set__"):
-            continue  # the value of a cached property
+            continue  # the value of a cached property, which the copy computes again
         copy = copied.get(name, _ABSENT)
         is_public = not name.startswith("_") if has_own_pickle else pair.is_public
         yield _Pair(f"{pair.path}.{name}", value, copy, pair.cause, is_public)

@@ -1,7 +1,8 @@
 """Warns, before any crash, of a value that would come back changed.
 
 A library's `__getstate__` may leave out a part of its object, and no error says so. So at commits 1, 2, 4, 8 and so on,
-`LossCheck` pickles and loads the values once more, and differences.py compares each copy with the live value.
+the values are checked. `LossCheck` decides when a check is due. `warn_of_losses` then pickles and loads the values once
+more, and differences.py compares each copy with the live value.
 """
 
 from __future__ import annotations
@@ -22,9 +23,11 @@ BYTES_MAX: Final = 16 * 1024 * 1024
 ENTRIES_MAX: Final = 10
 """The most entries of a table that one check compares."""
 CLASSES_MAX: Final = 100
-"""Up to this many classes, each new one causes a check. Some programs make a new class in every call."""
+"""Each new class in the state causes a check, up to this many classes (state/objects/pickling.py stops counting there).
+The limit is for programs that make a new class in every call."""
 
 _COPIED: Final = (*DATA, TypeKind.CODE, TypeKind.FUNCTION, TypeKind.DICT_VIEW)
+"""The kinds of objects that `_Copier` copies. It puts a placeholder for any other object."""
 
 
 class LossCheck:
@@ -50,7 +53,8 @@ def warn_of_losses(values: Iterable[tuple[str, Any]], actor: object) -> None:
     """Warns once for each class whose pickle loses something."""
     for loss in find_losses(values, actor):
         if loss.cause is None:
-            continue  # every pickle on the path is complete, so a thread has changed the value meanwhile
+            # No class on the path has its own pickle methods, so nothing was lost: a thread has changed the live value.
+            continue
         if loss.path.endswith(".grad_fn"):
             warn_once(
                 "a restart of %s would lose the autograd graph of %s: keep the tensor's detach() there, and run the "
@@ -115,6 +119,8 @@ class _Copier:
         self._file.write(view.tobytes("A"))
 
     def reduce(self, obj: Any) -> Any:
+        """Replaces an object by a placeholder if it is no data, is of the actor's class, has a finalizer that a copy
+        would run, or has `kv.TypeRule(compare=False)`. `NotImplemented` lets pickle copy the object as usual."""
         if (cls := type(obj)) not in self._copied_classes:
             is_data = kind_of(obj) in _COPIED and cls is not type(self._actor)
             if not is_data or has_finalizer(cls) or not type_rules.is_compared(cls):

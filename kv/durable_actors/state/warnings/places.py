@@ -1,8 +1,9 @@
 """Finds a plain dict, list or deque in the place of a durable actor's `kv.Table` or `kv.List`.
 
 For example, `self.history = self.history[-20:]` assigns a plain list. The actor stays correct, but every call pickles
-that list whole, so the actor logs a warning. A *place* is the way from the actor to a value, such as
-`("memory", ".steps")`.
+that list whole, so the actor logs a warning. A place is the path from the actor to a value: `("memory", ".steps")`
+stands for `self.memory.steps`. The caller notes the class at each place with `classes_by_place`, and `warn_of_plain`
+compares two such notes.
 """
 
 from __future__ import annotations
@@ -21,15 +22,16 @@ from raft_actors.kv.pickling.subclasses import attributes_of
 Places: TypeAlias = dict[tuple[str, ...], type]
 
 PLAIN: Final[dict[type, tuple[type, ...]]] = {Table: (dict,), List: (list, deque)}
-"""The classes that each of the two containers stands for."""
+"""The plain counterparts of `kv.Table` and of `kv.List`."""
 VALUES_MAX: Final = 1000
-"""The most values that one search visits, nearest first."""
+"""The most values that one search visits, breadth first."""
 
 
 def classes_by_place(attributes: Mapping[str, Any]) -> Places:
     """Returns the class of each attribute, and of the values in its dicts, lists, tuples and objects."""
     found: list[tuple[tuple[str, ...], Any]] = [((name,), value) for name, value in attributes.items()]
     for place, value in found:  # the list grows
+        # The pairs (index, key or attribute name; value) inside this value.
         inside: Any = enumerate(value) if type(value) in (list, tuple) else ()
         if is_object := kind_of(value) in (TypeKind.MUTABLE, TypeKind.RECORD) and not issubclass(type(value), dict):
             inside = attributes_of(value).items()

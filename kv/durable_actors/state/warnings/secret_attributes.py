@@ -23,5 +23,6 @@ def warn_of_secrets(class_name: str, attributes: Mapping[str, Any], classes: Ite
         for name, value in attributes.items()
         if (name.lower().endswith(SECRET_SUFFIXES) if type(value) is str else type(value).__name__ in SECRET_CLASSES)
     ]
+    # If no attribute is itself a secret, warn of any secret class deeper inside the attributes.
     for subject in subjects or [f"a {x.__name__} inside {class_name}" for x in classes if x.__name__ in SECRET_CLASSES]:
         warn_once("%s is saved, so the store's clients and backups can read it: list a secret in transient=", subject)

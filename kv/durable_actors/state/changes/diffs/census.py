@@ -27,7 +27,9 @@ from raft_actors.kv.pickling.type_rules import reducers_of
 
 DEPTH_MAX: Final = 16
 PARTS_PER_ITEM_MAX: Final = 100
-"""A part is visited once for each item that holds it. These limits end the visit of a cycle or a huge shared tuple."""
+"""A part is an object inside an item, and is visited once for each item that holds it. So a cycle or a huge shared
+tuple could take for ever. Items that are deeper than `DEPTH_MAX`, or average more parts than this, are
+`NotDiffable`."""
 OBJECT_BYTES: Final = 16
 """An estimate of the pickle of an object that is no scalar, without its parts."""
 _PICKLE_METHODS: Final = ("__getstate__", "__setstate__", "__reduce__", "__reduce_ex__", "__getnewargs__", "__new__")
@@ -97,7 +99,7 @@ def _count(items: list[Any], census: Census, parts_max: int) -> list[list[Any]]:
         census.names[f"{name}({','.join(fields)})"] += len(items)
     elif name.partition(".")[0] not in sys.stdlib_module_names:
         census.names[name] += len(items)
-    if kind is TypeKind.CONSTANT:  # a time zone may be of the user's class
+    if kind is TypeKind.CONSTANT:  # only a time zone is checked as a part, because it may be of the user's class
         return [[each.tzinfo for each in items]] if issubclass(cls, datetime | time) else []
     census.identities.update(map(id, items))
     del census.identities[id(())]  # Python has only one empty tuple, also after a load
@@ -119,7 +121,8 @@ def _runs_user_code(cls: type, kind: TypeKind) -> bool:
         return True
     methods = [getattr(cls, name, None) for name in _PICKLE_METHODS] if kind is TypeKind.RECORD else []
     modules = {str(each.__module__) for each in methods if type(each) is FunctionType} - {"dataclasses", "collections"}
-    return not all(name.startswith("namedtuple_") for name in modules)  # the module of a generated `__new__`
+    # Methods that Python generates are not the user's. A named tuple's `__new__` has the module "namedtuple_<class>".
+    return not all(name.startswith("namedtuple_") for name in modules)
 
 
 def _fields_of(records: list[Any]) -> list[list[Any]]:
@@ -140,6 +143,7 @@ class FrozenFields:
         """For each class: the list of its watched objects, followed by the lists that `_fields_of` gave for them."""
 
     def watch(self, census: Census) -> None:
+        """Notes the present fields of the frozen dataclasses in the census."""
         for records in census.dataclasses:
             columns = [records, *_fields_of(records)]
             known = self._by_class.setdefault(type(records[0]), [[] for _ in columns])

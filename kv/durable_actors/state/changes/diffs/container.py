@@ -47,14 +47,15 @@ from raft_actors.kv.pickling.pickles import Finder
 SHIFTS_MAX: Final = 8192
 """How many edits in one journal may change a column's length. This bounds the time of a load."""
 CHANGED_SHARE: Final = 16
-"""If more than one of this many items has changed, a compaction is cheaper than a diff."""
+"""If more than about 1/16 of the items have changed, a compaction is cheaper than a diff."""
 COMPACTION_DEBT: Final = 8
 DEBT_MAX: Final = 2 * COMPACTION_DEBT
 """Limits how often a container is compacted. Each compaction adds 8 to a counter, each diff subtracts 1, and the
 counter may reach 16. So after two compactions in a row, a third needs 8 diffs before it. If the third comes sooner,
 diffs are not worth their cost, and the container is pickled with its attribute again."""
 QUIET_DIRTY_CHECKS: Final = 16
-"""After so many dirty checks without a change, a list or dict of numbers is compared by its pickle."""
+"""After so many dirty checks without a change, a list or dict of numbers is compared by its pickle, which is faster
+than comparing the items (numbers.py)."""
 
 
 @dataclass(slots=True)
@@ -76,10 +77,12 @@ class ContainerUpdate:
     growth_bytes: int = 0
     """An estimate of how much the container's pickle has grown; negative if it has shrunk."""
     shifts: int = 0
+    """How many of the diff's edits change a column's length."""
 
     @property
     def has_identities(self) -> bool:
-        """Whether the container has, or had at the last dirty check, a tuple or a record."""
+        """Whether the container has, or had at the last dirty check, a tuple or a record (a frozen dataclass or named
+        tuple). A load must keep the identity of such items."""
         return bool(self.added.identities or self.container.identities)
 
     def holds_any(self, ids: Collection[int]) -> bool:
@@ -102,11 +105,14 @@ class TrackedContainer:
         self._stored_base = b""
         """The pickle of the base, from `read` until the first dirty check."""
         self._shape = _shape_of(live)
+        """The name of the container's class, and a deque's maxlen."""
         self._columns: list[list[Any]] = []
         self.identities = Counter[int]()
+        """How often the container holds each tuple, frozenset or record, by id (`Census.identities`)."""
         self._names = Counter[str]()
-        """This and `identities` are the fields of the `Census` of all items."""
+        """How often each class and enum member occurs in the items (`Census.names`)."""
         self._frozen = FrozenFields()
+        """Notices a frozen dataclass among the items that was changed with `object.__setattr__`."""
         self._open_dump: Pickled | None = None
         """The pickler that the next diff continues. None: that diff begins with a new pickler."""
         self._has_base_pickler = False
@@ -160,6 +166,7 @@ class TrackedContainer:
         try:
             self._reset_census(take_census(self._columns))
             newest_digest = loaded[-1][-1][0]  # of the last diff, or else of the base
+            # `outdated` has, for each pickler, the reasons to write its pickles again, such as a class's new field.
             self._is_base_due = any(map(any, outdated)) or newest_digest != _digest(self._names)
         except NotDiffable:  # a class is missing, or no longer frozen
             self._is_base_due = True
@@ -176,6 +183,7 @@ class TrackedContainer:
         if self._unchanged_count and self._is_unchanged():  # tried only if the last dirty check found no change either
             return ContainerUpdate(self, self._columns)
         columns = _columns_of(self.live)
+        # Above this many changed items, `find_edits` gives up, and a new base is written.
         cost_max = len(columns[0]) // CHANGED_SHARE + 100
         edits, removed = [], []
         for old, new in zip(self._columns, columns, strict=True):
@@ -242,7 +250,9 @@ class TrackedContainer:
         pickled = self._codec.dump([base])
         self._codec.require_loadable(pickled, [base], is_whole=True)
         pieces = pickled.values.pop()
-        if growth_bytes is None:  # a first base gets a margin, for the reason that `remove` gives
+        # With a first base, the items move out of their attribute's pickle, and may take a few more bytes here. A full
+        # store must not reject that as growth, so a margin of `spare_bytes` is subtracted.
+        if growth_bytes is None:
             growth_bytes = size_of(pieces) - (self.journal.stored_bytes or spare_bytes(size_of(pieces)))
         return ContainerUpdate(self, columns, census, pickled=pickled, base=pieces, growth_bytes=growth_bytes)
 
@@ -269,13 +279,15 @@ class TrackedContainer:
             self._compaction_debt = max(self._compaction_debt - 1, 0)
 
     def remove(self, changes: Changes) -> int:
-        """Returns the growth, which is negative. It has a margin: the container may move into its attribute's pickle,
-        where the same items can take a few more bytes, and a full store must not take that for growth."""
+        """Adds the changes that remove the base and the journal. Returns the growth, which is negative. The result
+        overstates the freed bytes by a margin: the container may move into its attribute's pickle, where the same items
+        can take a few more bytes, and a full store must not take that for growth."""
         self._chunks.remove(self.path, changes)
         self.journal.remove(changes)
         return -self.journal.stored_bytes - spare_bytes(self.journal.base_bytes)
 
     def _count_unchanged(self, *, has_changed: bool) -> None:
+        """Counts the dirty checks without a change, and keeps `_numbers_pickle` once there are enough of them."""
         self._unchanged_count += 1
         if has_changed:
             self._unchanged_count, self._numbers_pickle = 0, None
@@ -287,7 +299,7 @@ class TrackedContainer:
             self._numbers_pickle = pickle_built_in(_build(self._shape, self._columns))
 
     def _reset_census(self, census: Census) -> None:
-        """`census`: of all items."""
+        """Replaces the counts by those of `census`, which covers all items."""
         self.identities, self._names, self._frozen = census.identities, census.names, FrozenFields()
         self._frozen.watch(census)
 

@@ -19,7 +19,7 @@ Edit: TypeAlias = tuple[int, int, list[Any]]
 """A position in the list after the earlier edits, how many items to remove there, and the items to insert."""
 
 MATCH_MIN: Final = 16
-"""A shorter range may match by chance, as in a list of bools."""
+"""The least length of a matching range. A shorter range may match by chance, as in a list of bools."""
 EDIT_COST: Final = 16
 """An edit counts as this many changed items, for the time that its search takes."""
 
@@ -41,7 +41,9 @@ def find_edits(old: list[Any], new: list[Any], cost_max: int) -> tuple[list[Edit
 
 
 def apply_edits(items: list[Any], edits: Iterable[Edit]) -> None:
-    start = 0  # removals from the front wait until the end, because each would move the whole list
+    """Applies the edits to the list, in place."""
+    # Each removal from the front would move the whole list. So `start` only counts those items, and one `del` follows.
+    start = 0
     for position, count, inserted in edits:
         if position or inserted:
             items[start + position : start + position + count] = inserted
@@ -74,6 +76,7 @@ def _match_length(old: list[Any], new: list[Any], old_at: int, new_at: int) -> i
 def _likely_match(old: list[Any], new: list[Any], old_at: int, new_at: int) -> tuple[int, int, int] | None:
     """Tries four common edits: removing or inserting the difference of the lengths, and replacing, removing or
     inserting one item. Returns where the best match begins in each list, and its length. None: all are too short."""
+    # By how many items the rest of `old` is longer than the rest of `new`.
     surplus = (len(old) - old_at) - (len(new) - new_at)
     best = (0, 0, 0)  # start in `old`, start in `new`, length
     for removed, inserted in dict.fromkeys([(max(surplus, 0), max(-surplus, 0)), (1, 1), (1, 0), (0, 1)]):
@@ -97,6 +100,7 @@ def _next_match(old: list[Any], new: list[Any], old_at: int, new_at: int, distan
     while distance <= 2 * distance_max and new_at + distance + MATCH_MIN <= len(new):
         wanted = array("Q", map(id, new[new_at + distance : new_at + distance + MATCH_MIN]))
         window = array("Q", map(id, old[old_at : old_at + 2 * distance + MATCH_MIN]))
+        # Try the same offset in `old` first, as after a replacement of items. Otherwise search the ids as bytes.
         is_in_place = window[distance : distance + MATCH_MIN] == wanted
         found = distance if is_in_place else window.tobytes().find(wanted) // wanted.itemsize  # -1: not found
         if found >= 0:

@@ -6,9 +6,9 @@ here. When the journal is full, container.py compacts it: it writes a new base, 
 The journal is a sequence of headers and diffs, split into pages that are one key each. A journal that a release 1.x
 has stored has zeros after the last diff, and a reader stops at those.
 
-An empty journal has a capacity of about 1/16 of the base. With each diff, the capacity changes by as much as the
-container's pickle would have. So a container that only grows is seldom compacted, and one that shrinks soon gives its
-space back.
+An empty journal has a capacity of about 1/16 of the base. A diff that adds 100 bytes of items to the container also
+adds 100 bytes to the capacity, and a diff that removes items lowers the capacity likewise. So a container that only
+grows is seldom compacted, and one that shrinks soon gives its space back.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from raft_actors.kv.protocol.conditions import MISSING
 PAGE_BYTES_MIN: Final = 1024
 SPARE_BYTES_MIN: Final = 2048
 SPARE_SHARE: Final = 16
-"""The base is this many times as large as a new journal's capacity. So compactions write this many bytes for each byte
-of diff."""
+"""The base is this many times as large as a new journal's capacity. So on average, compactions write about this many
+bytes for each byte of diff."""
 _HEADER: Final = struct.Struct("<I?")
 """The length of a diff's pickle, and whether a new pickler has written the diff."""
 
@@ -34,11 +34,13 @@ class DiffJournal:
     """The journal as of the last dirty check."""
 
     def __init__(self, path: str, base_bytes: int = 0, pages: Sequence[bytes] = ()) -> None:
-        """`path` and `base_bytes`: of the container's base. Raises `ValueUnreadable`."""
+        """`path` and `base_bytes`: where the base is stored, and its size. `pages`: the journal's stored pages. Raises
+        `ValueUnreadable`."""
         self._path = path
         self.base_bytes = base_bytes
         self._data = bytearray().join(pages)
         self._page_count = len(pages)
+        # Cut off the zeros that a release 1.x has stored after the last diff.
         del self._data[sum(_HEADER.size + len(diff) for diff, _ in self.diffs()) :]
         self._capacity_bytes = len(self._data) + spare_bytes(base_bytes)
 
@@ -62,7 +64,7 @@ class DiffJournal:
         """Whether the diff can be appended. `growth_bytes`: by how much the diff makes the container's pickle larger;
         negative for smaller.
 
-        All diffs must fit into the journal's new capacity. And that must not become much larger than the base,
+        All diffs must fit into the journal's new capacity. And the capacity must not become much larger than the base,
         as it would once the container has doubled."""
         needed_bytes = len(self._data) + _HEADER.size + len(diff)
         new_bytes = self._capacity_bytes + growth_bytes

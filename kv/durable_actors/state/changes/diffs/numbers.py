@@ -12,7 +12,8 @@ from typing import Any, Final
 from raft_actors.kv.durable_actors.state.changes.pieces import PieceFile, Pieces
 
 NUMBERS: Final = frozenset({type(None), bool, int, float})
-"""The scalars that a pickler does not put into its memo. They are quick to pickle, and change no other pickle."""
+"""The scalars that a pickler does not put into its memo. They are quick to pickle, and replacing one shifts no memo
+position to which another attribute's pickle refers."""
 
 
 class _BuiltInPickler(pickle.Pickler):

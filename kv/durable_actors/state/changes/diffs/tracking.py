@@ -5,9 +5,10 @@ for such containers among the objects that the attributes' pickler has written. 
 set's changes, and the attribute's pickle holds only a reference to the set. If the set shrinks to half that size, or
 gets a mutable item, it is pickled with its attribute again. So tracking is only a matter of cost.
 
-A pickler calls no hook for an exact dict, list or set. But it writes only a reference for an object that is already in
-its memo. So the attributes' pickler starts with each tracked container in its memo, at an index that the container's
-number gives, and so does the unpickler. For example, the container at the path `d/2` has index 258.
+How does the attribute's pickle come to hold only a reference? A pickler calls no hook for a plain dict, list or set.
+But it writes only a reference for an object that is already in its memo, the numbered list of the objects that it has
+written. So the attributes' pickler starts with each tracked container in its memo, and so does the unpickler. The index
+is 256 plus the container's number. For example, the container that is stored at the path `d/2` has index 258.
 
 For each tracked container, `holders` names one attribute whose pickle refers to the container. A container to which no
 attribute refers is no longer part of the state.
@@ -39,14 +40,15 @@ ITEMS_MIN: Final = 10_000
 """A container is tracked from this length on, and until it has shrunk to half of it."""
 SEARCH_PAUSE_MIN: Final = 32
 SEARCH_PAUSE_MAX: Final = 8192
-"""The least and the most dirty checks between two searches for containers. Only those that find a change count."""
+"""The least and the most dirty checks between two searches for containers. Only dirty checks that find a change
+count."""
 WORTHWHILE_DIRTY_CHECKS: Final = 256
 """Tracking that ends before so many dirty checks was not worthwhile, because its start and its end each write the whole
 container. Searches then become less frequent."""
 CONTAINERS_MAX: Final = 256
 _FIRST_PLACE: Final = 256
-"""The index of container 0 in the memo. `paths_in` searches pickles for references, and a reference to an earlier
-index has only two bytes, which would often occur in other data."""
+"""The index of container 0 in the memo. `paths_in` searches the bytes of pickles for references to containers. A
+reference to an index below 256 has only two bytes, which would often occur by chance. From 256 on it has five."""
 _REFERENCE: Final = re.compile(rb"j(.)\x01\x00\x00", re.DOTALL)
 """The opcode LONG_BINGET with an index from 256 to 511."""
 _FILLERS: Final[list[Any]] = [[] for _ in range(_FIRST_PLACE + CONTAINERS_MAX)]
@@ -83,7 +85,7 @@ class TrackedContainers:
         """The containers of the dirty check in progress."""
         self._next_holders: dict[str, str] = {}
         self._updates: dict[str, ContainerUpdate] = {}
-        """This and `_next_holders` are what `compare` has found, for `save`."""
+        """`compare` leaves its results in `_updates` and `_next_holders`, and `save` makes them the saved state."""
         self._references: dict[bytes, set[str]] = {}
         """A cache: the containers to which a piece of a pickle refers."""
         self._search_pause = self._until_search = SEARCH_PAUSE_MIN
@@ -91,16 +93,20 @@ class TrackedContainers:
         self._searched_bytes: int | None = None
         """The size of the attributes at the last search."""
         self._candidates: dict[int, Any] = {}
-        """What the last search has found and left untracked, by id."""
+        """The containers that the last search has found for the first time, by id. The next search may choose them."""
 
     def load(self, find: Finder | None) -> list[Any]:
         """Builds the containers, and returns the initial memo. Raises whatever the items' own methods raise."""
         for each in self._saved.values():
             self.has_new_fields |= each.load(find)
-        return self.initial_memo([None] * len(_FILLERS))  # a pickle could change a filler
+        # A stored pickle could append to a list in its memo. `_FILLERS` is shared by the process, so a load gets None
+        # instead.
+        return self.initial_memo([None] * len(_FILLERS))
 
     def initial_memo(self, fillers: list[Any] = _FILLERS) -> list[Any]:
-        """Returns the objects with which a memo starts. Their count is fixed: a new container shifts no reference."""
+        """Returns the objects with which a memo starts: the tracked containers, and fillers at the other indexes. The
+        length does not depend on the number of containers, so one more container shifts no index in the pickles.
+        Without any container, the list is empty."""
         memo = fillers.copy() if self._tracked else []
         for path, each in self._tracked.items():
             memo[_PLACES[path]] = each.live
@@ -118,16 +124,19 @@ class TrackedContainers:
     # -- the steps of a dirty check ------------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Starts a dirty check with the saved containers that are still large, and that something else still refers
-        to."""
+        """Starts a dirty check. A container stays tracked if it is still large, and if anything other than its
+        `TrackedContainer` still refers to it."""
         self._tracked, self._next_holders, self._updates = {}, {}, {}
         for path, each in self._saved.items():
             if len(each.live) >= ITEMS_MIN // 2 and cpython.outside_references(vars(each), "live"):
                 self._tracked[path] = each
 
     def search(self, pickled: Pickled, new_bytes: int, old_pickles: Mapping[str, Pieces]) -> bool:
-        """Now and then, tracks the containers that the pickler has written. Returns whether there was one. Only for a
-        dirty check in which the attributes' pickles have changed, from `old_pickles` to a size of `new_bytes`.
+        """If a search is due, looks for large containers among the objects that the pickler has written, and starts
+        tracking them. Returns whether a container was added.
+
+        Is called only if the attributes' pickles have changed. `old_pickles`: the pickles before the change.
+        `new_bytes`: the size of the pickles now.
 
         A search is due when `_until_search` has run out, or when the state has doubled since the last search."""
         if new_bytes < ITEMS_MIN:  # each item takes at least a byte, so no container is large enough
@@ -138,7 +147,8 @@ class TrackedContainers:
         size_bytes = new_bytes + self.size_bytes()
         has_doubled = size_bytes > 2 * self._searched_bytes
         self._until_search -= 1
-        # No search in a call that shrinks the state: the whole container would be written, into a full store perhaps.
+        # No search in a call that shrinks the state. A full store must accept such a call, and tracking would begin by
+        # writing the whole container.
         if new_bytes < old_bytes or not (has_doubled or self._until_search <= 0):
             return False
         self._until_search, self._searched_bytes = self._search_pause, size_bytes
@@ -167,7 +177,8 @@ class TrackedContainers:
             return True
         holders, updates = self._find_holders(attributes, pickles), {}
         for path in holders:
-            # The attribute's pickler meets any error again, and names the attribute.
+            # After an error the container returns into its attribute's pickle. If it cannot be saved at all, that
+            # pickling raises again, with the attribute's name.
             with contextlib.suppress(NotDiffable, Unsaveable, RuntimeError):
                 updates[path] = self._tracked[path].compare()
         without_update = self._tracked.keys() - updates.keys()  # no attribute refers to it, or its comparison failed
@@ -201,6 +212,7 @@ class TrackedContainers:
         return growth_bytes
 
     def _back_off(self) -> None:
+        """Makes searches less frequent, after tracking has failed or has ended early."""
         self._search_pause = self._until_search = min(4 * self._search_pause, SEARCH_PAUSE_MAX)
 
     def _find_holders(self, attributes: Mapping[str, Any], pickles: Mapping[str, Pieces]) -> dict[str, str]:
@@ -228,11 +240,14 @@ def paths_in(piece: bytes) -> set[str]:
 
 
 def _sharing_items(updates: dict[str, ContainerUpdate], pickled: Pickled, tables: Iterable[TableEntries]) -> set[str]:
-    """Returns the containers that may share a tuple or record with the rest of the state. A load would make two."""
+    """Returns the containers that may share a tuple or record with the rest of the state. A record is a frozen
+    dataclass or a named tuple. A tracked container is pickled apart, so a load would make two objects of the shared
+    one."""
     if not (suspects := {path: each for path, each in updates.items() if each.has_identities}):
         return set()
     entries = [value for table in tables if table.collect_uses() for _, value in table.compared_values()]
-    records = [each for each in entries if kind_of(each) is TypeKind.RECORD]  # see ../aliases.py
+    # Of the constant entries of tables, only records keep their identity across a load (../aliases.py).
+    records = [each for each in entries if kind_of(each) is TypeKind.RECORD]
     outside = [*map(id, cpython.written_by(pickled.pickler)), *map(id, records)]  # the rest of the state, by id
     others_count = len(outside) - len(_FILLERS)  # without the objects with which the memo started
     # The check visits each of those objects. If they are more than twice as many as the container's items, the check
@@ -247,8 +262,8 @@ def _sharing_items(updates: dict[str, ContainerUpdate], pickled: Pickled, tables
 
 
 def _may_be_diffable(container: Any) -> bool:
-    """Whether the first items are immutable, and the class has no rule of the user's. Rules out most containers
-    fast."""
+    """Whether the first items are immutable, and the user has no `kv.TypeRule` for the container's class. Rules out
+    most containers fast."""
     try:
         take_census([list(islice(container.items() if type(container) is dict else container, 16))])
     except (NotDiffable, RuntimeError):  # `RuntimeError`: a thread has changed the container
