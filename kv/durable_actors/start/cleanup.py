@@ -120,5 +120,6 @@ def _delete(store: Client, writer: OutsideWriter) -> None:
     keys = writer.keys
     for prefix in (keys.own_messages, keys.data):
         while page := [each for each, _ in islice(store.scan_iter(prefix, limit=KEYS_AT_ONCE), KEYS_AT_ONCE)]:
-            writer.commit(dict.fromkeys(page, MISSING) | writer.mark_change)
+            # The page may hold keys of an unfinished copy. Without the guard key, that copy cannot take effect.
+            writer.commit(dict.fromkeys([*page, keys.guard], MISSING) | writer.mark_change)
     writer.commit({keys.head: MISSING, keys.manifest: MISSING})

@@ -330,6 +330,23 @@ def test_clean_ups_wait_together_and_stop_at_a_living_actor(
     assert kv.read_durable(store, keys[2]) == {"count": 2}
 
 
+def test_a_clean_up_that_removes_a_key_of_an_unfinished_copy_makes_that_copy_fail(
+    store: kv.Client, leases: LeaseClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def commit_and_die(writer: outside.OutsideWriter, changes: Any) -> None:
+        commit(writer, changes)
+        raise SystemExit
+
+    counter(1)
+    keys, commit = ActorKeys("it"), outside.OutsideWriter.commit
+    store.put_many({keys.guard: "of the copier", keys.prefix("0") + "index": "copied"})
+    monkeypatch.setattr(cleanup, "KEYS_AT_ONCE", 1)
+    monkeypatch.setattr(outside.OutsideWriter, "commit", commit_and_die)
+    with pytest.raises(SystemExit):
+        cleanup._delete_all({"it": store})
+    assert store.get_many([keys.guard, keys.prefix("0") + "index"]) == {}
+
+
 def test_the_exit_leaves_no_state_of_an_object_that_has_just_become_garbage(
     store: kv.Client, leases: LeaseClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
