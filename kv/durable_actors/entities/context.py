@@ -35,7 +35,7 @@ class EntityContext(LocalProcess):
     """What one entity is told about its process, which is a host, and about its present call."""
 
     has_neighbours = True  # other entities share the process and its event loop
-    # A call that has raised is never sent again on purpose, as with Ray's `retry_exceptions`. If it does arrive again,
+    # Entities have nothing like Ray's `retry_exceptions`. So if a call that has raised arrives again,
     # a host has forwarded the call and then died. So the repeat gets the recorded exception, and does not run.
     retries_exceptions = False
 

@@ -24,7 +24,7 @@ from raft_actors.recording.recorder import Recorder
 from raft_actors.recording.schema import ATTRIBUTES_MAX
 
 OPEN_FOR_NS: Final = 100_000_000
-"""A call that is older when a batch of rows is sent gets a row as "unfinished"."""
+"""A call that has been open for this long when a batch of rows is sent gets a row as "unfinished"."""
 WAIT_S_MAX: Final = 0.5
 """The longest wait for the recorder to confirm rows. After one wait has timed out, the process never waits again."""
 WAITS_MAX: Final = 100

@@ -63,8 +63,8 @@ def has_reference(values: Iterable[Any]) -> bool:
 
 
 def keep(handle: Any, references: list[Any]) -> None:
-    """Holds the references until the creator has dropped this handle and Ray reports the actor as dead. The first alone
-    is not enough, because a copy of the handle in another process may keep the actor alive."""
+    """Holds the references until the creator has dropped this handle and Ray reports the actor as dead. Dropping the
+    handle is not enough, because a copy of the handle in another process may keep the actor alive."""
     actor_id, kept = ray_internals.actor_id_of(handle), _Kept(weakref.ref(handle), references)
     with _LOCK:
         if not _RUNNING.is_set():

@@ -5,9 +5,9 @@ would reserve a second GPU, or wait for one for ever. So a start first removes t
 Such a group is saved as its position among those that `__init__` has made, and so loads as the new group.
 
 The next process learns the groups' ids from the crash history, a note on Ray's head node (start/crashes.py). Each group
-is noted there as soon as `__init__` has made it, and only noted groups are ever removed. So a group that a method has
-made stays, and so does a detached one. If the history is lost, or the process dies between Ray's answer and the note, a
-group is left over until the actor ends.
+that is not detached is noted there as soon as `__init__` has made it, and only noted groups are ever removed. So a
+group that a method has made stays, and so does a detached one. If the history is lost, or the process dies between
+Ray's answer and the note, a group is left over until the actor ends.
 """
 
 from __future__ import annotations

@@ -40,12 +40,12 @@ PARTS: Final = ("outline", "lengths", "buffers")
 """The keys of the dict that is stored for a divided pickle."""
 DIVIDED_BYTES_MIN: Final = 1024
 """A divided pickle that shrinks stays divided down to this size. A divided pickle is partly compressed, and a small
-pickle is not. So an earlier switch could need more space although the value has shrunk, and a full store would reject
-that."""
+pickle is not. So storing a larger value as a small pickle again could need more space although the value has shrunk,
+and a full store would reject that write."""
 DIVIDED_MARGIN: Final = 1.25
 """packing.py has limits for when dividing is worthwhile. A pickle that is divided already may miss those limits by this
 factor, because switching to the undivided form writes all chunks again."""
-WRITES_BETWEEN_SEARCHES: Final = 32
+WRITES_BETWEEN_DECISIONS: Final = 32
 """Whether to divide a pickle is decided again after so many writes, or when its frames have doubled."""
 
 
@@ -160,6 +160,7 @@ class _LargeValue:
         else:
             outline = [x for piece, is_opcodes in divided.outline() for x in writer.add(piece, compress=is_opcodes)]
             lengths = writer.add(divided.lengths(), compress=True)
+            # The buffers' chunks keep their earlier boundaries, so a new buffer does not shift and rewrite the others.
             self._packs = writer.add(divided.buffers, divided.pack_starts([pack.data for pack in self._packs]))
             parts = zip(PARTS, (outline, lengths, self._packs), strict=True)
             value = {part: [chunk.name for chunk in chunks] for part, chunks in parts}
@@ -174,7 +175,7 @@ class _LargeValue:
         A divided value stays divided, and an undivided value undivided, unless a new decision is due. That needs both
         of these:
 
-        - The frames have doubled since the last decision, or `WRITES_BETWEEN_SEARCHES` writes have passed.
+        - The frames have doubled since the last decision, or `WRITES_BETWEEN_DECISIONS` writes have passed.
         - This write may switch between the two. A divided value must have grown. An undivided value must not have
           shrunk, and must have more than a chunk of frames. The reason: a switch can need more space, and a full store
           must still accept a write that shrinks the value."""
@@ -182,7 +183,7 @@ class _LargeValue:
         frame_bytes = sum(len(x) for x in pieces if len(x) != CHUNK_BYTES and frame_start(x) is not None)
         self._writes_since_decision += 1
         is_due = (
-            frame_bytes > 2 * self._frame_bytes_at_decision or self._writes_since_decision >= WRITES_BETWEEN_SEARCHES
+            frame_bytes > 2 * self._frame_bytes_at_decision or self._writes_since_decision >= WRITES_BETWEEN_DECISIONS
         )
         may_change_form = growth_bytes > 0 if self.is_divided else (growth_bytes >= 0 and frame_bytes > CHUNK_BYTES)
         is_due &= may_change_form

@@ -8,8 +8,9 @@ A ready value that is slow to arrive from another node stays pending, and so los
 cannot be pickled is saved as lost permanently, with a warning.
 
 A `SavedReference` holds its `ObjectRef`, and so keeps Ray from freeing the value. Therefore this file's long-lived
-collections are weak. The dirty check keeps each `SavedReference` alive, beside the last pickle of the attributes or
-table entry that has the reference. So Ray can free the value as soon as the state has dropped the reference.
+collections are weak. Only the last dirty check keeps a `SavedReference` alive: pickling adds each one to `met`, and the
+tracker keeps that list until it pickles the same attributes or table entry again. So Ray can free the value as soon as
+the state has dropped the reference.
 """
 
 from __future__ import annotations
@@ -44,7 +45,8 @@ class SavedReference:
     outcome: ReferenceOutcome | None = None
     """None: the reference is pending."""
     transfer: Future[Any] | None = None
-    """Fetches a value that Ray has reported as ready and not delivered in time, as when the value's node has died."""
+    """Set if Ray has reported the value as ready and not delivered it in time, as when the value's node has died. Only
+    its end matters: until then, no poll waits for this reference again."""
 
 
 class SavedReferences:

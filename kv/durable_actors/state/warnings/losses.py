@@ -89,7 +89,8 @@ class _TooLarge(Exception):
 
 
 class _Copier:
-    """Copies data, and puts a placeholder for everything else, so that no `__setstate__` reaches the live actor.
+    """Pickles and loads a value, with a placeholder for each object that is not safe to copy, such as a lock or the
+    actor itself. So no `__setstate__` of a copy reaches the live actor.
 
     The copier is both the file of its pickler (`write`), and the pickler's hook for each object (`reduce`)."""
 
@@ -97,20 +98,20 @@ class _Copier:
         self._actor = actor
         self._bytes_left = BYTES_MAX
         self._file = io.BytesIO()
-        self._copied_classes: dict[type, bool] = {}
+        self._has_own_pickling: dict[type, bool] = {}
         """The classes in the value that is being copied, and whether each has pickle methods of its own."""
 
     def copy(self, value: Any) -> Any:
         """Returns the value after pickling and loading it, or the value itself if its pickle cannot lose anything."""
         if type(value) in SCALARS:
             return value
-        self._file, self._copied_classes = io.BytesIO(), {}
+        self._file, self._has_own_pickling = io.BytesIO(), {}
         token = _COPIER.set(self)
         try:
             pickles.pickler(self, _reduce, is_state=True).dump(value)  # type: ignore[arg-type]
         finally:
             _COPIER.reset(token)
-        return pickles.loads(self._file.getvalue()) if any(self._copied_classes.values()) else value
+        return pickles.loads(self._file.getvalue()) if any(self._has_own_pickling.values()) else value
 
     def write(self, data: Any) -> None:
         self._bytes_left -= (view := memoryview(data)).nbytes
@@ -119,17 +120,19 @@ class _Copier:
         self._file.write(view.tobytes("A"))
 
     def reduce(self, obj: Any) -> Any:
-        """Replaces an object by a placeholder if it is no data, is of the actor's class, has a finalizer that a copy
-        would run, or has `kv.TypeRule(compare=False)`. `NotImplemented` lets pickle copy the object as usual."""
-        if (cls := type(obj)) not in self._copied_classes:
-            is_data = kind_of(obj) in _COPIED and cls is not type(self._actor)
-            if not is_data or has_finalizer(cls) or not type_rules.is_compared(cls):
+        """Replaces an object by a placeholder if its kind is not in `_COPIED`, or it is of the actor's class, has a
+        finalizer that a copy would run, or has `kv.TypeRule(compare=False)`. `NotImplemented` lets pickle copy the
+        object as usual."""
+        if (cls := type(obj)) not in self._has_own_pickling:
+            is_copied = kind_of(obj) in _COPIED and cls is not type(self._actor)
+            if not is_copied or has_finalizer(cls) or not type_rules.is_compared(cls):
                 return TrialPlaceholder, ()
-            self._copied_classes[cls] = decides_its_pickle(obj)
+            self._has_own_pickling[cls] = decides_its_pickle(obj)
         return NotImplemented
 
 
 _COPIER: Final[ContextVar[_Copier]] = ContextVar("durable loss check")
+"""The copier that is at work. `pickles.pickler` caches a class for each hook, so the hook is one plain function."""
 
 
 def _reduce(obj: Any) -> Any:
