@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import pytest
 
-from raft_actors.application.machine import StateSuccession
+from raft_actors.application.machine import Succession
 from raft_actors.kv.errors import VersionMismatch
 from raft_actors.kv.protocol.commands import GAP, PAUSE_MS, encode_skip
 from raft_actors.kv.server.actor import KVServer
@@ -128,7 +128,7 @@ class TestAGenerationWithAnArchive:
         """Returns the first version after restoring an archive whose newest version is `NOW_US`."""
         store = created(NOW_US)
         for command in KVServer.first_commands(
-            StateSuccession(floor_us=floor_us, generations=generations, has_survivors=has_survivors)
+            Succession(floor_us=floor_us, generations=generations, has_survivors=has_survivors)
         ):
             store.apply(command)
         assert store.machine._leases.pause_ms(store.machine.now_ms) == PAUSE_MS * has_survivors
