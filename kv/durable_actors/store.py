@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.kv.client import Client
-from raft_actors.kv.protocol.commands import ConditionKind
-from raft_actors.kv.protocol.conditions import MISSING
+from raft_actors.kv.protocol.commands import ConditionKind, Scanned
+from raft_actors.kv.protocol.conditions import MISSING, Condition
 from raft_actors.kv.protocol.encoded import Encoded, Versioned
 from raft_actors.kv.protocol.requests import key_ttl_ms
 from raft_actors.kv.protocol.results import Committed
@@ -136,6 +136,11 @@ class EncodedCommit:
         conditions = [(ConditionKind.VERSION_IS, key, version) for key, version in self.versions]
         request = store._requests.commit_encoded(conditions, self.changes, {}, {}, {}, ttls_ms=self.ttls_ms)
         return store._calls.wait(store._requests.overdrawing(request, may_overdraw=may_overdraw))
+
+
+def has_no_keys(prefix: str) -> Condition:
+    """Returns a condition for `Client.commit`: no key begins with the prefix."""
+    return Condition(ConditionKind.RANGE_IS, prefix, Scanned(None, None, key_count=0, newest=0))
 
 
 def add_conditions(transaction: Transaction, versions: Mapping[str, int]) -> None:

@@ -29,7 +29,7 @@ from raft_actors.kv.durable_actors.messages.stored import StoredMessage
 from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.objects.unpickling import readable_attributes
-from raft_actors.kv.durable_actors.store import allows_pickle, time_of_day_ms
+from raft_actors.kv.durable_actors.store import allows_pickle, has_no_keys, time_of_day_ms
 from raft_actors.kv.errors import Conflict, InvalidArgument
 from raft_actors.kv.protocol.conditions import MISSING, version_of
 
@@ -99,9 +99,9 @@ def delete_durable(store: Client, key: str) -> bool:
     return delete_state(store, key)
 
 
-def delete_state(store: Client, key: str, *, unchanged_s: float = 0) -> bool:
-    """Does what `delete_durable` describes. `unchanged_s` is for entities: a state that may have had a commit within
-    so many seconds is kept, and the result is False."""
+def delete_state(store: Client, key: str, *, unchanged_s: float | None = None) -> bool:
+    """Does what `delete_durable` describes. `unchanged_s` is for entities: a state is kept, with the result False,
+    if it may have had a commit within so many seconds, or if another sender's message to it is stored."""
     keys, is_unchanged = ActorKeys(checked_key(key)), []
     is_unused = [version_of(keys.head) == 0, version_of(keys.manifest) == 0]
     if unchanged_s:
@@ -111,11 +111,12 @@ def delete_state(store: Client, key: str, *, unchanged_s: float = 0) -> bool:
             return False
         # A new copy has a manifest and no head, so its age is unknown.
         is_unchanged = is_unused if head is None else [version_of(keys.head) == head.version]
+    if unchanged_s is not None:  # a sender does not write its target's head, so the commit itself has to look
+        is_unchanged = [*is_unchanged, has_no_keys(keys.others_messages)]
     with discovery.connect_again(store, allow_pickle=False) as reader:  # the values' classes need not be here
         # A message that another sender commits after this scan is for the next state, and stays.
-        received = {
-            name: StoredMessage.summary_of(x) for name, x in reader.scan_iter(keys.others_messages, limit=KEYS_AT_ONCE)
-        }
+        others = reader.scan_iter(keys.others_messages, limit=KEYS_AT_ONCE) if unchanged_s is None else ()
+        received = {name: StoredMessage.summary_of(x) for name, x in others}
         first = next(_removals(reader, keys, received), {})
         first |= dict.fromkeys([keys.manifest, keys.head, keys.guard], MISSING)
         if timing_of(store, key).wait_s:

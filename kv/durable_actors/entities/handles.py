@@ -125,15 +125,16 @@ class Entities:
         found = self._route.store.scan_iter(prefix, start_after=after, limit=min(limit, KEYS_AT_ONCE))
         return blocking(lambda: [key.removeprefix(prefix) for key, _ in islice(found, limit)])
 
-    def delete(self, entity_id: str, *, unchanged_s: float = 0) -> bool:
+    def delete(self, entity_id: str, *, unchanged_s: float | None = None) -> bool:
         """Deletes an entity's state, its timers and the messages that wait for it. Its next call creates it anew.
 
         An interrupted call may leave keys of a large or busy entity. Call it again, even if `ids` does not list the id.
 
         Args:
             entity_id: The entity's id.
-            unchanged_s: Delete the entity only if no call has changed it for this many seconds. An entity that a copy
-                has created is kept until its first call.
+            unchanged_s: Delete the entity only if `prune` would: no call has changed it for this many seconds, and no
+                message of another sender waits for it or has failed. An entity that a copy has created is kept until
+                its first call. By default, the entity is deleted in any case.
 
         Returns:
             Whether a state was deleted.
@@ -141,18 +142,20 @@ class Entities:
         Raises:
             InvalidArgument: The id is invalid, or `unchanged_s` is not a finite number of at least 0.
         """
-        key, unchanged_s = state_prefix(self.name) + _checked_id(entity_id), _checked_age_s(unchanged_s)
+        key = state_prefix(self.name) + _checked_id(entity_id)
+        unchanged_s = None if unchanged_s is None else _checked_age_s(unchanged_s)
         return blocking(lambda: delete_state(self._route.store, key, unchanged_s=unchanged_s))
 
     def prune(self, *, unchanged_s: float, timeout_s: float | None = None) -> int:
         """Deletes each entity that no call has changed for `unchanged_s`, as `delete` does, and returns their number.
 
         The entities are checked one at a time. An entity that changes between its check and its deletion is kept.
-        A timer or a message that waits for an entity does not keep the entity. A call of a generator method counts as
-        a change, unless the method has `kv.resumable` or `kv.stale` and changes nothing.
+        So is an entity with a waiting or failed message of another sender, but not one with only its own timers.
+        A call of a generator method counts as a change, unless the method has `kv.resumable` or `kv.stale` and changes
+        nothing.
 
         Args:
-            unchanged_s: Seconds. An entity may be kept for one second longer, except that 0 deletes every entity.
+            unchanged_s: Seconds. An entity may be kept for one second longer, except that with 0 no age is checked.
             timeout_s: Seconds after which no further entity is checked, or None for no limit. A deletion that has
                 begun is completed.
 

@@ -24,7 +24,7 @@ from raft_actors.kv.durable_actors.entities import routes
 from raft_actors.kv.durable_actors.entities.expiring_calls import RECORD_TTL_S
 from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.durable_actors.messages import backlog
-from raft_actors.kv.durable_actors.messages.stored import StoredMessage, timer_key
+from raft_actors.kv.durable_actors.messages.stored import StoredMessage, failed_message_key, new_message_key, timer_key
 from raft_actors.kv.durable_actors.process import advice
 from raft_actors.kv.durable_actors.store import time_of_day_ms
 from raft_actors.kv.testing import ManualClock
@@ -356,10 +356,42 @@ def test_prune_keeps_a_new_copy(replaces_a_state: bool, clock: ManualClock, stor
     assert (bank.prune(unchanged_s=60), bank.ids(), get(bank["bob"].read.remote())) == (1, ["bob"], 1)
 
 
+@pytest.mark.parametrize("unchanged_s", [0, 60])
+@pytest.mark.parametrize("message", ["waiting", "failed", "sent during the deletion"])
+def test_a_message_of_another_sender_keeps_its_target_from_prune_but_a_timer_does_not(
+    message: str, unchanged_s: float, clock: ManualClock, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def send() -> None:
+        credit = StoredMessage(2**45, "add", b"", ".entities/bank/eve")
+        key = failed_message_key(bob, credit) if message == "failed" else new_message_key(bob, is_own=False)
+        store.put(key, credit.encode())
+
+    def commit_after_a_message(*args: Any, **kwargs: Any) -> Any:
+        if ActorKeys(bob).head in kwargs["then"]:
+            send()
+        return commit(*args, **kwargs)
+
+    bank, bob, commit = kv.entities(Account, "bank"), ".entities/bank/bob", kv.Client.commit
+    for user in ("bo", "bob"):
+        get(bank[user].add_later.remote(1))
+    clock.advance(61)
+    with monkeypatch.context() as patch:
+        if message == "sent during the deletion":
+            patch.setattr(kv.Client, "commit", commit_after_a_message)
+        else:
+            send()
+        assert bank.prune(unchanged_s=unchanged_s) == 1
+    assert not bank.delete("bob", unchanged_s=unchanged_s)
+    assert (bank.ids(), len(kv.admin.list_messages(store))) == (["bob"], 2)
+    assert (bank.delete("bob"), kv.admin.list_messages(store)) == (True, [])
+
+
 def test_prune_checks_its_arguments_and_stops_at_its_deadline() -> None:
     bank = kv.entities(Account, "bank")
-    with pytest.raises(kv.InvalidArgument, match="unchanged_s=-1"):
-        bank.prune(unchanged_s=-1)
+    invalid: Any
+    for invalid in (-1, None):
+        with pytest.raises(kv.InvalidArgument, match=f"unchanged_s={invalid}"):
+            bank.prune(unchanged_s=invalid)
     get(bank["ann"].add.remote())
     with pytest.raises(kv.Timeout, match="after deleting 0 entities: pass a larger timeout_s"):
         bank.prune(unchanged_s=0, timeout_s=1e-9)
