@@ -23,7 +23,7 @@ from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.calls import watchdog
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES
-from raft_actors.kv.durable_actors.errors import DurableActorError, StateRejected
+from raft_actors.kv.durable_actors.errors import ActorReplaced, DurableActorError, StateRejected
 from raft_actors.kv.durable_actors.layout import UNNAMED_OBJECTS
 from raft_actors.kv.durable_actors.monitoring.monitor import ActorMonitor
 from raft_actors.kv.durable_actors.process.advice import log_error
@@ -195,7 +195,11 @@ class ObjectLifecycle:
             except ClassFailed as failed:
                 self._restart_if_stuck(failed.failure)
                 raise failed.failure from failed.failure.__cause__
-        except RaftActorsError as failure:
+        except Exception as failure:
+            if not isinstance(failure, (*NO_STORE, ActorReplaced)):
+                self._dependencies.on_build_failed(failure)
+            if not isinstance(failure, RaftActorsError):
+                raise
             if may_have_run:
                 if MAY_BE_COMMITTED not in getattr(failure, "__notes__", ()):
                     failure.add_note(MAY_BE_COMMITTED)

@@ -202,7 +202,7 @@ class Activations:
             key=self._prefix + entity_id,
         )
         context = EntityContext()
-        dependencies = self.shared.dependencies(context, self._cls.__name__, is_async=self._plan.is_async)
+        dependencies = self.shared.dependencies(context, self._cls.__name__, entity_id, is_async=self._plan.is_async)
         return DurableInstance(construction, self.settings, dependencies), context
 
     async def _run(self, steps: Callable[[CallWaiter], Coroutine[Any, Any, T]]) -> T:

@@ -14,12 +14,12 @@ from typing import Any
 
 from raft_actors.errors import ConfigError
 from raft_actors.kv import stand_ins
-from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, MethodKind
+from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, MethodKind, state_prefix
 from raft_actors.kv.durable_actors.entities.context import PRESENT_CALL
 from raft_actors.kv.durable_actors.entities.handles import ID_BYTES_MAX, Entities, blocking, is_valid_id, route_to
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.layout import new_generation
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, new_generation
 from raft_actors.kv.durable_actors.process.advice import warn_once
 from raft_actors.kv.durable_actors.process.ray_process import is_actor_factory
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
@@ -56,7 +56,8 @@ def entities(
     Raises:
         ConfigError: An argument is invalid, the class's `__init__` cannot take the id, or the class has `key=`,
             `across_jobs=` or `write_behind_s=`.
-        DurableActorError: The new hosts could not start, or their class has a lower version than the deployed one.
+        DurableActorError: The new hosts could not start, or the class has a lower version than both the deployed one
+            and a stored entity.
 
     Example:
         @kv.durable
@@ -101,14 +102,10 @@ def _deploy(route: CollectionRoute, cls: type, plan: CollectionPlan, *, replaces
         if old is not None and not replaces and route.has_hosts(old):
             _attach(route, cls, plan, old)
             return
-        if old is not None and plan.version < old.version:
-            raise DurableActorError(
-                f"the entities {route.name!r} were deployed with version {old.version}, and {cls.__name__} has "
-                f"{plan.version}, so no host was started: pass the newer class to kv.entities",
-                outcome="not_done",
-            )
+        _require_no_newer_state(route, plan, old)
         try:
             route.start_hosts(plan, cls)
+            _require_no_newer_state(route, plan, old)  # the running hosts have continued to migrate meanwhile
         except BaseException:
             route.end_hosts(plan)
             raise
@@ -118,6 +115,23 @@ def _deploy(route: CollectionRoute, cls: type, plan: CollectionPlan, *, replaces
             return
         route.end_hosts(plan)
         plan, replaces = with_fields(plan, generation=new_generation()), False
+
+
+def _require_no_newer_state(route: CollectionRoute, plan: CollectionPlan, old: CollectionPlan | None) -> None:
+    """Reads every manifest, but only if the version falls. A state that this check misses is safe too, because each
+    load compares the versions, and raises."""
+    if old is None or plan.version >= old.version:
+        return
+    prefix = MANIFESTS + state_prefix(route.name)
+    for key, manifest in route.store.scan_iter(prefix, limit=KEYS_AT_ONCE):
+        match manifest:  # a damaged manifest fails only its own entity
+            case {"version": int(version)} if version > plan.version:
+                raise DurableActorError(
+                    f"the entity {key.removeprefix(prefix)!r} of {route.name!r} has version {version}, and "
+                    f"{plan.class_name} has {plan.version}, so nothing was deployed: pass the newer class to "
+                    "kv.entities, or delete each such entity if its state is not needed",
+                    outcome="not_done",
+                )
 
 
 def _attach(route: CollectionRoute, cls: type, wanted: CollectionPlan, running: CollectionPlan) -> None:

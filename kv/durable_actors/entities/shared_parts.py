@@ -12,6 +12,7 @@ belongs to no Ray actor                    any host may take it over, and a dele
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from raft_actors.kv.durable_actors.commit.connection import StoreConnection
@@ -21,6 +22,7 @@ from raft_actors.kv.durable_actors.entities.group_commit import GroupCommitter
 from raft_actors.kv.durable_actors.messages.init_messages import prepare_messages
 from raft_actors.kv.durable_actors.monitoring.measuring import RUN, ActorMeter, ActorObserver, CallMeasurement
 from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording
+from raft_actors.kv.durable_actors.process.advice import renew_event, warn_of_event
 from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.start.crashes import CrashHistory
@@ -66,6 +68,7 @@ class SharedParts:
         self.observers: Final[list[ActorObserver]] = []
         self._settings = settings
         self._connections: list[SharedConnection] = []
+        self._warn_of_load = warn_of_event
 
     def connection(self) -> SharedConnection:
         """Connects at the first use, because a host may start while its store is down. Raises like `kv.connect`."""
@@ -74,7 +77,7 @@ class SharedParts:
             self._connections.append(SharedConnection(self._settings))
         return self._connections[0]
 
-    def dependencies(self, context: EntityContext, class_name: str, *, is_async: bool) -> Dependencies:
+    def dependencies(self, context: EntityContext, class_name: str, entity_id: str, *, is_async: bool) -> Dependencies:
         """Returns what the runtime is handed for one entity."""
         return Dependencies(
             process=context,
@@ -86,4 +89,16 @@ class SharedParts:
             observers=self.observers,
             recording=EntityRecording,
             before_start_commit=prepare_messages,
+            on_build_failed=partial(self._note_failed_load, entity_id),
+        )
+
+    def _note_failed_load(self, entity_id: str, failure: Exception) -> None:
+        """The host's status carries the latest such event to `raft-kv doctor` (reporting.py). Only the first is logged,
+        because a broken class fails every call, and each caller gets the error."""
+        warn, self._warn_of_load = self._warn_of_load, renew_event
+        warn(
+            "the entity %r cannot load, so its calls raise: if the class is at fault, deploy one that fits with "
+            "kv.entities(..., replace=True). The cause: %s",
+            entity_id,
+            failure,
         )

@@ -56,4 +56,6 @@ class Dependencies:
     before_start_commit: StartHook
     on_built: Callable[[LiveObject], None] = lambda _: None
     """Called with each new object, once it has its state."""
+    on_build_failed: Callable[[Exception], None] = lambda _: None
+    """Called with the error of a build that a call has asked for, unless the store is missing or has another owner."""
     before_call: Callable[[], None] = lambda: None

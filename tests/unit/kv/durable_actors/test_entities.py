@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import pickle
+import re
 import sys
 import threading
 import time
@@ -16,12 +17,14 @@ from typing import Any
 import pytest
 
 from raft_actors import analysis, kv
+from raft_actors.kv.cli.actor_findings import stored_findings
 from raft_actors.kv.durable_actors.admin import inspection
 from raft_actors.kv.durable_actors.calls import watchdog
 from raft_actors.kv.durable_actors.commit import live as live_objects
 from raft_actors.kv.durable_actors.commit import staging
-from raft_actors.kv.durable_actors.entities import routes
+from raft_actors.kv.durable_actors.entities import deployment, routes
 from raft_actors.kv.durable_actors.entities.expiring_calls import RECORD_TTL_S
+from raft_actors.kv.durable_actors.entities.reporting import HostReporter
 from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.durable_actors.messages import backlog
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage, failed_message_key, new_message_key, timer_key
@@ -582,7 +585,7 @@ def test_handles_can_be_pickled_and_saved(store: kv.Client) -> None:
     assert get(kv.read_durable(store, ".entities/bank/ann")["kept"][2].remote()) == 1
 
 
-def test_only_replace_deploys_and_never_a_lower_version(caplog: pytest.LogCaptureFixture) -> None:
+def test_only_replace_deploys_and_never_a_lower_version_than_a_state_has(caplog: pytest.LogCaptureFixture) -> None:
     @kv.durable(version=2, migrate=lambda attributes, _: {"balance": attributes["balance"] * 100})
     class InCents(Account):
         def currency(self) -> str:
@@ -605,6 +608,91 @@ def test_only_replace_deploys_and_never_a_lower_version(caplog: pytest.LogCaptur
         ann.read.remote()
     kv.entities(InCents, "bank")
     assert get(ann.read.remote()) == 100
+
+
+def failing_migration(attributes: dict[str, Any], _: int) -> dict[str, Any]:
+    return {"balance": attributes["misspelt"]}
+
+
+def doctor_of(bank: kv.types.Entities) -> list[str]:
+    """Returns the risks that `doctor` finds after one report of the collection's host."""
+    route: Any = bank._route
+    host = route._hosts[(plan := route.plan()).generation]
+    HostReporter(host.activations, bank.name, plan, 0, "actor").report(host._dispatcher)
+    return stored_findings("default", LONG_S)[1]
+
+
+@both_kinds
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_the_doctor_names_a_broken_migration_and_the_old_class_cures_it(cls: type, is_stopped: bool) -> None:
+    bank = kv.entities(cls, "bank")
+    get(bank["ann"].add.remote())
+    get(kv.entities(with_options(version=2), "bank2")["eve"].add.remote())
+    kv.entities(kv.durable(version=2, migrate=failing_migration)(type("New", (cls,), {})), "bank", replace=True)
+    assert not doctor_of(bank)
+    with pytest.raises(kv.errors.DurableActorError, match="migration has failed"):
+        get(bank["ann"].read.remote())
+    [finding] = doctor_of(bank)
+    assert re.search(r"'\.entities/bank' logged .* 'ann' cannot load.*replace=True.*misspelt", finding)
+    if is_stopped:
+        bank.stop()
+    kv.entities(cls, "bank", replace=True)
+    assert get(bank["ann"].read.remote()) == 1
+
+
+def test_a_failed_init_is_reported_without_its_text(caplog: pytest.LogCaptureFixture) -> None:
+    bank = kv.entities(Account, "bank")
+    for _ in range(2):
+        with pytest.raises(ValueError, match="no such user"):
+            get(bank["broken"].read.remote())
+    assert caplog.text.count("cannot load") == 1
+    [finding] = doctor_of(bank)
+    assert ("'broken' cannot load" in finding, finding.endswith("ValueError")) == (True, True)
+
+
+def test_one_newer_state_on_any_page_rejects_an_older_class_until_it_is_deleted(
+    store: kv.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(deployment, "KEYS_AT_ONCE", 1)
+    bank = kv.entities(with_options(version=1), "bank")
+    get(bank["ann"].add.remote())
+    store.put(ActorKeys(".entities/bank/damaged").manifest, "no manifest")
+    get(kv.entities(with_options(version=2), "bank", replace=True)["zoe"].add.remote())
+    with monkeypatch.context() as patch:
+        patch.setattr(bank._route, "start_hosts", None)
+        with pytest.raises(kv.errors.DurableActorError, match=r"'zoe' of 'bank' has version 2.*delete each such"):
+            kv.entities(with_options(version=1), "bank", replace=True)
+    bank.delete("zoe")
+    kv.entities(with_options(version=1), "bank", replace=True)
+    assert get(bank["ann"].read.remote()) == 1
+
+
+@pytest.mark.parametrize("step", ["start_hosts", "write_plan"])
+def test_a_migration_during_the_deployment_of_an_older_class_is_loud_and_loses_nothing(
+    step: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def migrate_first(*arguments: Any) -> Any:
+        get(bank["ann"].add.remote())
+        return original(*arguments)
+
+    older, newer = with_options(version=1), with_options(version=2)
+    get(kv.entities(older, "bank")["ann"].add.remote())
+    bank = kv.entities(newer, "bank", replace=True)
+    route: Any = bank._route
+    original = getattr(route, step)
+    with monkeypatch.context() as patch:
+        patch.setattr(route, step, migrate_first)
+        if step == "start_hosts":
+            with pytest.raises(kv.errors.DurableActorError, match="pass the newer class"):
+                kv.entities(older, "bank", replace=True)
+            assert (len(route._hosts), get(bank["ann"].read.remote())) == (1, 2)
+            return
+        kv.entities(older, "bank", replace=True)
+    with pytest.raises(kv.errors.DurableActorError, match="has version 2"):
+        get(bank["ann"].add.remote())
+    assert "'ann' cannot load" in doctor_of(bank)[0]
+    kv.entities(newer, "bank", replace=True)
+    assert get(bank["ann"].read.remote()) == 2
 
 
 def test_changed_code_alone_is_warned_of(caplog: pytest.LogCaptureFixture) -> None:
