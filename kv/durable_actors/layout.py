@@ -222,6 +222,8 @@ class ActorManifest:
     """The ids of the Ray actors from which a later actor has taken the state, latest first."""
     cluster: str | None = None
     """The Ray cluster whose actor has created the state; None: it is not known."""
+    deployment: str | None = None
+    """The deployment of a collection that has created the state; None: it is not known, or there is none."""
     job: str | None = None
     """The job whose actor has last started with the state, as `Process.job` names it; None: before release 2.0.0."""
     sent_by_init: tuple[str, ...] = ()
@@ -239,6 +241,7 @@ class ActorManifest:
             "format": self.format,
             "initial": self.initial,
             **({} if self.cluster is None else {"cluster": self.cluster}),
+            **({} if self.deployment is None else {"deployment": self.deployment}),
             **({} if self.job is None else {"job": self.job}),
             **({"sent_by_init": self.sent_by_init} if self.sent_by_init else {}),
         }
@@ -273,6 +276,7 @@ class ActorManifest:
                     initial=initial,
                     replaced=tuple(each for each in value.get("replaced", ()) if each != _NO_ACTOR),
                     cluster=value.get("cluster"),
+                    deployment=value.get("deployment"),
                     job=value.get("job"),
                     sent_by_init=tuple(value.get("sent_by_init", ())),
                     format=number,

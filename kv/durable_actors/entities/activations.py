@@ -90,7 +90,7 @@ class Activations:
     ) -> None:
         """`process`: the `Process` of the host itself. `clock`: measures for how many seconds an entity is idle."""
         self.settings: Final[DurableSettings] = getattr(cls, SETTINGS)
-        self.shared: Final = SharedParts(self.settings)
+        self.shared: Final = SharedParts(self.settings, plan.generation)
         self.suspects: Final = EntitySuspects(process)
         self._cls, self._plan, self._clock = cls, plan, clock
         self._prefix = state_prefix(name)

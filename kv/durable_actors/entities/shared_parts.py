@@ -19,10 +19,11 @@ from raft_actors.kv.durable_actors.commit.connection import StoreConnection
 from raft_actors.kv.durable_actors.entities.context import EntityContext
 from raft_actors.kv.durable_actors.entities.expiring_calls import ExpiringCalls
 from raft_actors.kv.durable_actors.entities.group_commit import GroupCommitter
+from raft_actors.kv.durable_actors.layout import ActorManifest
 from raft_actors.kv.durable_actors.messages.init_messages import prepare_messages
 from raft_actors.kv.durable_actors.monitoring.measuring import RUN, ActorMeter, ActorObserver, CallMeasurement
 from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording
-from raft_actors.kv.durable_actors.process.advice import renew_event, warn_of_event
+from raft_actors.kv.durable_actors.process.advice import WARNINGS_MAX, renew_event, warn_of_event
 from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.start.crashes import CrashHistory
@@ -59,14 +60,37 @@ class EntityRecording(ActorRecording):
         self.call_ended(activation)
 
 
+class EntitySuccession(StateSuccession):
+    """Logs the values of `__init__` that an entity of an earlier deployment ignores. The entities of this deployment
+    are left out, or `self.created = time.time()` would be logged although no code has changed."""
+
+    def __init__(self, context: EntityContext, generation: str, logged: dict[str, object]) -> None:
+        """`logged`: has the attributes that the host has logged. All its entities share this dict."""
+        super().__init__(context)
+        self.deployment, self._logged = generation, logged
+
+    def note_ignored(self, manifest: ActorManifest, names: list[str]) -> None:
+        for name in names if manifest.deployment != self.deployment else ():
+            if len(self._logged) < WARNINGS_MAX and self._logged.setdefault(name, mine := object()) is mine:
+                warn_of_event(
+                    "an entity of an earlier deployment continues from its saved state, and ignores the new value that "
+                    "__init__ gave to %s.%s. If the new value should apply, list the attribute in transient=, or raise "
+                    "version= and reset it in a migrate= function",
+                    manifest.class_name,
+                    name,
+                )
+
+
 class SharedParts:
     """The parts of one host. Thread-safe."""
 
-    def __init__(self, settings: DurableSettings) -> None:
+    def __init__(self, settings: DurableSettings, generation: str) -> None:
+        """`generation`: that of the host's plan."""
         self.pool: Final = WorkerPool()
         """The threads for loads and commits. No method runs there, so a commit never queues behind methods."""
         self.observers: Final[list[ActorObserver]] = []
-        self._settings = settings
+        self._settings, self._generation = settings, generation
+        self._ignored: dict[str, object] = {}
         self._connections: list[SharedConnection] = []
         self._warn_of_load = warn_of_event
 
@@ -82,7 +106,7 @@ class SharedParts:
         return Dependencies(
             process=context,
             history=CrashHistory(context, class_name, is_async=is_async),
-            succession=StateSuccession(context),
+            succession=EntitySuccession(context, self._generation, self._ignored),
             connect=lambda _: self.connection(),
             records=ExpiringCalls,
             pool=self.pool,

@@ -148,6 +148,7 @@ class Loader:
             fields_generation=new_generation(),
             records_generation=new_generation(),
             cluster=self.succession.cluster,
+            deployment=self.succession.deployment,
         )
         manifest = self.succession.taken_over(manifest, admission.predecessor)
         if found is not None and manifest != old:

@@ -383,6 +383,8 @@ class ObjectBuilder:
                 key,
                 ignored and f", and ignores the new values that __init__ gave to {ignored} (see transient=)",
             )
+        if not has_to_migrate(stored.manifest, self._settings):
+            self._dependencies.succession.note_ignored(stored.manifest, created.differences(stored.manifest))
         self._dependencies.succession.note_start(self.current, has_state=stored.exists)
 
 

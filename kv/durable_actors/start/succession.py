@@ -68,6 +68,8 @@ class StateSuccession:
     """The Ray actor that the head names."""
     cluster: str | None = None
     """The Ray cluster that a new manifest names."""
+    deployment: str | None = None
+    """The deployment that a new manifest names."""
     belongs_to_an_actor = False
     """If so, a start checks its admission before `__init__` too, and takes the head even from a busy predecessor."""
 
@@ -92,6 +94,9 @@ class StateSuccession:
 
     def note_start(self, current: CurrentInstance, *, has_state: bool) -> None:
         """Called once, after the instance's first start. Blocks."""
+
+    def note_ignored(self, manifest: ActorManifest, names: list[str]) -> None:
+        """Called once, with the attributes for which `__init__` has new values that the saved ones have replaced."""
 
     def note_state_replaced(self, key: str) -> None:
         """Called when the instance has loaded a state that was restored, deleted or replaced under it."""

@@ -695,6 +695,37 @@ def test_a_migration_during_the_deployment_of_an_older_class_is_loud_and_loses_n
     assert get(bank["ann"].read.remote()) == 2
 
 
+@both_kinds
+@pytest.mark.parametrize(
+    "cure",
+    [{"transient": ("prompt",)}, {"version": 2, "migrate": lambda saved, _: saved | {"prompt": kv.MISSING}}],
+    ids=["transient", "migrate"],
+)
+def test_a_host_logs_once_each_value_of_init_that_an_entity_of_an_earlier_deployment_ignores(
+    cls: type, cure: dict[str, Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    def deploy_and_read(prompt: str, **options: Any) -> set[str]:
+        @kv.durable(**options)
+        class Session(cls):  # type: ignore[misc]
+            def __init__(self, user: str) -> None:
+                self.user, self.prompt, self.created = user, prompt, next(times)
+
+            def read(self) -> str:
+                return self.prompt
+
+        caplog.clear()
+        sessions = kv.entities(Session, "chat", live_max=1, replace=True)
+        return {get(sessions[user].read.remote()) for user in ("ann", "bob", "ann", "bob")}
+
+    def logged() -> list[str]:
+        return re.findall(r"ignores the new value that __init__ gave to Session\.(\w+)", caplog.text)
+
+    times = itertools.count()
+    assert (deploy_and_read("old"), logged()) == ({"old"}, []), "an activation alone is no reason"
+    assert (deploy_and_read("new"), logged()) == ({"old"}, ["prompt", "created"])
+    assert (deploy_and_read("new", **cure), logged()) == ({"new"}, ["created"])
+
+
 def test_changed_code_alone_is_warned_of(caplog: pytest.LogCaptureFixture) -> None:
     changed = type("Account", (Account,), {"read": lambda _: 7})
     kv.entities(Account, "bank")
