@@ -37,7 +37,7 @@ from raft_actors.kv.durable_actors.messages.stored import StoredMessage
 from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.objects.unpickling import readable_attributes
-from raft_actors.kv.durable_actors.store import allows_pickle, time_of_day_ms
+from raft_actors.kv.durable_actors.store import allows_pickle, has_no_keys, time_of_day_ms
 from raft_actors.kv.errors import Conflict, InvalidArgument
 from raft_actors.kv.protocol.conditions import MISSING, version_of
 
@@ -110,33 +110,34 @@ def delete_durable(store: Client, key: str) -> bool:
     return delete_state(store, key)
 
 
-def delete_state(store: Client, key: str, *, unchanged_s: float = 0) -> bool:
-    """Does what `delete_durable` describes. `unchanged_s` is for `Entities.delete` and `Entities.prune`: a state that
-    may have had a commit within so many seconds is kept, and the result is False."""
-    # Two lists of conditions. `is_unchanged` guards step 2 against a commit after the check of the state's age.
-    # `is_unused` guards step 3 against a new state under the same key.
-    keys, is_unchanged = ActorKeys(checked_key(key)), []
-    is_unused = [version_of(keys.head) == 0, version_of(keys.manifest) == 0]
+def delete_state(store: Client, key: str, *, unchanged_s: float | None = None) -> bool:
+    """Does what `delete_durable` describes. `unchanged_s` is for entities: a state is kept, with the result False,
+    if it may have had a commit within so many seconds, or if another sender's message to it is stored."""
+    # `if_unchanged` has the conditions of step 2: no commit since the check of the state's age. Only entities have any,
+    # and they hold no lease. `if_absent` has the conditions of step 3: no new state under the same key.
+    keys, if_unchanged = ActorKeys(checked_key(key)), []
+    if_absent = [version_of(keys.head) == 0, version_of(keys.manifest) == 0]
     if unchanged_s:
         head = store.get_versioned(keys.head, consistency="linearizable")
         # The head key has the time of the last commit in whole seconds, rounded down. Hence the added second.
         if head is not None and time_of_day_ms(store) / 1000 < ActorHead.decode(head).committed_s + 1 + unchanged_s:
             return False
         # A state that `copy_durable` has just created has a manifest but no head key, so its age is unknown.
-        # `is_unused` then fails, and the state is kept.
-        is_unchanged = is_unused if head is None else [version_of(keys.head) == head.version]
+        # `if_absent` then fails, and the state is kept.
+        if_unchanged = if_absent if head is None else [version_of(keys.head) == head.version]
+    if unchanged_s is not None:  # a sender does not write its target's head, so the commit itself has to look
+        if_unchanged = [*if_unchanged, has_no_keys(keys.others_messages)]
     with discovery.connect_again(store, allow_pickle=False) as reader:  # so the scans unpickle no user's class
         # A message that another sender commits after this scan stays, and goes to the next state under this key.
-        received = {
-            name: StoredMessage.summary_of(x) for name, x in reader.scan_iter(keys.others_messages, limit=KEYS_AT_ONCE)
-        }
+        others = reader.scan_iter(keys.others_messages, limit=KEYS_AT_ONCE) if unchanged_s is None else ()
+        received = {name: StoredMessage.summary_of(x) for name, x in others}
         first = next(_removals(reader, keys, received), {})
         # Removing the guard key makes an unfinished copy to this state fail, since its keys are deleted too
         # (copying.py).
         first |= dict.fromkeys([keys.manifest, keys.head, keys.guard], MISSING)
         if timing_of(store, key).wait_s:  # whether an actor of this state may hold a lease
             removed = _commit_after_lease(store, key, first)
-        elif (deletion := store.commit(compare=is_unchanged, then=first)).held:
+        elif (deletion := store.commit(compare=if_unchanged, then=first)).held:
             removed = deletion.versions
         else:
             return False
@@ -144,7 +145,7 @@ def delete_state(store: Client, key: str, *, unchanged_s: float = 0) -> bool:
         # Step 3. The actor may have added keys between the first scan and step 2, so even a small state is scanned
         # again.
         for step in _removals(reader, keys, (name for name in received if name not in first)):
-            if not (removal := store.commit(compare=is_unused, then=step | {keys.guard: MISSING})).held:
+            if not (removal := store.commit(compare=if_absent, then=step | {keys.guard: MISSING})).held:
                 break  # a start or a copy has made a new state here, and removes the old state's keys itself
             _log_lost(key, received, removal.versions)
     return bool(removed[keys.manifest])

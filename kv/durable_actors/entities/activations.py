@@ -94,7 +94,8 @@ class _Loaded:
 
         self._deactivate_object = deactivate_object
         self.context: Final = EntityContext()
-        dependencies = shared.dependencies(self.context, construction.cls.__name__, is_async=construction.is_async)
+        class_name = construction.cls.__name__
+        dependencies = shared.dependencies(self.context, class_name, entity_id, is_async=construction.is_async)
         dependencies = replace(dependencies, new_object=new_object, before_init=before_init)
         self.instance: Final = DurableInstance(construction, getattr(construction.cls, SETTINGS), dependencies)
 
@@ -131,7 +132,7 @@ class Activations:
     ) -> None:
         """`process`: the `Process` of the host itself. `clock`: measures for how many seconds an entity is idle."""
         self.settings: Final[DurableSettings] = getattr(cls, SETTINGS)
-        self.shared: Final = SharedParts(self.settings)
+        self.shared: Final = SharedParts(self.settings, plan.generation)
         self.suspects: Final = EntitySuspects(process)
         self._cls, self._plan, self._clock = cls, plan, clock
         self._prefix = state_prefix(name)

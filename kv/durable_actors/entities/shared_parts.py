@@ -18,15 +18,18 @@ An entity runs the same code as an ordinary durable actor, with these difference
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from raft_actors.kv.durable_actors.commit.connection import StoreConnection
 from raft_actors.kv.durable_actors.entities.context import EntityContext
 from raft_actors.kv.durable_actors.entities.expiring_calls import ExpiringCalls
 from raft_actors.kv.durable_actors.entities.group_commit import GroupCommitter
+from raft_actors.kv.durable_actors.layout import ActorManifest
 from raft_actors.kv.durable_actors.messages.init_messages import prepare_messages
 from raft_actors.kv.durable_actors.monitoring.measuring import RUN, ActorMeter, ActorObserver, CallMeasurement
 from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording
+from raft_actors.kv.durable_actors.process.advice import WARNINGS_MAX, renew_event, warn_of_event
 from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.start.crashes import CrashHistory
@@ -70,15 +73,39 @@ class EntityRecording(ActorRecording):
         self.call_ended(activation)
 
 
+class EntitySuccession(StateSuccession):
+    """Logs the values of `__init__` that an entity of an earlier deployment ignores. The entities of this deployment
+    are left out, or `self.created = time.time()` would be logged although no code has changed."""
+
+    def __init__(self, context: EntityContext, generation: str, logged: dict[str, object]) -> None:
+        """`logged`: has the attributes that the host has logged. All its entities share this dict."""
+        super().__init__(context)
+        self.deployment, self._logged = generation, logged
+
+    def note_ignored(self, manifest: ActorManifest, names: list[str]) -> None:
+        for name in names if manifest.deployment != self.deployment else ():
+            if len(self._logged) < WARNINGS_MAX and self._logged.setdefault(name, mine := object()) is mine:
+                warn_of_event(
+                    "an entity of an earlier deployment continues from its saved state, and ignores the new value that "
+                    "__init__ gave to %s.%s. If the new value should apply, list the attribute in transient=, or raise "
+                    "version= and reset it in a migrate= function",
+                    manifest.class_name,
+                    name,
+                )
+
+
 class SharedParts:
     """The connection, the threads and the observers (such as metrics) that one host's entities share. Thread-safe."""
 
-    def __init__(self, settings: DurableSettings) -> None:
+    def __init__(self, settings: DurableSettings, generation: str) -> None:
+        """`generation`: that of the host's plan."""
         self.pool: Final = WorkerPool()
         """The threads for loads and commits. No method runs there, so a commit never queues behind methods."""
         self.observers: Final[list[ActorObserver]] = []
-        self._settings = settings
+        self._settings, self._generation = settings, generation
+        self._ignored: dict[str, object] = {}
         self._connections: list[SharedConnection] = []
+        self._warn_of_load = warn_of_event
 
     def connection(self) -> SharedConnection:
         """Connects at the first use, because a host may start while its store is down. Raises like `kv.connect`."""
@@ -88,16 +115,28 @@ class SharedParts:
             self._connections.append(SharedConnection(self._settings))
         return self._connections[0]
 
-    def dependencies(self, context: EntityContext, class_name: str, *, is_async: bool) -> Dependencies:
+    def dependencies(self, context: EntityContext, class_name: str, entity_id: str, *, is_async: bool) -> Dependencies:
         """Returns the parts with which the code of a durable actor runs one entity."""
         return Dependencies(
             process=context,
             history=CrashHistory(context, class_name, is_async=is_async),
-            succession=StateSuccession(context),
+            succession=EntitySuccession(context, self._generation, self._ignored),
             connect=lambda _: self.connection(),
             records=ExpiringCalls,
             pool=self.pool,
             observers=self.observers,
             recording=EntityRecording,
             before_start_commit=prepare_messages,
+            on_build_failed=partial(self._note_failed_load, entity_id),
+        )
+
+    def _note_failed_load(self, entity_id: str, failure: Exception) -> None:
+        """The host's status carries the latest such event to `raft-kv doctor` (reporting.py). Only the first is logged,
+        because a broken class fails every call, and each caller gets the error."""
+        warn, self._warn_of_load = self._warn_of_load, renew_event
+        warn(
+            "the entity %r cannot load, so its calls raise: if the class is at fault, deploy one that fits with "
+            "kv.entities(..., replace=True). The cause: %s",
+            entity_id,
+            failure,
         )

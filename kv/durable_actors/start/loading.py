@@ -151,6 +151,7 @@ class Loader:
             fields_generation=new_generation(),
             records_generation=new_generation(),
             cluster=self.succession.cluster,
+            deployment=self.succession.deployment,
         )
         manifest = self.succession.taken_over(manifest, admission.predecessor)
         # Change only these two fields of the stored manifest. Its version and format stay until the start has

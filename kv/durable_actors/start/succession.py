@@ -73,6 +73,8 @@ class StateSuccession:
     """The Ray actor that the head names."""
     cluster: str | None = None
     """The Ray cluster that a new manifest names."""
+    deployment: str | None = None
+    """The deployment that a new manifest names."""
     belongs_to_an_actor = False
     """Whether the state belongs to a Ray actor. If so, a start calls `admit` before `__init__` as well as after it, and
     takes the head without comparing the head's version, so that a busy predecessor cannot starve the start."""
@@ -99,6 +101,9 @@ class StateSuccession:
 
     def note_start(self, current: CurrentInstance, *, has_state: bool) -> None:
         """Called once, after the instance's first start. Blocks."""
+
+    def note_ignored(self, manifest: ActorManifest, names: list[str]) -> None:
+        """Called once, with the attributes for which `__init__` has new values that the saved ones have replaced."""
 
     def note_state_replaced(self, key: str) -> None:
         """Called when the instance has loaded a state that was restored, deleted or replaced while the instance ran."""

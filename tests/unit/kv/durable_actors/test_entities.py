@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import pickle
+import re
 import sys
 import threading
 import time
@@ -16,15 +17,17 @@ from typing import Any
 import pytest
 
 from raft_actors import analysis, kv
+from raft_actors.kv.cli.actor_findings import stored_findings
 from raft_actors.kv.durable_actors.admin import inspection
 from raft_actors.kv.durable_actors.calls import watchdog
 from raft_actors.kv.durable_actors.commit import live as live_objects
 from raft_actors.kv.durable_actors.commit import staging
-from raft_actors.kv.durable_actors.entities import routes
+from raft_actors.kv.durable_actors.entities import deployment, routes
 from raft_actors.kv.durable_actors.entities.expiring_calls import RECORD_TTL_S
+from raft_actors.kv.durable_actors.entities.reporting import HostReporter
 from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.durable_actors.messages import backlog
-from raft_actors.kv.durable_actors.messages.stored import StoredMessage, timer_key
+from raft_actors.kv.durable_actors.messages.stored import StoredMessage, failed_message_key, new_message_key, timer_key
 from raft_actors.kv.durable_actors.process import advice
 from raft_actors.kv.durable_actors.store import time_of_day_ms
 from raft_actors.kv.testing import ManualClock
@@ -356,10 +359,42 @@ def test_prune_keeps_a_new_copy(replaces_a_state: bool, clock: ManualClock, stor
     assert (bank.prune(unchanged_s=60), bank.ids(), get(bank["bob"].read.remote())) == (1, ["bob"], 1)
 
 
+@pytest.mark.parametrize("unchanged_s", [0, 60])
+@pytest.mark.parametrize("message", ["waiting", "failed", "sent during the deletion"])
+def test_a_message_of_another_sender_keeps_its_target_from_prune_but_a_timer_does_not(
+    message: str, unchanged_s: float, clock: ManualClock, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def send() -> None:
+        credit = StoredMessage(2**45, "add", b"", ".entities/bank/eve")
+        key = failed_message_key(bob, credit) if message == "failed" else new_message_key(bob, is_own=False)
+        store.put(key, credit.encode())
+
+    def commit_after_a_message(*args: Any, **kwargs: Any) -> Any:
+        if ActorKeys(bob).head in kwargs["then"]:
+            send()
+        return commit(*args, **kwargs)
+
+    bank, bob, commit = kv.entities(Account, "bank"), ".entities/bank/bob", kv.Client.commit
+    for user in ("bo", "bob"):
+        get(bank[user].add_later.remote(1))
+    clock.advance(61)
+    with monkeypatch.context() as patch:
+        if message == "sent during the deletion":
+            patch.setattr(kv.Client, "commit", commit_after_a_message)
+        else:
+            send()
+        assert bank.prune(unchanged_s=unchanged_s) == 1
+    assert not bank.delete("bob", unchanged_s=unchanged_s)
+    assert (bank.ids(), len(kv.admin.list_messages(store))) == (["bob"], 2)
+    assert (bank.delete("bob"), kv.admin.list_messages(store)) == (True, [])
+
+
 def test_prune_checks_its_arguments_and_stops_at_its_deadline() -> None:
     bank = kv.entities(Account, "bank")
-    with pytest.raises(kv.InvalidArgument, match="unchanged_s=-1"):
-        bank.prune(unchanged_s=-1)
+    invalid: Any
+    for invalid in (-1, None):
+        with pytest.raises(kv.InvalidArgument, match=f"unchanged_s={invalid}"):
+            bank.prune(unchanged_s=invalid)
     get(bank["ann"].add.remote())
     with pytest.raises(kv.Timeout, match="after deleting 0 entities: pass a larger timeout_s"):
         bank.prune(unchanged_s=0, timeout_s=1e-9)
@@ -550,7 +585,7 @@ def test_handles_can_be_pickled_and_saved(store: kv.Client) -> None:
     assert get(kv.read_durable(store, ".entities/bank/ann")["kept"][2].remote()) == 1
 
 
-def test_only_replace_deploys_and_never_a_lower_version(caplog: pytest.LogCaptureFixture) -> None:
+def test_only_replace_deploys_and_never_a_lower_version_than_a_state_has(caplog: pytest.LogCaptureFixture) -> None:
     @kv.durable(version=2, migrate=lambda attributes, _: {"balance": attributes["balance"] * 100})
     class InCents(Account):
         def currency(self) -> str:
@@ -573,6 +608,122 @@ def test_only_replace_deploys_and_never_a_lower_version(caplog: pytest.LogCaptur
         ann.read.remote()
     kv.entities(InCents, "bank")
     assert get(ann.read.remote()) == 100
+
+
+def failing_migration(attributes: dict[str, Any], _: int) -> dict[str, Any]:
+    return {"balance": attributes["misspelt"]}
+
+
+def doctor_of(bank: kv.types.Entities) -> list[str]:
+    """Returns the risks that `doctor` finds after one report of the collection's host."""
+    route: Any = bank._route
+    host = route._hosts[(plan := route.plan()).generation]
+    HostReporter(host.activations, bank.name, plan, 0, "actor").report(host._dispatcher)
+    return stored_findings("default", LONG_S)[1]
+
+
+@both_kinds
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_the_doctor_names_a_broken_migration_and_the_old_class_cures_it(cls: type, is_stopped: bool) -> None:
+    bank = kv.entities(cls, "bank")
+    get(bank["ann"].add.remote())
+    get(kv.entities(with_options(version=2), "bank2")["eve"].add.remote())
+    kv.entities(kv.durable(version=2, migrate=failing_migration)(type("New", (cls,), {})), "bank", replace=True)
+    assert not doctor_of(bank)
+    with pytest.raises(kv.errors.DurableActorError, match="migration has failed"):
+        get(bank["ann"].read.remote())
+    [finding] = doctor_of(bank)
+    assert re.search(r"'\.entities/bank' logged .* 'ann' cannot load.*replace=True.*misspelt", finding)
+    if is_stopped:
+        bank.stop()
+    kv.entities(cls, "bank", replace=True)
+    assert get(bank["ann"].read.remote()) == 1
+
+
+def test_a_failed_init_is_reported_without_its_text(caplog: pytest.LogCaptureFixture) -> None:
+    bank = kv.entities(Account, "bank")
+    for _ in range(2):
+        with pytest.raises(ValueError, match="no such user"):
+            get(bank["broken"].read.remote())
+    assert caplog.text.count("cannot load") == 1
+    [finding] = doctor_of(bank)
+    assert ("'broken' cannot load" in finding, finding.endswith("ValueError")) == (True, True)
+
+
+def test_one_newer_state_on_any_page_rejects_an_older_class_until_it_is_deleted(
+    store: kv.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(deployment, "KEYS_AT_ONCE", 1)
+    bank = kv.entities(with_options(version=1), "bank")
+    get(bank["ann"].add.remote())
+    store.put(ActorKeys(".entities/bank/damaged").manifest, "no manifest")
+    get(kv.entities(with_options(version=2), "bank", replace=True)["zoe"].add.remote())
+    with monkeypatch.context() as patch:
+        patch.setattr(bank._route, "start_hosts", None)
+        with pytest.raises(kv.errors.DurableActorError, match=r"'zoe' of 'bank' has version 2.*delete each such"):
+            kv.entities(with_options(version=1), "bank", replace=True)
+    bank.delete("zoe")
+    kv.entities(with_options(version=1), "bank", replace=True)
+    assert get(bank["ann"].read.remote()) == 1
+
+
+@pytest.mark.parametrize("step", ["start_hosts", "write_plan"])
+def test_a_migration_during_the_deployment_of_an_older_class_is_loud_and_loses_nothing(
+    step: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def migrate_first(*arguments: Any) -> Any:
+        get(bank["ann"].add.remote())
+        return original(*arguments)
+
+    older, newer = with_options(version=1), with_options(version=2)
+    get(kv.entities(older, "bank")["ann"].add.remote())
+    bank = kv.entities(newer, "bank", replace=True)
+    route: Any = bank._route
+    original = getattr(route, step)
+    with monkeypatch.context() as patch:
+        patch.setattr(route, step, migrate_first)
+        if step == "start_hosts":
+            with pytest.raises(kv.errors.DurableActorError, match="pass the newer class"):
+                kv.entities(older, "bank", replace=True)
+            assert (len(route._hosts), get(bank["ann"].read.remote())) == (1, 2)
+            return
+        kv.entities(older, "bank", replace=True)
+    with pytest.raises(kv.errors.DurableActorError, match="has version 2"):
+        get(bank["ann"].add.remote())
+    assert "'ann' cannot load" in doctor_of(bank)[0]
+    kv.entities(newer, "bank", replace=True)
+    assert get(bank["ann"].read.remote()) == 2
+
+
+@both_kinds
+@pytest.mark.parametrize(
+    "cure",
+    [{"transient": ("prompt",)}, {"version": 2, "migrate": lambda saved, _: saved | {"prompt": kv.MISSING}}],
+    ids=["transient", "migrate"],
+)
+def test_a_host_logs_once_each_value_of_init_that_an_entity_of_an_earlier_deployment_ignores(
+    cls: type, cure: dict[str, Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    def deploy_and_read(prompt: str, **options: Any) -> set[str]:
+        @kv.durable(**options)
+        class Session(cls):  # type: ignore[misc]
+            def __init__(self, user: str) -> None:
+                self.user, self.prompt, self.created = user, prompt, next(times)
+
+            def read(self) -> str:
+                return self.prompt
+
+        caplog.clear()
+        sessions = kv.entities(Session, "chat", live_max=1, replace=True)
+        return {get(sessions[user].read.remote()) for user in ("ann", "bob", "ann", "bob")}
+
+    def logged() -> list[str]:
+        return re.findall(r"ignores the new value that __init__ gave to Session\.(\w+)", caplog.text)
+
+    times = itertools.count()
+    assert (deploy_and_read("old"), logged()) == ({"old"}, []), "an activation alone is no reason"
+    assert (deploy_and_read("new"), logged()) == ({"old"}, ["prompt", "created"])
+    assert (deploy_and_read("new", **cure), logged()) == ({"new"}, ["created"])
 
 
 def test_changed_code_alone_is_warned_of(caplog: pytest.LogCaptureFixture) -> None:
