@@ -87,6 +87,8 @@ def fault_of(peer: Peer) -> str | None:
 
 def can_send_snapshot(peer: Peer, asker: DirectoryId | None = None) -> bool:
     """Asks for the newest snapshot, as a new member or a server would."""
+    # `save_snapshot` returns in the middle of the engine's step, before the core has the snapshot. A query follows it.
+    runtime_of(peer).query(lambda _: True, int(LONG_S * 1000))
     state = runtime_of(peer).engine.state
     request = SliceRequest(
         cluster_id=state.cluster_id,
