@@ -318,8 +318,8 @@ def waits_for(task: asyncio.Task[Any], other: asyncio.Task[Any]) -> bool:
 
 
 def module_that_cancels() -> str | None:
-    """For a replacement of a task's `cancel`: returns the module of its caller, or of whoever has called `cancel` on
-    a `gather` of the task."""
+    """For a replacement of a task's `cancel`: returns the module of its caller, or of the code that has called `cancel`
+    on a `gather` of the task."""
     callers = _outwards(sys._getframe(1).f_back)
     return next(
         (x.f_globals.get("__name__") for x in callers if x.f_code.co_qualname != "_GatheringFuture.cancel"), None

@@ -10,8 +10,8 @@ reaching the old process. So the old process trusts its memory only for a short 
 
 Each process measures a duration on its own clock.
 
-Whoever takes a head waits the full time, even if the previous holder is known to be dead. Suppose that B dies at 10 ms,
-and C takes the head from B at 20 ms. A's lease is then still valid, so C has to wait too.
+A process that takes a head waits the full time, even if the previous holder is known to be dead. Suppose that B dies at
+10 ms, and C takes the head from B at 20 ms. A's lease is then still valid, so C has to wait too.
 
 A deletion or a copy of the state waits in the same way, after writing a mark into the head (outside.py). So does a
 restore of the whole store (raft_actors/cluster/restore/restorer.py).
@@ -57,8 +57,9 @@ the lease replace this."""
 def timing_of(store: Client, key: str) -> LeaseTiming:
     """Returns the timing for the state with this key.
 
-    Actors have leases, and entities do not. The holder of a head and whoever replaces that holder must agree on the
-    timing, but a deletion knows only the state's key. So the key's prefix decides, and not the class of the object."""
+    Actors have leases, and entities do not. The holder of a head and the process that replaces that holder must agree
+    on the timing, but a deletion knows only the state's key. So the key's prefix decides, and not the class of the
+    object."""
     if key.startswith(ENTITIES):
         return NO_LEASE
     return ON_RAY if stand_in_of(store) is None else IN_MEMORY

@@ -106,7 +106,8 @@ class OutsideWriter:
         self._lease_end_s = 0.0
 
     def mark(self) -> None:
-        """Step 1. A missing head needs no mark, because whoever removed the head has waited for the last lease."""
+        """Step 1. A missing head needs no mark, because the process that removed the head has waited for the last
+        lease."""
         if self.head is None:
             return
         mark = {self.keys.head: head_from_outside(self.head, MARKED, time_of_day_s(self._store))}

@@ -78,7 +78,7 @@ class CallEnvelope(NamedTuple):
     sent_s: float
     """When the caller has sent the call, in seconds since 1970 (expiring_calls.py)."""
     earlier: EarlierCalls = EarlierCalls()
-    """The same caller's unfinished calls of this entity, which have to end first (order.py)."""
+    """This caller's other unfinished calls of this entity, which have to end first (order.py)."""
     call_id: str | None = None
     """Set if the call is forwarded. Otherwise the id is that of Ray's task."""
 

@@ -76,7 +76,7 @@ class _Admission:
     committed_s: int
     """The time of the last commit, as the head has it. The start writes the same time back into the head."""
     is_replaced: bool
-    """As in `StoredState`."""
+    """The value for `StoredState.is_replaced`."""
 
 
 @dataclass(frozen=True, slots=True)
