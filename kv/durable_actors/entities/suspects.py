@@ -2,13 +2,17 @@
 
 Suppose that a call of Eve runs out of memory while Ann and Bob have open calls. Ray retries all three in each new
 process. So a restarted host notes on Ray's head which entities are running, before their code begins. Those that were
-running at a death are the next process's *suspects*, and run one at a time:
+running at a death are the next process's *suspects*, and run one at a time. The last to begin is the likeliest
+cause, and goes first:
 
     process 1    notes nothing                               dies
     process 2    notes Ann, Bob and Eve                      dies: each has 1 death
-    process 3    runs Ann alone, then Bob, then Eve          dies: Eve has 2 deaths
-    process 4    runs Eve                                    dies: Eve has 3 deaths
+    process 3    runs Eve alone, while Ann and Bob wait      dies: Eve has 2 deaths
+    process 4    runs Ann, Bob and Eve, the only suspect     dies: Eve has 3 deaths, Ann and Bob 1
     process 5    Eve's calls raise for ten minutes
+
+A death at which several suspects ran does not show the cause. So it bars nobody before the sixth, and each of those
+suspects runs alone for twice as long in the next process.
 
 Ray's head may lose this history. The history can only replace a run by an error, so no state depends on it.
 """
@@ -31,8 +35,11 @@ from raft_actors.kv.durable_actors.process.interface import Process
 CAREFUL_S: Final = 10.0
 """Seconds for which a restarted host notes every entity. Ray's retries arrive in that time."""
 ALONE_S: Final = 5.0
-"""Seconds after which the next suspect begins anyway. The running one may be a long stream, or wait for that one."""
+"""Seconds after which the next suspect begins anyway. The running one may be a long stream, or wait for that one.
+The time doubles with each further death of the running one."""
 DEATHS_MAX: Final = 3
+SHARED_DEATHS_MAX: Final = 6
+"""The limit if several suspects were running at the last death."""
 BARRED_S: Final = 600.0
 
 
@@ -44,8 +51,11 @@ class EntitySuspects:
         is_restarted = process.is_restarted()
         earlier_deaths, barred_until_s = json.loads((is_restarted and process.read_history()) or "[{}, {}]")
         deaths = {entity_id: count + 1 for entity_id, count in earlier_deaths.items()}
-        self._deaths: dict[str, int] = {entity_id: count for entity_id, count in deaths.items() if count < DEATHS_MAX}
+        deaths_max = SHARED_DEATHS_MAX if sum(map(bool, earlier_deaths.values())) > 1 else DEATHS_MAX
+        self._deaths: dict[str, int] = {entity_id: count for entity_id, count in deaths.items() if count < deaths_max}
         """The suspects, each with the number of deaths in a row at which it was running."""
+        self._first_id = next(reversed(self._deaths), None)
+        self._may_others_begin = asyncio.Event()
         now_s = time.time()
         self._barred_until_s: dict[str, float] = {x: end_s for x, end_s in barred_until_s.items() if end_s > now_s}
         for entity_id in deaths.keys() - self._deaths.keys():
@@ -53,7 +63,7 @@ class EntitySuspects:
             log_error("%s", _barred(entity_id))
         self._careful_until_s = math.inf if is_restarted else -math.inf
         self._running = Counter[str]()
-        """The noted calls of each entity."""
+        """The noted calls of each entity, in the order in which the entities have begun."""
         self._mutex = asyncio.Lock()
         self._saving = asyncio.Lock()
         self._is_saved = True
@@ -74,7 +84,7 @@ class EntitySuspects:
         if entity_id not in self._deaths and time.monotonic() > self._careful_until_s:
             yield
             return
-        async with self._alone() if entity_id in self._deaths else contextlib.nullcontext():
+        async with self._alone(entity_id) if entity_id in self._deaths else contextlib.nullcontext():
             self._running[entity_id] += 1
             try:
                 await self._save()
@@ -89,11 +99,17 @@ class EntitySuspects:
                 await self._save()
 
     @contextlib.asynccontextmanager
-    async def _alone(self) -> AsyncIterator[None]:
+    async def _alone(self, entity_id: str) -> AsyncIterator[None]:
+        alone_s = ALONE_S * 2 ** (self._deaths[entity_id] - 1)
+        if entity_id != self._first_id:  # Ray's retries arrive before the first timer, which may also never come
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(ALONE_S):
+                    await self._may_others_begin.wait()
+        self._may_others_begin.set()
         await self._mutex.acquire()
         with contextlib.ExitStack() as releases:
             releases.callback(self._mutex.release)
-            releases.callback(asyncio.get_running_loop().call_later(ALONE_S, releases.close).cancel)
+            releases.callback(asyncio.get_running_loop().call_later(alone_s, releases.close).cancel)
             yield
 
     async def _save(self) -> None:
@@ -113,8 +129,8 @@ class EntitySuspects:
 
 def _barred(entity_id: str) -> DurableActorError:
     return DurableActorError(
-        f"the entity {entity_id!r} was running at {DEATHS_MAX} deaths of its host in a row, so it does not run for "
-        f"{BARRED_S:g} s: remove the cause, such as a lack of memory, and read the entity's state before you "
-        "call again",
+        f"the entity {entity_id!r} was running during at least {DEATHS_MAX} deaths of its host in a row, so it does "
+        f"not run for {BARRED_S:g} s: remove the cause, such as a lack of memory, and read the entity's state before "
+        "you call again. kv.entities(..., replace=True) lets the entity run at once",
         outcome="unknown",
     )

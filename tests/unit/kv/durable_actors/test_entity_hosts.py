@@ -621,7 +621,10 @@ async def die_while_running(history: list[str], *entity_ids: str, before: str = 
 
 @pytest.mark.parametrize("harmless_call", ["ann", "eve"])
 @on_a_loop
-async def test_an_entity_is_barred_after_three_deaths_in_a_row(harmless_call: str) -> None:
+async def test_an_entity_is_barred_after_three_deaths_in_a_row(
+    harmless_call: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(suspects, "ALONE_S", 0.001)
     history = await die_while_running([""], "ann", "eve")
     for _ in range(2):
         assert restarted(history.copy()).objection("eve") is None
@@ -639,3 +642,40 @@ async def test_suspects_run_one_at_a_time_but_may_wait_for_each_other(monkeypatc
     process, began_s = restarted(history), time.monotonic()
     async with process.watching("ann"), process.watching("eve"):
         assert time.monotonic() - began_s > 0.04
+
+
+@on_a_loop
+async def test_suspects_that_always_run_together_are_barred_after_six_deaths(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(suspects, "ALONE_S", 0.001)
+    history = [""]
+    for deaths in range(1, 7):
+        began_s = time.monotonic()
+        history = await die_while_running(history, "ann", "eve")
+        assert [restarted(history.copy()).objection(x) is not None for x in ("ann", "eve")] == [deaths == 6] * 2
+    assert time.monotonic() - began_s > 0.015, "the time alone has doubled four times"
+
+
+@on_a_loop
+async def test_the_last_suspect_to_begin_goes_first_so_a_long_call_is_spared(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ray's retry of Ann's call reaches each process before Eve's timer, and never ends before the death."""
+    monkeypatch.setattr(suspects, "ALONE_S", LONG_S)
+
+    async def long_call(process: suspects.EntitySuspects) -> None:
+        async with process.watching("ann"):
+            await asyncio.Event().wait()
+
+    history = [""]
+    for _ in range(3):
+        call = asyncio.create_task(long_call(process := restarted(history)))
+        await settle()
+        async with asyncio.timeout(LONG_S / 2), process.watching("eve"):
+            history = history.copy()
+        call.cancel()
+        await asyncio.wait([call])
+    assert [restarted(history.copy()).objection(x) is not None for x in ("ann", "eve")] == [False, True]
+
+
+def test_the_new_host_of_a_deployment_bars_nobody() -> None:
+    process: Any = SimpleNamespace(is_restarted=lambda: False, read_history=lambda: '[{"eve": 2}, {}]')
+    assert "replace=True" in str(restarted([process.read_history()]).objection("eve"))
+    assert suspects.EntitySuspects(process).objection("eve") is None
