@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import logging
 import time
 from collections.abc import AsyncGenerator, Iterator
@@ -92,6 +93,7 @@ class HostActor:
     async def __init__(self, index: int) -> None:  # type: ignore[misc]  # Ray runs it on the event loop
         self._index = index
         self._process = RayProcess()
+        forbid_exit_actor()
         PRESENT_CALL.set(NO_CALL)  # the class's module may call `kv.entities`, which must not start further hosts
         name, plan, cls = self.setup.name, self.setup.plan, cloudpickle.loads(self.setup.pickled_class)
         self._activations = Activations(cls, name, plan, self._process)
@@ -262,6 +264,24 @@ class HostActor:
                     "host: move blocking work into asyncio.to_thread, or pass more hosts= to kv.entities",
                     self.setup.plan.class_name,
                 )
+
+
+def forbid_exit_actor() -> None:
+    """Makes `ray.actor.exit_actor` raise in this process. Catching Ray's own exception would not stop the exit.
+
+    The function's code is replaced, and not its name, because an earlier task of this process may have imported it."""
+    inspect.unwrap(ray.actor.exit_actor).__code__ = _reject_exit.__code__
+
+
+def _reject_exit() -> None:
+    """Runs with the globals of Ray's module."""
+    from raft_actors.kv.durable_actors.errors import DurableActorError  # noqa: PLC0415
+
+    raise DurableActorError(
+        "an entity cannot call exit_actor, because it shares its process: return or raise an Exception instead, and "
+        "read the entity's state before you call again",
+        outcome="unknown",
+    )
 
 
 def _untouched(spare: Arguments | None, displaced: Displaced) -> Arguments:

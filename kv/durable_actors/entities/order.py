@@ -6,15 +6,20 @@ them, however they end. Suppose that call 2 is cancelled. Call 3 still waits for
 To bound that list, the caller replaces `FOLD_AT` references by that of a *fold*: an empty task of the host, which waits
 for those references, and for the previous fold. A fold that fails says nothing about its calls, so the calls that wait
 for it raise without running.
+
+A fold serves every later call of the process, so no task may own it. `ray.cancel` also cancels what the cancelled task
+has submitted, as when a client of Ray Serve hangs up. So a thread that runs no task submits the folds.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Hashable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
@@ -22,8 +27,11 @@ import ray
 from ray.exceptions import OwnerDiedError, RayError, RayTaskError
 
 from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
 
 FOLD_AT: Final = 4
+SUBMIT_S: Final = 1.0
+"""Seconds after which a call does without a new fold. The submitting thread may need a lock that the caller holds."""
 SWEEP_S: Final = 10.0
 """Seconds after which a call looks for the finished calls of all entities. A reference keeps its result in memory."""
 SWEEP_LINES: Final = 64
@@ -52,7 +60,7 @@ class EarlierCalls(NamedTuple):
 def _out_of_order() -> DurableActorError:
     return DurableActorError(
         "this call was not run, because it could have overtaken an earlier call of the same entity: its caller has "
-        "died, or a recursive ray.cancel has ended the task that kept the order. Make the call again",
+        "died, or the task that kept the order has failed. Make the call again",
         outcome="not_done",
     )
 
@@ -89,6 +97,7 @@ class OpenCalls:
 
     def __init__(self) -> None:
         self._lines: dict[Hashable, _Line] = {}
+        self._pool = WorkerPool()
         self._sweep_at_count = self._sweep_at_s = 0.0
 
     def earlier(self, line_key: Hashable, start_fold: Callable[[EarlierCalls], Any]) -> EarlierCalls:
@@ -98,9 +107,11 @@ class OpenCalls:
             return EarlierCalls()
         line.prune()
         if len(line.recent) >= FOLD_AT:
-            line.fold = start_fold(EarlierCalls(line.fold, line.recent))
-            line.folded += line.recent
-            line.recent = []
+            submitted = self._pool.submit(partial(start_fold, EarlierCalls(line.fold, tuple(line.recent))))
+            with contextlib.suppress(TimeoutError):
+                line.fold = submitted.result(SUBMIT_S)
+                line.folded += line.recent
+                line.recent = []
         return EarlierCalls(line.fold, tuple(line.recent))
 
     def add(self, line_key: Hashable, reference: Any) -> None:

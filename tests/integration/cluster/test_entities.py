@@ -22,6 +22,7 @@ from raft_actors.kv.durable_actors.entities.handles import route_to
 from raft_actors.kv.durable_actors.entities.host_actor import NAMESPACE, host_name
 from raft_actors.kv.durable_actors.layout import MESSAGES
 from raft_actors.kv.durable_actors.scheduling.pool import EAGER_THREADS
+from raft_actors.network import ray_internals
 from tests.support.cluster.shell import Shell
 from tests.support.cluster.world import FAST, PATIENCE_S, Load, eventually, has_ended, shutting_down
 
@@ -81,6 +82,13 @@ def journal_class(*, is_async: bool = False, version: int = 1, store: str = STOR
         def die(self) -> None:
             os._exit(1)
 
+        def die_soon(self) -> None:
+            kv.send(self.die, delay_s=1)
+
+        def leave(self) -> None:
+            self.add("left")
+            ray.actor.exit_actor()
+
     class AsyncJournal(Journal):
         async def ask(self, method: Any) -> Any:
             await asyncio.sleep(0)
@@ -138,6 +146,37 @@ def test_calls_keep_their_order_past_a_cancel_a_failed_argument_and_a_stream(jou
         get(failed)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_recursive_cancel_fails_no_other_request(is_async: bool, journals: Any, tmp_path: Path) -> None:
+    """As when a client of Ray Serve hangs up. The fifth request is the one that starts a fold."""
+    journal, gate = journals[f"hung-up-{is_async}"], tmp_path / "gate"
+
+    class Replica:
+        def request(self, number: int) -> Any:
+            call = journal.add.remote(number, gate)
+            (tmp_path / str(number)).touch()
+            return ray.get(call)
+
+    class AsyncReplica:
+        async def request(self, number: int) -> Any:
+            call = journal.add.remote(number, gate)
+            (tmp_path / str(number)).touch()
+            return await call
+
+    factory: Any = ray.remote(num_cpus=0, max_concurrency=10)(AsyncReplica if is_async else Replica)
+    replica, requests = factory.remote(), []
+    for number in range(10):
+        requests.append(replica.request.remote(number))
+        eventually((tmp_path / str(number)).exists)
+    ray.cancel(cancelled := requests.pop(4), recursive=True)
+    with pytest.raises(TaskCancelledError):
+        get(cancelled)
+    gate.touch()
+    assert get(requests) == sorted(get(requests))
+    assert [line for line in get(journal.read.remote()) if line != 4] == [0, 1, 2, 3, 5, 6, 7, 8, 9]
+
+
 def test_a_cancelled_fold_lets_no_call_overtake(journals: Any, tmp_path: Path) -> None:
     journal, gate = journals["fold"], tmp_path / "gate"
     *_, behind_the_fold = [journal.add.remote(number, gate) for number in range(5)]
@@ -148,6 +187,13 @@ def test_a_cancelled_fold_lets_no_call_overtake(journals: Any, tmp_path: Path) -
     lines = journal.read.remote()
     gate.touch()
     assert get(lines) == [0, 1, 2, 3]
+
+
+def test_exit_actor_fails_only_its_own_call(journals: Any) -> None:
+    pid = get(journals["staying"].pid.remote())
+    with pytest.raises(kv.errors.DurableActorError, match="return or raise"):
+        get(journals["leaving"].leave.remote())
+    assert get([journals["leaving"].read.remote(), journals["staying"].pid.remote()]) == [["left"], pid]
 
 
 @pytest.mark.long
@@ -222,6 +268,31 @@ def test_a_poison_entity_is_barred_and_its_neighbours_answer(name: str) -> None:
     with pytest.raises(kv.errors.DurableActorError, match="3 deaths of its host"):
         ray.get(poison, timeout=4 * PATIENCE_S)
     assert get(calls) == [1] * 10
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.timeout(4 * PATIENCE_S)
+def test_a_poison_timer_spares_a_long_call_and_a_deployment_lifts_the_bar(name: str, tmp_path: Path) -> None:
+    journals, gate = kv.entities(journal_class(), name, hosts=1), tmp_path / "gate"
+    call = journals["ann"].add.remote(0, gate)
+    get(journals["eve"].die_soon.remote())
+
+    def is_barred() -> bool:
+        history = ray_internals.read_from_head(f"durable-crashes-{ray_internals.actor_id_of(host_of(journals))[:5]}")
+        return history is not None and "eve" in json.loads(history.partition(b" ")[2])[1]
+
+    eventually(is_barred, 3 * PATIENCE_S)  # a call of Eve would change the order of the suspects
+    gate.touch()
+    assert get(call) == 1
+    with pytest.raises(kv.errors.DurableActorError, match="replace=True"):
+        get(journals["eve"].read.remote())
+
+    class Fixed(journal_class()):  # type: ignore[misc]
+        def die(self) -> None:
+            self.add("fixed")
+
+    kv.entities(Fixed, name, hosts=1, replace=True)
+    eventually(lambda: get(journals["eve"].read.remote()) == ["fixed"])
 
 
 @pytest.mark.slow_cluster

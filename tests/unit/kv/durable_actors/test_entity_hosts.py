@@ -15,6 +15,7 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from ray.actor import exit_actor
 from ray.exceptions import RayTaskError
 from ray.util.metrics import Metric
 
@@ -24,7 +25,7 @@ from raft_actors.kv.durable_actors.calls import lifecycle, watchdog
 from raft_actors.kv.durable_actors.commit import committer, staging
 from raft_actors.kv.durable_actors.commit.gathering import Gathering
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
-from raft_actors.kv.durable_actors.entities import expiring_calls, host_actor, reporting, suspects
+from raft_actors.kv.durable_actors.entities import expiring_calls, host_actor, order, reporting, suspects
 from raft_actors.kv.durable_actors.entities.activations import Activations, Displaced
 from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, STATUSES
 from raft_actors.kv.durable_actors.entities.context import CallIdentity
@@ -362,6 +363,34 @@ async def test_a_cancelled_call_keeps_the_mutex_until_its_thread_has_ended(world
     assert first.cancelled()
 
 
+@pytest.mark.parametrize("cls", [Tally, AsyncTally])
+@pytest.mark.parametrize("step", ["reads", "writes"])
+@on_a_loop
+async def test_cancelling_the_activating_call_fails_no_other(
+    cls: type, step: str, world: World, rig: DurableRig
+) -> None:
+    host = world.host(cls)
+    getattr(rig, step).append(gate := Gate())
+    first, second = (asyncio.create_task(world.call(host, x, x)) for x in ("read", "add"))
+    await gate.reached()
+    first.cancel()
+    await settle()
+    gate.open()
+    assert await second == 1
+    await asyncio.wait([first])
+
+
+def test_a_call_does_without_a_fold_that_cannot_be_submitted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(order, "_unfinished", set)
+    monkeypatch.setattr(order, "SUBMIT_S", 0.001)
+    calls, gate = order.OpenCalls(), threading.Event()
+    for reference in "abcd":
+        calls.add("line", reference)
+    assert calls.earlier("line", lambda _: gate.wait(LONG_S)) == order.EarlierCalls(None, tuple("abcd"))
+    gate.set()
+    calls._pool.stop_lingering()
+
+
 @on_a_loop
 async def test_the_end_of_a_call_may_drop_every_entity(world: World) -> None:
     host = world.host(idle_s=0, live_max=1)
@@ -386,6 +415,24 @@ async def test_a_shared_task_outlives_the_entity_that_has_started_it(world: Worl
         await world.call(host, "a", "add")
     await settle()
     assert not tasks[0].done()
+
+
+@pytest.mark.parametrize("cls", [Tally, AsyncTally])
+@on_a_loop
+async def test_exit_actor_raises_in_a_host_even_if_it_was_imported_earlier(
+    cls: Any, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(exit_actor, "__code__", exit_actor.__code__)  # restores the function after the test
+    host_actor.forbid_exit_actor()
+
+    class Leaving(cls):  # type: ignore[misc]
+        def leave(self) -> None:
+            self.add()
+            exit_actor()
+
+    with pytest.raises(kv.errors.DurableActorError, match="return or raise"):
+        await world.call(world.host(Leaving), "a", "leave")
+    assert await world.call(world.host(Leaving), "b", "read") == 1
 
 
 def test_a_pool_grows_for_jobs_that_wait_but_not_for_a_burst(monkeypatch: pytest.MonkeyPatch) -> None:
