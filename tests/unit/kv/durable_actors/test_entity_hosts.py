@@ -15,6 +15,7 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from ray.actor import exit_actor
 from ray.exceptions import RayTaskError
 from ray.util.metrics import Metric
 
@@ -24,7 +25,7 @@ from raft_actors.kv.durable_actors.calls import lifecycle, watchdog
 from raft_actors.kv.durable_actors.commit import committer, staging
 from raft_actors.kv.durable_actors.commit.gathering import Gathering
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
-from raft_actors.kv.durable_actors.entities import expiring_calls, host_actor, reporting, suspects
+from raft_actors.kv.durable_actors.entities import expiring_calls, host_actor, order, reporting, suspects
 from raft_actors.kv.durable_actors.entities.activations import Activations, Displaced
 from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, STATUSES
 from raft_actors.kv.durable_actors.entities.context import CallIdentity
@@ -362,6 +363,34 @@ async def test_a_cancelled_call_keeps_the_mutex_until_its_thread_has_ended(world
     assert first.cancelled()
 
 
+@pytest.mark.parametrize("cls", [Tally, AsyncTally])
+@pytest.mark.parametrize("step", ["reads", "writes"])
+@on_a_loop
+async def test_cancelling_the_activating_call_fails_no_other(
+    cls: type, step: str, world: World, rig: DurableRig
+) -> None:
+    host = world.host(cls)
+    getattr(rig, step).append(gate := Gate())
+    first, second = (asyncio.create_task(world.call(host, x, x)) for x in ("read", "add"))
+    await gate.reached()
+    first.cancel()
+    await settle()
+    gate.open()
+    assert await second == 1
+    await asyncio.wait([first])
+
+
+def test_a_call_does_without_a_fold_that_cannot_be_submitted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(order, "_unfinished", set)
+    monkeypatch.setattr(order, "SUBMIT_S", 0.001)
+    calls, gate = order.OpenCalls(), threading.Event()
+    for reference in "abcd":
+        calls.add("line", reference)
+    assert calls.earlier("line", lambda _: gate.wait(LONG_S)) == order.EarlierCalls(None, tuple("abcd"))
+    gate.set()
+    calls._pool.stop_lingering()
+
+
 @on_a_loop
 async def test_the_end_of_a_call_may_drop_every_entity(world: World) -> None:
     host = world.host(idle_s=0, live_max=1)
@@ -386,6 +415,24 @@ async def test_a_shared_task_outlives_the_entity_that_has_started_it(world: Worl
         await world.call(host, "a", "add")
     await settle()
     assert not tasks[0].done()
+
+
+@pytest.mark.parametrize("cls", [Tally, AsyncTally])
+@on_a_loop
+async def test_exit_actor_raises_in_a_host_even_if_it_was_imported_earlier(
+    cls: Any, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(exit_actor, "__code__", exit_actor.__code__)  # restores the function after the test
+    host_actor.forbid_exit_actor()
+
+    class Leaving(cls):  # type: ignore[misc]
+        def leave(self) -> None:
+            self.add()
+            exit_actor()
+
+    with pytest.raises(kv.errors.DurableActorError, match="return or raise"):
+        await world.call(world.host(Leaving), "a", "leave")
+    assert await world.call(world.host(Leaving), "b", "read") == 1
 
 
 def test_a_pool_grows_for_jobs_that_wait_but_not_for_a_burst(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -621,7 +668,10 @@ async def die_while_running(history: list[str], *entity_ids: str, before: str = 
 
 @pytest.mark.parametrize("harmless_call", ["ann", "eve"])
 @on_a_loop
-async def test_an_entity_is_barred_after_three_deaths_in_a_row(harmless_call: str) -> None:
+async def test_an_entity_is_barred_after_three_deaths_in_a_row(
+    harmless_call: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(suspects, "ALONE_S", 0.001)
     history = await die_while_running([""], "ann", "eve")
     for _ in range(2):
         assert restarted(history.copy()).objection("eve") is None
@@ -639,3 +689,40 @@ async def test_suspects_run_one_at_a_time_but_may_wait_for_each_other(monkeypatc
     process, began_s = restarted(history), time.monotonic()
     async with process.watching("ann"), process.watching("eve"):
         assert time.monotonic() - began_s > 0.04
+
+
+@on_a_loop
+async def test_suspects_that_always_run_together_are_barred_after_six_deaths(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(suspects, "ALONE_S", 0.001)
+    history = [""]
+    for deaths in range(1, 7):
+        began_s = time.monotonic()
+        history = await die_while_running(history, "ann", "eve")
+        assert [restarted(history.copy()).objection(x) is not None for x in ("ann", "eve")] == [deaths == 6] * 2
+    assert time.monotonic() - began_s > 0.015, "the time alone has doubled four times"
+
+
+@on_a_loop
+async def test_the_last_suspect_to_begin_goes_first_so_a_long_call_is_spared(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ray's retry of Ann's call reaches each process before Eve's timer, and never ends before the death."""
+    monkeypatch.setattr(suspects, "ALONE_S", LONG_S)
+
+    async def long_call(process: suspects.EntitySuspects) -> None:
+        async with process.watching("ann"):
+            await asyncio.Event().wait()
+
+    history = [""]
+    for _ in range(3):
+        call = asyncio.create_task(long_call(process := restarted(history)))
+        await settle()
+        async with asyncio.timeout(LONG_S / 2), process.watching("eve"):
+            history = history.copy()
+        call.cancel()
+        await asyncio.wait([call])
+    assert [restarted(history.copy()).objection(x) is not None for x in ("ann", "eve")] == [False, True]
+
+
+def test_the_new_host_of_a_deployment_bars_nobody() -> None:
+    process: Any = SimpleNamespace(is_restarted=lambda: False, read_history=lambda: '[{"eve": 2}, {}]')
+    assert "replace=True" in str(restarted([process.read_history()]).objection("eve"))
+    assert suspects.EntitySuspects(process).objection("eve") is None
