@@ -230,7 +230,8 @@ class ActorManifest:
     deployment: str | None = None
     """The deployment of a collection that has created the state; None: it is not known, or there is none."""
     job: str | None = None
-    """The job whose actor has last started with the state, as `Process.job` names it; None: before release 2.0.0."""
+    """The job whose actor has last started with the state, as `Process.job` names it. None: the state is an
+    entity's, or from before release 2.0.0."""
     sent_by_init: tuple[str, ...] = ()
     """The names of the methods to which `__init__` has sent a message with `kv.send`, at any start of this state
     (messages/init_messages.py). A manifest below format 5 does not have this field."""

@@ -28,7 +28,7 @@ from raft_actors.kv import cpython
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, KeyChange, Outgoing
+from raft_actors.kv.durable_actors.commit.owner import KeyChange, Outgoing
 from raft_actors.kv.durable_actors.errors import ActorReplaced
 from raft_actors.kv.durable_actors.layout import ActorManifest
 from raft_actors.kv.durable_actors.messages.delivery import deliver
@@ -52,15 +52,15 @@ class OwnMessages:
 
     _instance: weakref.ref[DurableInstance]
     """`serve` sets it."""
-    _live: weakref.ref[LiveObject]
-    """The instance's present object. A failed commit replaces that object. `follow` sets this attribute."""
 
     def __init__(self, *, is_on_ray: bool) -> None:
         self._is_on_ray = is_on_ray
         self._lock = threading.Lock()
         self._dispatcher: Dispatcher | None = None
         self._has_messages = False
-        """Whether a start has found or sent a message of the object to itself."""
+        """Whether the instance has ever loaded or sent a message to itself."""
+        self._live: Callable[[], LiveObject | None] = lambda: None
+        """Returns the instance's present object, from the first `follow` on. A failed commit replaces that object."""
 
     def serve(self, instance: DurableInstance) -> None:
         self._instance = weakref.ref(instance, lambda _: self._close())
@@ -73,6 +73,8 @@ class OwnMessages:
         """Runs before the first commit of each load. Adds the timers of `__init__` (init_messages.py), and notes
         whether the object has messages to itself."""
         manifest, prefix = prepare_messages(live, stored, sent, manifest), live.current.keys.own_messages
+        # Now, because a thread of `__init__` can send as soon as the load releases the mutex, which is before `follow`.
+        live.on_outgoing = partial(self._note_outgoing, prefix)
         self._has_messages |= any(_is_sent_to(prefix, item) for item in live.unsent.items)
         if stored.exists:
             self._has_messages |= bool(live.current.store.count(prefix, consistency="linearizable"))
@@ -80,30 +82,35 @@ class OwnMessages:
 
     def follow(self, live: LiveObject) -> None:
         """Runs for each newly loaded object. Starts the dispatcher now if the object has messages to itself, and
-        otherwise when the object sends the first one (`on_outgoing`)."""
+        otherwise when the object sends the first one (`_note_outgoing`)."""
         self._live = weakref.ref(live)
-        current, cls = live.current, type(live.actor)
-        live.on_outgoing = lambda item: (
-            self._start(current, cls) if _is_sent_to(current.keys.own_messages, item) else None
-        )
         if self._has_messages:
-            self._start(current, cls)
+            self._start()
+
+    def _note_outgoing(self, prefix: str, item: Outgoing) -> None:
+        # This sets the flag and then reads `_live`, and `follow` does the reverse. So one of them starts the
+        # dispatcher.
+        if _is_sent_to(prefix, item):
+            self._has_messages = True
+            self._start()
 
     def resume(self) -> None:
         """Runs before each call. Starts a new dispatcher if `ray.shutdown()` has closed the last one, and Ray is
         connected again."""
-        if self._dispatcher is not None and self._dispatcher.needs_successor() and (live := self._live()) is not None:
-            self._start(live.current, type(live.actor))
+        if self._dispatcher is not None and self._dispatcher.needs_successor():
+            self._start()
 
     # -- delivering ---------------------------------------------------------------------------------------------------
 
-    def _start(self, current: CurrentInstance, cls: type) -> None:
+    def _start(self) -> None:
+        if (live := self._live()) is None:
+            return
         with self._lock:
             if self._dispatcher is None or self._dispatcher.needs_successor():
                 self._dispatcher = Dispatcher(
-                    current.store,
-                    current.keys.own_messages,
-                    cls,
+                    live.current.store,
+                    live.current.keys.own_messages,
+                    type(live.actor),
                     self._begin_delivery,
                     is_blocked=self._is_loop_blocked,
                 )

@@ -287,11 +287,11 @@ def test_a_poison_timer_spares_a_long_call_and_a_deployment_lifts_the_bar(name: 
     with pytest.raises(kv.errors.DurableActorError, match="replace=True"):
         get(journals["eve"].read.remote())
 
-    class Fixed(journal_class()):  # type: ignore[misc]
+    class Journal(journal_class()):  # type: ignore[misc]
         def die(self) -> None:
             self.add("fixed")
 
-    kv.entities(Fixed, name, hosts=1, replace=True)
+    kv.entities(Journal, name, hosts=1, replace=True)
     eventually(lambda: get(journals["eve"].read.remote()) == ["fixed"])
 
 

@@ -29,6 +29,7 @@ from raft_actors.kv.durable_actors.layout import MESSAGES, ActorKeys, messages_p
 from raft_actors.kv.durable_actors.messages import delivery, lock_waits, schedule
 from raft_actors.kv.durable_actors.messages.addresses import Addressed
 from raft_actors.kv.durable_actors.messages.dispatcher import Dispatcher, is_waiting
+from raft_actors.kv.durable_actors.messages.own_messages import OwnMessages
 from raft_actors.kv.durable_actors.messages.schedule import DueMessage, Schedule
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage, new_message_key, target_of_message, timer_key
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Suspending, submit_once
@@ -322,6 +323,20 @@ def test_the_dispatcher_ends_with_ray_and_returns_at_a_call_on_the_next_connecti
         assert len(rig.alarms) == (connection == "second")
     rig.clock.advance(1)
     assert actor.notes == ["tea"]
+
+
+def test_a_message_that_a_thread_sends_right_after_the_load_is_delivered(
+    rig: DurableRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def send_and_follow(messages: OwnMessages, built: Any) -> None:
+        submit_once(lambda: kv.send(built.actor.note, "sent", delay_s=1)).result(LONG_S)
+        follow(messages, built)
+
+    follow = OwnMessages.follow
+    monkeypatch.setattr(OwnMessages, "follow", send_and_follow)
+    (actor := diary()).note("committed")
+    rig.clock.advance(1)
+    assert actor.notes == ["committed", "sent"]
 
 
 def test_a_thread_sends_to_its_object(rig: DurableRig) -> None:
