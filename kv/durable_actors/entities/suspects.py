@@ -11,8 +11,8 @@ cause, and goes first:
     process 4    runs Ann, Bob and Eve, the only suspect     dies: Eve has 3 deaths, Ann and Bob 1
     process 5    Eve's calls raise for ten minutes
 
-A death at which several suspects ran does not show the cause. So it bars nobody before the sixth, and each of those
-suspects runs alone for twice as long in the next process.
+A death at which several suspects ran does not show the cause. So no entity is barred before the sixth, and those
+suspects run alone for twice as long in the next process.
 
 Ray's head may lose this history. The history can only replace a run by an error, so no state depends on it.
 """
