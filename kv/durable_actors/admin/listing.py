@@ -10,8 +10,10 @@
 `describe_actors` then asks the store for the sizes, and Ray for each actor's status and restarts. Both functions work
 in pages of `ACTORS_AT_ONCE` actors. `running_other_releases` finds the actors that still run another release.
 
-The entities of one `kv.entities` call form a collection, and run in Ray actors that are called hosts. A collection is
-one row of the listing, whatever its size. `listed_collections` reads the collection's plan, which is the key that names
+`kv.entities(Session, "chat")` creates the collection "chat". The collection's entities run in a few Ray actors, its
+hosts. The listing has one row for each collection, however many entities the collection has.
+
+`listed_collections` reads the collection's plan, which is the key that names
 its hosts, and the status that each host has written (entities/collection_keys.py).
 """
 

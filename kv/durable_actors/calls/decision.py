@@ -67,8 +67,8 @@ def decide(
     """Applies the table at the top of this file.
 
     `has_arguments`: False if an undone run may have changed the arguments, and there is no copy of them."""
-    # Only a `kv.once` call has `call.arguments`, and the user chooses that call's id. Any other id is like Ray's task
-    # id: it is the same only in the retries of one call.
+    # The user chooses the id of a `kv.once` call, and only such a call has `call.arguments`. Every other call has Ray's
+    # task id, which a retry keeps and a new call never shares.
     has_task_id = call.id is not None and call.arguments is None
     if record is None and has_task_id and loss == "expired":
         return RejectCall(_too_late(call.name), checks_owner=True)

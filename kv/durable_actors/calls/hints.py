@@ -19,7 +19,7 @@ WINDOW_S: Final = 10.0
 """Seconds over which the waits are added up. A short burst of calls is not worth a line in the log."""
 
 _CHECKED: Final = weakref.WeakSet[type]()
-"""The classes that `warn_of_loop_timers` has seen. A process may create thousands of objects of one class."""
+"""The classes that `warn_of_loop_timers` has checked, so that it checks each class once, and not for each object."""
 
 
 def warn_of_loop_timers(cls: type) -> None:
@@ -48,7 +48,7 @@ class ConcurrencyHint:
         self._waited_s = 0.0
 
     def note_wait(self, began_s: float, ended_s: float) -> None:
-        """Adds the time for which one call has waited for its commit. Both times are of one monotonic clock."""
+        """Records that a call has waited for its commit from `began_s` to `ended_s`, by `time.monotonic`."""
         if self._window_began_s is None:
             self._window_began_s, self._waited_s = began_s, 0.0
         # A wait counts for at most 1 % of the window. A longer wait is an outage, which overlapping calls would not
