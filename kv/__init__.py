@@ -88,7 +88,6 @@ if TYPE_CHECKING:
     from raft_actors.kv.config import Config as Config
     from raft_actors.kv.config import Limits as Limits
     from raft_actors.kv.discovery import connect as connect
-    from raft_actors.kv.durable_actors.admin.inspection import delete_durable as delete_durable
     from raft_actors.kv.durable_actors.admin.inspection import read_durable as read_durable
     from raft_actors.kv.durable_actors.admin.listing import list_durable as list_durable
     from raft_actors.kv.durable_actors.decorator import atomic as atomic
@@ -100,6 +99,7 @@ if TYPE_CHECKING:
     from raft_actors.kv.durable_actors.decorator import resumable as resumable
     from raft_actors.kv.durable_actors.decorator import send as send
     from raft_actors.kv.durable_actors.decorator import stale as stale
+    from raft_actors.kv.durable_actors.deleting import delete_durable as delete_durable
     from raft_actors.kv.durable_actors.entities.deployment import entities as entities
     from raft_actors.kv.durable_actors.errors import ChangesLost as ChangesLost
     from raft_actors.kv.durable_actors.errors import Interrupted as Interrupted

@@ -180,8 +180,16 @@ def _fault_of(
 def _add_collection_findings(collection: ListedCollection, problems: list[str], risks: list[str]) -> None:
     name, has_hosts = f"collection {collection.name!r} ({collection.plan.class_name})", collection.status != "dead"
     cure = "look for the cause in the logs of its hosts" if has_hosts else "call kv.entities to start its hosts"
-    if collection.dead_count:
-        problems.append(f"{name} has lost {collection.dead_count} of its {collection.plan.hosts} hosts: {cure}")
+    if collection.dead:
+        lost = ", ".join(f"host {index}" for index in collection.dead)
+        problems.append(f"{name} has lost {len(collection.dead)} of its {collection.plan.hosts} hosts ({lost}): {cure}")
+    risks += (
+        f"{name} has a call of {cell(method)} of the entity {entity_id!r} that has given no answer or item for over a "
+        "minute. If the call hangs, delete the entity, or deploy a fixed class with kv.entities(..., replace=True) and "
+        "call the entity again"
+        for host in collection.hosts
+        for entity_id, method in host.hanging
+    )
     if collection.overdue:
         problems.append(
             f"{name} has messages that have been due for over a minute, {collection.overdue} in all: {cure}"

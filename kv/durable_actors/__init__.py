@@ -5,6 +5,7 @@ This folder runs in the user's actor. The design and its safety argument are in 
 The files at the top are what users or stored data depend on, and the boundary to the store:
 
 - decorator.py: `durable`, the decorators of methods, `atomic`, `enqueue` and `send`. settings.py: their arguments.
+- deleting.py: `delete_durable`.
 - table.py: `Table`. lists.py: `List`. errors.py: the errors.
 - layout.py: an actor's keys in the store. stored_names.py: the functions that stored pickles call.
 - store.py: the only file that uses private members of the store's client.

@@ -8,6 +8,7 @@ For example, the actor "jobs/counter" has these keys. docs/internals/formats.md#
       data/jobs%2Fcounter/
         notes                   the actor's warnings, for the command line
         guard                   exists while a copy writes new generations (admin/copying.py)
+        deleted/...             for ten minutes after an entity's deletion, the ids of its calls (entities/deletion.py)
         5f0c1d2e3a4b/           the attributes' generation
           index                   the names and the order of the attributes
           a/count                 the pickle of `self.count`
@@ -61,6 +62,8 @@ REPLACED_MAX: Final = 32
 """The number of replaced actors that a manifest lists."""
 NO_RAY_ACTOR: Final = "e" * 32
 """The actor id in the head of a state that belongs to no Ray actor, such as an entity's."""
+_BEFORE_TIME: Final = NO_RAY_ACTOR[:-8]
+"""In place of that id, a head may have this text and `ActorHead.changed_s`. So the time takes no further space."""
 _NO_ACTOR: Final = "-" * 32
 """Releases 1.x padded the manifest's list of replaced actors with this."""
 MARKED: Final = " h"
@@ -79,6 +82,9 @@ make the head longer, and an actor could then not start in a full store after an
 DELETE_IF_UNUSED: Final = "once no actor uses the state, remove it with kv.delete_durable"
 """The words that every error or warning uses to advise deleting a state. They include the condition because an actor
 whose state is deleted while it runs starts over, without an error."""
+
+DELETED: Final = "deleted/"
+"""The part of a state's data that belongs to no generation, and outlasts deletions and copies until it expires."""
 
 # The paths of the attributes' generation:
 INDEX: Final = "index"
@@ -114,6 +120,7 @@ class ActorKeys:
         """The prefix of all generations. The quoting keeps the keys of actor "a/b" out of the prefix of actor "a"."""
         self.notes: Final = self.data + "notes"
         self.guard: Final = self.data + "guard"
+        self.deleted: Final = self.data + DELETED
         self.messages: Final = messages_prefix(key) + "/"
         """The prefix of the messages that wait for this actor."""
         self.own_messages: Final = self.messages + "s/"
@@ -170,13 +177,18 @@ class ActorHead(NamedTuple):
     committed_s: int = 0
     """The time of the last commit, in seconds since 1970; 0: unknown. Records that expire depend on this time, as in
     entities/expiring_calls.py."""
+    changed_s: int = 0
+    """The time of the last commit that `Entities.prune` counts as a change. Only a head with `NO_RAY_ACTOR` stores this
+    time. For any other head, `decode` returns `committed_s` here."""
 
     @property
     def is_of_this_release(self) -> bool:
         return self.instance.startswith(RELEASE_TAG)
 
     def encode(self) -> str:
-        return f"{self.instance} {self.actor} {self.began:016x} {self.committed_s % SERIALS:08x}{self.serial:08x}"
+        has_two_times = self.actor == NO_RAY_ACTOR and self.changed_s != self.committed_s
+        actor = f"{_BEFORE_TIME}{self.changed_s % SERIALS:08x}" if has_two_times else self.actor
+        return f"{self.instance} {actor} {self.began:016x} {self.committed_s % SERIALS:08x}{self.serial:08x}"
 
     @staticmethod
     def decode(found: Versioned[Any]) -> ActorHead:
@@ -184,7 +196,10 @@ class ActorHead(NamedTuple):
         try:
             instance, actor, began, last_word, *_ = found.value.split(" ")
             committed_s, serial = divmod(int(last_word, 16), SERIALS)
-            return ActorHead(instance, actor, int(began, 16) or found.version, serial, committed_s)
+            changed_s = committed_s
+            if actor != NO_RAY_ACTOR and actor.startswith(_BEFORE_TIME):
+                actor, changed_s = NO_RAY_ACTOR, int(actor[-8:], 16)
+            return ActorHead(instance, actor, int(began, 16) or found.version, serial, committed_s, changed_s)
         except (AttributeError, TypeError, ValueError):
             raise damaged("head") from None
 
@@ -196,7 +211,7 @@ def head_from_outside(found: Versioned[Any], ending: str, now_s: int) -> str:
     `began` loses its leading zeros to make space for the suffix, so that even a full store accepts the value. If
     `found` is damaged, the state must still be deletable, so the new value names no instance."""
     try:
-        instance, actor, began, serial, _ = ActorHead.decode(found)
+        instance, actor, began, serial, *_ = ActorHead.decode(found)
     except ValueUnreadable:
         instance, actor, began, serial = "-", _NO_ACTOR, 1, 0
     return f"{instance} {actor} {began:x} {now_s % SERIALS:08x}{serial:08x}{ending}"
@@ -303,6 +318,8 @@ class RecordedEnding:
     """The fingerprint of the arguments of a `once` call. None: the call is identified by Ray's task id."""
     paths: tuple[str, ...] = ()
     """Where the pieces of `data` are stored, if `data` is too large to be part of the record."""
+    task_id: str | None = None
+    """Ray's id of an entity's `once` call. A deletion of the entity forgets the `once` id, but keeps this one."""
     was_raised: bool = False
     """Whether this process has raised the exception. This is not stored."""
     is_stream: bool = False
@@ -314,11 +331,12 @@ class RecordedEnding:
         """Returns one of two shapes:
 
         - the usual call, with a small result and without `kv.once`: only the result's bytes
-        - any other call: [kind, the paths of the pieces or else the data, the fingerprint of the arguments]
+        - any other call: [kind, the paths of the pieces or else the data, the fingerprint of the arguments], to which
+          a `task_id` is added
         """
         if self.kind == "returned" and self.data is not None and self.arguments is None and not self.paths:
             return self.data
-        return [self.kind, self.paths or self.data, self.arguments]
+        return [self.kind, self.paths or self.data, self.arguments, *filter(None, [self.task_id])]
 
     @staticmethod
     def decode(value: Any, pieces: Mapping[str, Any]) -> RecordedEnding:
@@ -326,10 +344,11 @@ class RecordedEnding:
         match value:
             case bytes():
                 return RecordedEnding("returned", value)
-            case [kind, tuple(paths), arguments, *_] if all(path in pieces for path in paths):
-                return RecordedEnding(kind, b"".join(pieces[path] for path in paths), arguments, paths)
-            case [kind, data, arguments, *_]:
-                return RecordedEnding(kind, data if isinstance(data, bytes) else None, arguments)
+            case [kind, data, arguments, *rest]:
+                task_id = rest[0] if rest and isinstance(rest[0], str) else None
+                if isinstance(data, tuple) and all(path in pieces for path in data):
+                    return RecordedEnding(kind, b"".join(pieces[path] for path in data), arguments, data, task_id)
+                return RecordedEnding(kind, data if isinstance(data, bytes) else None, arguments, (), task_id)
             case _:
                 raise damaged("records")
 

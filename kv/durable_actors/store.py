@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.kv.client import Client
 from raft_actors.kv.protocol.commands import ConditionKind, Scanned
-from raft_actors.kv.protocol.conditions import MISSING, Condition
+from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Encoded, Versioned
 from raft_actors.kv.protocol.requests import key_ttl_ms
 from raft_actors.kv.protocol.results import Committed
@@ -133,15 +133,13 @@ class EncodedCommit:
         self.ttls_ms |= other.ttls_ms
         self.size_bytes += other.size_bytes
 
-    def send(self, store: Client, *, may_overdraw: bool = False) -> Committed:
-        conditions = [(ConditionKind.VERSION_IS, key, version) for key, version in self.versions]
+    def send(self, store: Client, *, may_overdraw: bool = False, if_empty: str | None = None) -> Committed:
+        """`if_empty`: a further condition, that no key begins with this prefix."""
+        conditions: list[Any] = [(ConditionKind.VERSION_IS, key, version) for key, version in self.versions]
+        if if_empty is not None:
+            conditions.append((ConditionKind.RANGE_IS, if_empty, Scanned(None, None, key_count=0, newest=0)))
         request = store._requests.commit_encoded(conditions, self.changes, {}, {}, {}, ttls_ms=self.ttls_ms)
         return store._calls.wait(store._requests.overdrawing(request, may_overdraw=may_overdraw))
-
-
-def has_no_keys(prefix: str) -> Condition:
-    """Returns a condition for `Client.commit`: no key begins with the prefix."""
-    return Condition(ConditionKind.RANGE_IS, prefix, Scanned(None, None, key_count=0, newest=0))
 
 
 def add_conditions(transaction: Transaction, versions: Mapping[str, int]) -> None:

@@ -281,7 +281,7 @@ class _Copy(OutsideWriter):
         """Removes the generations that the manifest does not name."""
         keys, manifest = self.keys, self._stored
         used = () if manifest is None else (manifest.fields_generation, manifest.records_generation)
-        kept = (keys.guard, keys.notes, *map(keys.prefix, used))
+        kept = (keys.guard, keys.notes, keys.deleted, *map(keys.prefix, used))
         every = self._store.scan_iter(keys.data, limit=KEYS_AT_ONCE)
         for step in in_steps((key, MISSING) for key, _ in every if not key.startswith(kept)):
             self.commit(step)

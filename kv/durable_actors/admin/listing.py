@@ -131,8 +131,8 @@ class ListedCollection(NamedTuple):
     restarts: int | None
     hosts: list[HostStatus]
     """The statuses of the present hosts, except those that are dead."""
-    dead_count: int
-    """How many of the plan's hosts are dead."""
+    dead: list[int]
+    """The indexes of the plan's hosts that are dead."""
     overdue: int
     """How many messages of `kv.send` have been due for over a minute."""
 
@@ -274,10 +274,10 @@ def _read_collection(store: Client, name: str, plan: CollectionPlan, until_s: fl
     rows = _ask_ray(store.group, (host.actor for host in hosts.values()))
     statuses = {index: _status_of(host.actor, rows) for index, host in hosts.items()}
     reporting = {index: host for index, host in hosts.items() if statuses[index] != "dead"}
-    dead_count, overdue = len(hosts) - len(reporting), sum(host.overdue for host in reporting.values())
+    dead, overdue = sorted(hosts.keys() - reporting.keys()), sum(host.overdue for host in reporting.values())
     # A running host reports its own overdue messages. Those of dead hosts, or of a stopped collection, which has no
     # hosts, are counted here from the stored messages. Each True below adds 1.
-    if dead_count or not plan.hosts:
+    if dead or not plan.hosts:
         for entity_id in _overdue_targets(store, name, until_s):
             overdue += not plan.hosts or plan.host_of(entity_id) not in reporting
     # The collection has the status of its worst host. A host that has just started has no status yet.
@@ -285,7 +285,7 @@ def _read_collection(store: Client, name: str, plan: CollectionPlan, until_s: fl
     status = min(statuses.values(), key=worst_first.index, default="unknown" if plan.hosts else "dead")
     restarts = [row.restarts for row in rows.values() if row is not None]
     return ListedCollection(
-        name, plan, status, sum(restarts) if restarts else None, list(reporting.values()), dead_count, overdue
+        name, plan, status, sum(restarts) if restarts else None, list(reporting.values()), dead, overdue
     )
 
 

@@ -29,7 +29,8 @@ from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyE
 RecordLoss: TypeAlias = Literal["expired", "deleted"] | None
 """How the record of an earlier run may have been lost.
 
-- "expired": the call of an entity was first sent so long ago that its record may have expired.
+- "expired": the call of an entity was first sent so long ago that its record may have expired, or a deletion of the
+  entity has removed that record.
 - "deleted": the call is Ray's retry of a stream, and a deletion or a copy has replaced the state with its records.
 - None: there is no sign of a loss."""
 
@@ -70,8 +71,8 @@ def decide(
     # The user chooses the id of a `kv.once` call, and only such a call has `call.arguments`. Every other call has Ray's
     # task id, which a retry keeps and a new call never shares.
     has_task_id = call.id is not None and call.arguments is None
-    if record is None and has_task_id and loss == "expired":
-        return RejectCall(_too_late(call.name), checks_owner=True)
+    if record is None and loss == "expired":
+        return RejectCall(may_have_run(call.name), checks_owner=True)
     if record is None and loss == "deleted" and call.method is not None and not call.method.may_run_again_after_items:
         return RejectCall(interrupted_stream(call.name), checks_owner=True)
     resumes = record is not None and record.kind == "partial" and call.is_resumable
@@ -97,9 +98,10 @@ def needs_record(call: ActorCall, earlier: RecordedEnding | None, ending: BodyEn
     return earlier is not None or has_partial_record or (call.arguments is not None and ending.failure is None)
 
 
-def _too_late(name: str) -> Interrupted:
+def may_have_run(name: str) -> Interrupted:
+    """Returns the error of a call whose record has "expired"."""
     return Interrupted(
-        f"this call of {name} was sent so long ago that the record of an earlier attempt may have expired, so it was "
-        "not run: read the entity's state before you call again. If the call is new, check that the clocks of the "
-        "cluster's nodes agree"
+        f"an earlier attempt of this call of {name} may have taken effect, before the entity was deleted or so long "
+        "ago that its record may have expired, so the call was not run: read the entity's state before you call "
+        "again. If the call is new, check that the clocks of the cluster's nodes agree"
     )

@@ -231,10 +231,7 @@ class DurableInstance(ObjectLifecycle):
                 live.scheduler.leave()
 
     def _record_loss(self, live: LiveObject, method: Method) -> RecordLoss:
-        """Returns how a record of the running call may have been lost, if at all. `sent_s` is the time at which the
-        call was first sent, which only an entity knows."""
-        if (sent_s := self.process.sent_s()) is not None and live.committer.may_have_forgotten(sent_s):
-            return "expired"
+        """Returns how a record of the running call may have been lost, if at all."""
         return "deleted" if method.is_generator and live.current.may_lack_records and self.process.is_retry() else None
 
     def _before_new_call(self, call: ActorCall, method: Method) -> None:

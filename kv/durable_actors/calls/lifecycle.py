@@ -64,7 +64,6 @@ class ObjectLifecycle:
         self._dependencies = dependencies
         self.process: Final = dependencies.process
         self.is_async: Final = construction.is_async
-        self._is_closed = False
         self._has_started = False
         """Whether `start` was called. An entity is not started: its first call builds its first object."""
         self._crashes = dependencies.history
@@ -125,15 +124,9 @@ class ObjectLifecycle:
         if not self._builder.has_left_resources:
             self._start_failure = None
 
-    @property
-    def is_rejected(self) -> bool:
-        """Whether the instance has ended because its class may not use the stored state."""
-        return self._rejection is not None
-
     def close(self) -> None:
         """Ends the object and its timers, and builds no further object. Open calls fail, unless they are committing."""
-        self._is_closed = True
-        self._builder.timers.close()
+        self._builder.close()
         if self.live is not None:
             # This discards the object too. Discarding alone would let an open call commit its messages, without the
             # changes that no dirty check finds any more.
@@ -173,7 +166,7 @@ class ObjectLifecycle:
             try:
                 return await self.ready(waiter, call)
             except Exception as failure:
-                if not (call.earlier_runs.exist or self._may_have_run(call)):
+                if self._builder.is_closed or not (call.earlier_runs.exist or self._may_have_run(call)):
                     raise
                 if not self._is_worth_waiting(failure):
                     call.log_final_error(failure)
@@ -239,13 +232,6 @@ class ObjectLifecycle:
 
         In two cases the process stays, and the call gets an error: if Ray would not restart the actor, and if the start
         has failed and calls have got its error for less than `FAILED_START_S`."""
-        if self._dependencies.before_init is not None:
-            await self._dependencies.before_init(waiter)
-        if self._is_closed:
-            raise DurableActorError(
-                f"{self._class_name} was stopped during this call: start it again, and repeat the call",
-                outcome="not_done",
-            )
         if not self.process.has_own_process:
             return
         if not (self._builder.has_left_resources or (self.live is not None and self.live.has_resources)):
@@ -280,7 +266,7 @@ class ObjectLifecycle:
         old, instance = self.live, weakref.ref(self)
         live = await self._builder.build(waiter, lambda live: _discard(live, instance), self._before_init, waits=waits)
         self._adopt(live)
-        if self._is_closed:  # during the build
+        if self._builder.is_closed:  # during the build
             live.committer.close()
         # `live.current` is this instance's access to the stored state (commit/owner.py). An object that a test has
         # created directly from Ray's subclass has a generated key, so its state is deleted with the object.

@@ -58,7 +58,7 @@ async def run_async(live: LiveObject, method: Method, args: tuple[Any, ...], kwa
         return await live.scheduler.run_task(method.function(live.actor, *args, **kwargs))
 
 
-async def _begin_hold(live: LiveObject, waiter: CallWaiter, name: str) -> contextlib.ExitStack:
+async def begin_hold(live: LiveObject, waiter: CallWaiter, name: str) -> contextlib.ExitStack:
     """Begins a hold, whether or not the running code has the mutex already. Closing the result ends the hold."""
     stack = contextlib.ExitStack()
     if not live.scheduler.holds_mutex():
@@ -89,7 +89,7 @@ async def _invoke(live: LiveObject, method: Method, args: tuple[Any, ...], kwarg
 async def _run_alone(
     live: LiveObject, waiter: CallWaiter, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> BodyEnding:
-    with await _begin_hold(live, waiter, method.name):
+    with await begin_hold(live, waiter, method.name):
         return await _invoke(live, method, args, kwargs)
 
 
@@ -101,7 +101,7 @@ async def _run_once(
     # The running code is already inside a `once` method with this id, as when `pay(id)` invokes `super().pay(id)`.
     if call_id in live.scheduler.scope.once_ids:
         return await _invoke(live, method, args, kwargs)
-    with await _begin_hold(live, waiter, method.name):
+    with await begin_hold(live, waiter, method.name):
         # The tasks of one hold share the mutex, so another of them may be running this id now. Wait for its record.
         while method.is_async and call_id in live.running_once:
             await live.running_once[call_id].wait()
@@ -144,7 +144,7 @@ async def enqueue(live: LiveObject, build: Callable[[], Outgoing], name: str) ->
     error that is raised here, and that ends the call, undoes the call's changes (`LiveObject.undo`)."""
     try:
         item = build()
-        with await _begin_hold(live, Blocking(), name):
+        with await begin_hold(live, Blocking(), name):
             live.enqueue(item)
     except RaftActorsError as failure:
         live.outgoing_errors.add(failure)
@@ -193,7 +193,7 @@ class AtomicBlock:
 
     async def begin(self) -> None:
         """Takes the mutex. Raises `Conflict` if the object is discarded."""
-        self._hold = await _begin_hold(self._live, self._waiter, self._name)
+        self._hold = await begin_hold(self._live, self._waiter, self._name)
         self._live.scheduler.call.has_blocks = True
         if self._live.is_discarded:
             self._hold.close()

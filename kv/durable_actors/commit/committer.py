@@ -73,10 +73,19 @@ class StateCheckpoint:
     """Counts the checkpoints of this process. A recorded run uses the number to match a call with its commit."""
     cost: DirtyCheckCost | None = None
     """In a recorded run: the time and the bytes of this checkpoint's dirty checks."""
+    delete_state: Callable[[list[Outgoing], dict[str, RecordedEnding]], None] | None = None
+    """Set in the last checkpoint of an object that deletes its state. The function replaces the usual write: it gets
+    the commit's items and endings, and raises like `CurrentInstance.write`."""
 
     @property
     def writes(self) -> bool:
-        return bool(self.changes or self.items or self.endings)
+        return bool(self.changes or self.items or self.endings or self.delete_state)
+
+    @property
+    def counts_as_change(self) -> bool:
+        """False if the checkpoint has only the records of streams that read, and what timers do beside changing
+        attributes. Such work continues although the state is no longer used."""
+        return bool(self.changes) or any(not x.is_timer and (x.has_changed or x.items is None) for x in self.authors)
 
     @property
     def is_awaited_read(self) -> bool:
@@ -188,11 +197,11 @@ class Committer:
             found = self._remembered.find(call_id)
             return found, found is not None
 
-    def may_have_forgotten(self, sent_s: float) -> bool:
-        """Whether a call may have taken effect although `find` has not found it, because its record may have expired.
-        `sent_s`: when the caller sent the call, in seconds since 1970."""
+    def may_have_forgotten(self, task_id: str, sent_s: float) -> bool:
+        """Whether a call may have taken effect although `find` has not found it. `sent_s`: when the caller sent the
+        call, in seconds since 1970."""
         with self._lock:
-            return self._remembered.may_have_forgotten(sent_s)
+            return self._remembered.may_have_forgotten(task_id, sent_s)
 
     def changes_key(self, key: str) -> bool:
         """Whether a checkpoint in the queue writes or removes this key outside the state."""
@@ -379,11 +388,16 @@ class Committer:
         changes = {self._fields_prefix + path: x for each in checkpoints for path, x in each.changes.items()}
         items = [item for each in checkpoints for item in each.items]
         endings = {call_id: ending for each in checkpoints for call_id, ending in each.endings.items()}
+        if (delete_state := checkpoints[-1].delete_state) is not None:
+            delete_state(items, endings)
+            return RecordsUpdate()
 
         def write_with(update: RecordsUpdate, *, may_overdraw: bool = False) -> RecordsUpdate:
             records = {self._records_prefix + path: value for path, value in update.changes.items()}
             began_s = time.monotonic()
             self.current.committed_s = time_of_day_s(self.current.store)
+            if any(each.counts_as_change for each in checkpoints):
+                self.current.changed_s = self.current.committed_s
             write_atomically(self.current, self._area, changes | records, items, may_overdraw=may_overdraw)
             if self.current.meter.observers:
                 self.current.meter.committed(

@@ -382,9 +382,7 @@ class LiveObject:
         """Adds the partial record of an open call to the next checkpoint."""
         if call.id is not None:
             self.unsent.authors.add(call)
-            self.unsent.endings[call.id] = RecordedEnding(
-                "partial", None, call.arguments, is_stream=call.items is not None, is_resumable=call.is_resumable
-            )
+            self.unsent.endings[call.id] = call.partial_record()
 
     def _note_own_change(self) -> None:
         """Notes that the running code has made a change outside the attributes, which no dirty check would find: an

@@ -150,8 +150,8 @@ class CurrentInstance:
         self._earlier_leases_end_s = 0.0
         """When no earlier holder of the head can have a lease any more."""
         self.instance_id: Final = new_instance_id()
-        self.committed_s = 0
-        """The time of the last commit, in seconds since 1970. The next write of the head stores it."""
+        self.committed_s = self.changed_s = 0
+        """The times of the last commit and the last change (`ActorHead`). The next write of the head stores them."""
         self._last_sent = ActorHead(self.instance_id, actor_id, began=0, serial=0)
         """The head that this instance has sent last, applied or not. Its `began` is 0 until `take` first succeeds."""
         self._last_applied = Versioned("", 0)
@@ -177,6 +177,11 @@ class CurrentInstance:
     def has_begun(self) -> bool:
         """Whether this instance has ever taken the head."""
         return bool(self._last_sent.began)
+
+    @property
+    def head_version(self) -> int:
+        """The head's version after this instance's last write that is known to be applied; 0: there is none."""
+        return self._last_applied.version
 
     @property
     def has_lease(self) -> bool:
@@ -291,8 +296,8 @@ class CurrentInstance:
 
     def _next_head(self) -> str:
         """Returns the head's value for the next write. Its new serial number tells that write from all others."""
-        instance, actor, began, serial, _ = self._last_sent
-        self._last_sent = ActorHead(instance, actor, began, (serial + 1) % SERIALS, self.committed_s)
+        instance, actor, began, serial, *_ = self._last_sent
+        self._last_sent = ActorHead(instance, actor, began, (serial + 1) % SERIALS, self.committed_s, self.changed_s)
         return self._last_sent.encode()
 
     def _commit_if(

@@ -185,9 +185,9 @@ class RememberedCalls:
     def _result_ttl_s(self) -> float:
         return max(self._settings.keep_after_start_s, RESULT_TTL_S_MIN)
 
-    def may_have_forgotten(self, sent_s: float) -> bool:
-        """Whether a call that its caller sent at `sent_s`, in seconds since 1970, may have lost its record to expiry.
-        Only the records of entities expire in that way (entities/expiring_calls.py)."""
+    def may_have_forgotten(self, task_id: str, sent_s: float) -> bool:
+        """Whether a call that its caller sent at `sent_s`, in seconds since 1970, may have lost its record. Only an
+        entity can tell (entities/expiring_calls.py)."""
         return False
 
     def find(self, call_id: str) -> RecordedEnding | None:

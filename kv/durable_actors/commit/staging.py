@@ -53,9 +53,13 @@ class StagingArea:
         self._lists = self._prefix + "removals/"
         """The prefix of the lists of keys to remove."""
 
+    def staged(self, key: str) -> str:
+        """Returns where the new value of this key waits between steps 1 and 3."""
+        return self._values + key.removeprefix(self._data)
+
     def stage(self, values: Mapping[str, Any], removals: Sequence[str]) -> Changes:
         """Returns the writes of step 1."""
-        staged = {self._values + key.removeprefix(self._data): value for key, value in values.items()}
+        staged = {self.staged(key): value for key, value in values.items()}
         for start in range(0, len(removals), LIST_KEYS_MAX):
             names = [key.removeprefix(self._data) for key in removals[start : start + LIST_KEYS_MAX]]
             staged[f"{self._lists}{start}"] = zlib.compress(json.dumps(names).encode())

@@ -12,12 +12,14 @@ In the caller's process:
 - handles.py: `sessions["ann"].say.remote(...)`.
 - routes.py: how a handle finds the plan and the hosts. ray_route.py does that on Ray, in_memory.py in a test.
 - order.py: keeps each caller's calls in order. The waiting runs in the host.
+- deletion.py: deletes an entity's state. An entity that deletes itself runs this in its host.
 
 In a host:
 
-- host_actor.py: the Ray actor, which follows the plan, and forwards calls once it is replaced.
-- activations.py: activates entities, and runs their calls. `Activations.evict` decides the eviction order: the least
+- host.py: follows the plan, and decides in which host a call runs. host_actor.py makes it a Ray actor.
+- activations.py: runs the calls of the entities in memory. `Activations.evict` decides the eviction order: the least
   recently used idle entity goes first.
+- activation.py: one entity in memory, with its three states.
 - shared_parts.py: the connection and the threads that a host's entities share, and each entity's `Dependencies`.
 - context.py: what each entity is told about its process.
 - group_commit.py: sends the commits of several entities as one store commit.

@@ -1,195 +1,128 @@
-"""Activates the entities of one host, runs their calls and messages, and deactivates them again. Needs no Ray.
+"""Keeps the activations of one host: runs their calls and messages, and decides when each one ends. Needs no Ray.
 
-For example, the first call of `sessions["ann"]` creates a `DurableInstance`, as the constructor of a durable actor
-does, and that instance loads the state. From there the call takes the path of any durable call (calls/instance.py).
-The entity in memory is an *activation*. `evict` deactivates the idle activations, the least recently used first, once
-they have been unused for `idle_s`, or while the host has more than `live_max`. deactivation.py ends their objects.
+For example, the first call of `sessions["ann"]` creates an `Activation` (activation.py), which loads the state. From
+there the call takes the path of any durable call (calls/instance.py). `evict` deactivates the idle activations, the
+least recently used first, once they have been unused for `idle_s`, or while the host has more than `live_max`.
 
 An async class runs on the host's event loop. A sync class runs in pool threads, so that an entity can wait for its
-neighbour. A mutex for each entity lets its calls run one at a time, in the order in which they have arrived here.
+neighbour.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import contextvars
 import sys
-import time
+import threading
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator
-from dataclasses import dataclass, field, replace
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeAlias, TypeVar
 
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls.generators import AsyncItems, SyncItems
-from raft_actors.kv.durable_actors.calls.instance import DurableInstance
-from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.entities.activation import (
+    Activation,
+    ActivationState,
+    Deactivated,
+    OpenCall,
+    begin_in_thread,
+)
 from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, state_prefix
-from raft_actors.kv.durable_actors.entities.context import NO_CALL, PRESENT_CALL, CallIdentity, EntityContext
+from raft_actors.kv.durable_actors.entities.context import PRESENT_CALL, Cause, EntityCall
 from raft_actors.kv.durable_actors.entities.deactivation import Deactivations
 from raft_actors.kv.durable_actors.entities.shared_parts import SharedParts
 from raft_actors.kv.durable_actors.entities.suspects import EntitySuspects
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.layout import messages_prefix
 from raft_actors.kv.durable_actors.messages.delivery import deliver
-from raft_actors.kv.durable_actors.messages.dispatcher import Dispatcher, is_waiting
 from raft_actors.kv.durable_actors.messages.schedule import DueMessage
-from raft_actors.kv.durable_actors.messages.stored import target_of_message
 from raft_actors.kv.durable_actors.process.interface import Process
-from raft_actors.kv.durable_actors.scheduling.actor_call import BodyEnding
+from raft_actors.kv.durable_actors.scheduling.actor_call import interrupted_stream
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
-from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
-from raft_actors.kv.durable_actors.settings import DurableSettings, Method
+from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS, methods_of
 from raft_actors.kv.errors import InvalidArgument
 
 T = TypeVar("T")
 
+Release: TypeAlias = Literal["moved", "send", "wait"]
+"""What a replaced host answers when it is asked for an entity: the entity is not here, send the call here, or ask
+again."""
+
 EXAMINED_AT_A_CALL: Final = 8
 """The most entities that the end of a call examines for eviction. Thousands may be busy."""
+HANGS_AFTER_S: Final = 60.0
+"""Seconds without an answer or an item after which a call is reported."""
+HANGING_MAX: Final = 3
 _END: Final = object()
 """Follows the last item of a stream."""
 
 
-class Displaced(Exception):
-    """Another host has taken the entity's state, so the call has no answer here. It may be tried again with its id."""
-
-    def __init__(self, failure: BaseException, *, is_rejected: bool) -> None:
-        self.failure = failure
-        """What the call raises if it is not tried again."""
-        self.is_rejected = is_rejected
-        """Whether the state is newer than this host's class."""
-
-
-class _Loaded:
-    """An entity's instance. It builds one object after another, and each of them goes to `deactivations` once."""
-
-    def __init__(
-        self, entity_id: str, construction: Construction, shared: SharedParts, deactivations: Deactivations
-    ) -> None:
-        objects: list[LiveObject] = []  # the latest object, even if its `__init__` or its load has failed
-        loop = asyncio.get_running_loop()
-
-        # These functions do not refer to `self`, which would make a reference cycle.
-        def new_object(*args: Any, **kwargs: Any) -> LiveObject:
-            objects.append(live := LiveObject(*args, **kwargs))
-            return live
-
-        def deactivate_object() -> None:
-            # An object that is still being built stays. If the instance is closed, its call comes to `before_init`.
-            for live in [each for each in objects.copy() if each.is_discarded]:
-                try:
-                    objects.remove(live)
-                except ValueError:  # another thread has just taken the object
-                    continue
-                deactivations.begin(entity_id, live, loop)
-
-        async def before_init(waiter: CallWaiter) -> None:
-            deactivate_object()
-            await deactivations.wait(entity_id, waiter)
-
-        self._deactivate_object = deactivate_object
-        self.context: Final = EntityContext()
-        class_name = construction.cls.__name__
-        dependencies = shared.dependencies(self.context, class_name, entity_id, is_async=construction.is_async)
-        dependencies = replace(dependencies, new_object=new_object, before_init=before_init)
-        self.instance: Final = DurableInstance(construction, getattr(construction.cls, SETTINGS), dependencies)
-
-    def close(self) -> None:
-        self.instance.close()
-        self._deactivate_object()
-
-
-@dataclass(slots=True, eq=False)
-class _Activation:
-    """An entity that is loaded, or has an open call."""
-
-    used_s: float
-    open_calls: int = 0
-    mutex: asyncio.Lock = field(default_factory=asyncio.Lock)
-    loaded: _Loaded | None = None
-
-    @property
-    def is_idle(self) -> bool:
-        live = None if self.loaded is None else self.loaded.instance.live
-        return not self.open_calls and (live is None or live.is_idle)
-
-    def unload(self) -> None:
-        if self.loaded is not None:
-            self.loaded.close()
-            self.loaded = None
-
-
 class Activations:
-    """The activations of one host. Only the host's event loop uses this object."""
+    """The activations of one host. Only the host's event loop uses this object, and has to create it."""
 
-    def __init__(
-        self, cls: Any, name: str, plan: CollectionPlan, process: Process, clock: Callable[[], float] = time.monotonic
-    ) -> None:
-        """`process`: the `Process` of the host itself. `clock`: measures for how many seconds an entity is idle."""
-        self.settings: Final[DurableSettings] = getattr(cls, SETTINGS)
-        self.shared: Final = SharedParts(self.settings, plan.generation)
+    def __init__(self, cls: Any, name: str, plan: CollectionPlan, process: Process, clock: Callable[[], float]) -> None:
+        """`process`: the `Process` of the host itself. `clock`: a monotonic clock, in seconds."""
+        self.shared: Final = SharedParts(getattr(cls, SETTINGS), plan.generation)
         self.suspects: Final = EntitySuspects(process)
+        self.deactivations: Final = Deactivations(cls, self.shared.settings.timeout_s, partial(_in_thread, self.shared))
+        self.is_replaced = False
+        """Whether a deployment has replaced the host."""
+        self.is_closed = False
         self._cls, self._plan, self._clock = cls, plan, clock
+        self._loop = asyncio.get_running_loop()
         self._prefix = state_prefix(name)
         self._methods = methods_of(cls)
-        self._method_pool = WorkerPool()
-        self.deactivations: Final = Deactivations(cls, self.settings.timeout_s, self._in_thread)
-        self._is_closed = False
-        self._activations: OrderedDict[str, _Activation] = OrderedDict()
+        self._activations: OrderedDict[str, Activation] = OrderedDict()
         """By id, the least recently used first."""
 
     def __len__(self) -> int:
         return len(self._activations)
 
-    # -- calls and messages -------------------------------------------------------------------------------------------
+    def find(self, entity_id: str) -> Activation | None:
+        """Returns the activation on which the entity's next call would run, if there is one."""
+        if (activation := self._activations.get(entity_id)) is None:
+            return None
+        # An activation whose time is over ends now, so that no call depends on when `evict` runs.
+        is_over = activation.used_s <= self._clock() - self._plan.idle_s and activation.is_idle
+        if is_over or activation.state is ActivationState.DEACTIVATING:
+            self._deactivate(entity_id, Cause.IDLE)
+            return None
+        return activation
 
-    async def call(self, entity_id: str, name: str, arguments: Arguments, identity: CallIdentity) -> Any:
-        """Returns the method's result, or raises its exception. Raises `Displaced`."""
-        method = self._method(name, is_stream=False)
-        async with self._using(entity_id, identity) as (instance, context):
-            with _noticing_displacement(instance, context):
-                ending = await self._run(lambda waiter: instance.call(waiter, method, *arguments))
-            return ending.unwrap()
+    # -- calls and messages. Each raises `Deactivated` ----------------------------------------------------------------
 
-    async def stream(
-        self, entity_id: str, name: str, arguments: Arguments, identity: CallIdentity
-    ) -> AsyncGenerator[Any, None]:
-        """Yields the items of a generator method. Raises `Displaced` only before the first item."""
-        method = self._method(name, is_stream=True)
-        async with self._using(entity_id, identity) as (instance, context):
-            items_of = _items_on_the_loop if self._plan.is_async else self._items_from_threads
-            async with contextlib.aclosing(items_of(instance, method, arguments)) as items:
-                with _noticing_displacement(instance, context):
-                    item = await anext(items, _END)
-                while item is not _END:
+    async def call(self, entity_id: str, call: EntityCall, arguments: Arguments) -> Any:
+        """Returns the method's result, or raises its exception."""
+        method = self._method(call.method, is_stream=False)
+        async with self._using(entity_id, call) as activation:
+            return (await self._run(activation, lambda waiter: activation.call(waiter, method, *arguments))).unwrap()
+
+    async def stream(self, entity_id: str, call: EntityCall, arguments: Arguments) -> AsyncGenerator[Any, None]:
+        """Yields the items of a generator method. Raises `Deactivated` after an item only if a second run yields the
+        same items."""
+        method, may_run_again = self._method(call.method, is_stream=True), True
+        items_of = _items_on_the_loop if self._plan.is_async else _items_from_threads
+        try:
+            async with (
+                self._using(entity_id, call) as activation,
+                contextlib.aclosing(items_of(activation, method, arguments)) as items,
+            ):
+                async for item in items:
+                    activation.open_calls[call].since_s, may_run_again = self._clock(), method.may_run_again_after_items
                     yield item
-                    item = await anext(items, _END)
+        except Deactivated as ended:
+            if may_run_again or ended.cause is Cause.DELETED:
+                raise
+            raise interrupted_stream(f"{self._cls.__name__}.{method.name}", _LEFT_ITS_HOST) from None
 
-    def start_dispatcher(self, loop: asyncio.AbstractEventLoop, index: int) -> Dispatcher:
-        """Begins to deliver the messages of the entities that the plan gives to this host. Blocks, to connect."""
-        return Dispatcher(
-            self.shared.connection().store,
-            messages_prefix(self._prefix),
-            self._cls,
-            lambda message: asyncio.run_coroutine_threadsafe(self._deliver(message), loop),
-            lambda key: self._plan.host_of(key.removeprefix(self._prefix)) == index,
-        )
-
-    async def _deliver(self, message: DueMessage) -> bool:
-        entity_id = target_of_message(message.key).removeprefix(self._prefix)
-        if entity_id not in self._activations:  # a message that is gone must not activate its entity, or create it
-            waits = self.shared.pool.submit(lambda: is_waiting(self.shared.connection().store, message))
-            if not await asyncio.wrap_future(waits):
-                return True
-        async with self._using(entity_id, NO_CALL) as (instance, _):
-            activation = self._activations[entity_id]
-            has_queue = bool if self._plan.is_async else lambda: activation.open_calls > 1
-            return await self._run(lambda waiter: deliver(instance, waiter, message, has_queue))
+    async def deliver(self, entity_id: str, message: DueMessage) -> bool:
+        """Does what `deliver` of messages/delivery.py describes."""
+        async with self._using(entity_id, EntityCall(message.method, message=message)) as activation:
+            has_queue = bool if self._plan.is_async else partial(_has_several, activation.open_calls)
+            return await self._run(activation, lambda waiter: deliver(activation, waiter, message, has_queue))
 
     def _method(self, name: str, *, is_stream: bool) -> Method:
         """The caller has checked the name, but perhaps against the plan of an earlier class."""
@@ -201,31 +134,23 @@ class Activations:
         return method
 
     @contextlib.asynccontextmanager
-    async def _using(
-        self, entity_id: str, identity: CallIdentity
-    ) -> AsyncIterator[tuple[DurableInstance, EntityContext]]:
-        """Gives the block the entity's instance, and for a sync class its mutex. Meanwhile no eviction takes it."""
+    async def _using(self, entity_id: str, call: EntityCall) -> AsyncIterator[Activation]:
+        """Gives the block the entity's activation, and for a sync class its mutex. The call counts as open before this
+        method first suspends, so no move can come between the host's choice to run the call, and the call."""
+        if self.is_closed:
+            raise Deactivated(Cause.STOPPED)
         if (barred := self.suspects.objection(entity_id)) is not None:
             raise barred
-        PRESENT_CALL.set(identity)
-        if (activation := self._activations.get(entity_id)) is None:
-            activation = self._activations[entity_id] = _Activation(self._clock())
-        activation.open_calls += 1
+        PRESENT_CALL.set(call)
+        activation = self.find(entity_id) or self._activate(entity_id)
+        activation.open_calls[call] = OpenCall(self._clock(), asyncio.current_task(), not self.is_replaced)
         try:
             async with (
                 contextlib.nullcontext() if self._plan.is_async else activation.mutex,
                 self.suspects.watching(entity_id),
             ):
-                if self._is_closed:
-                    raise DurableActorError(
-                        f"the host of the entity {entity_id!r} is being stopped: start the hosts with kv.entities, "
-                        "and read the entity's state before you call again",
-                        outcome="unknown",  # this may be a retry
-                    )
-                if activation.loaded is None or activation.loaded.context.has_ended:
-                    activation.unload()
-                    activation.loaded = self._load(entity_id)
-                yield activation.loaded.instance, activation.loaded.context
+                activation.raise_if_deactivating()
+                yield activation
         except (SystemExit, KeyboardInterrupt) as stop:  # either would end the event loop, and so every neighbour
             raise DurableActorError(
                 f"the entity {entity_id!r} has raised {type(stop).__name__}, but cannot exit, because it shares its "
@@ -233,15 +158,17 @@ class Activations:
                 outcome="unknown",
             ) from stop
         finally:
-            activation.open_calls -= 1
-            self._note_use(entity_id)
-            if not activation.open_calls and (activation.loaded is None or activation.loaded.instance.live is None):
-                self._activations.pop(entity_id).unload()  # the load has failed
+            del activation.open_calls[call]
+            if self._activations.get(entity_id) is activation:
+                self._note_use(entity_id)
+                has_failed_to_load = activation.live is None and not activation.open_calls
+                if has_failed_to_load or activation.state is ActivationState.DEACTIVATING:
+                    self._deactivate(entity_id, Cause.IDLE)
             if len(self._activations) > self._plan.live_max:
                 self.evict(examined_max=EXAMINED_AT_A_CALL)
 
-    def _load(self, entity_id: str) -> _Loaded:
-        """The instance loads the state at its first call."""
+    def _activate(self, entity_id: str) -> Activation:
+        """The activation loads the state at its first call."""
         construction = Construction(
             cls=self._cls,
             is_async=self._plan.is_async,
@@ -251,43 +178,42 @@ class Activations:
             preset={},
             key=self._prefix + entity_id,
         )
-        return _Loaded(entity_id, construction, self.shared, self.deactivations)
+        activation = self._activations[entity_id] = Activation(entity_id, construction, self.shared, self.deactivations)
+        return activation
 
-    async def _run(self, steps: Callable[[CallWaiter], Coroutine[Any, Any, T]]) -> T:
+    async def _run(self, activation: Activation, steps: Callable[[CallWaiter], Coroutine[Any, Any, T]]) -> T:
         if self._plan.is_async:
             return await steps(Suspending())
-        return await self._in_thread(lambda: run(steps(Blocking())))
+        return await activation.in_thread(lambda: run(steps(Blocking())))
 
-    async def _items_from_threads(
-        self, instance: DurableInstance, method: Method, arguments: Arguments
-    ) -> AsyncGenerator[Any, None]:
-        def blocking_items() -> Generator[Any, None, None]:
-            yield from SyncItems(instance.stream(Blocking(), method, *arguments))
+    def hanging_calls(self) -> list[tuple[str, str]]:
+        """Returns the ids and methods of a few entities with a call that makes no progress. Any thread may ask. A call
+        that blocks the event loop comes first, and then the oldest."""
+        until_s, blocker, found = self._clock() - HANGS_AFTER_S, asyncio.current_task(self._loop), []
+        for entity_id, activation in list(dict.items(self._activations)):
+            calls = [
+                (each.task is not blocker, each.since_s, entity_id, call.method)
+                for call, each in activation.open_calls.copy().items()
+                if each.since_s <= until_s and self._plan.methods.get(call.method) != "resumable"
+            ]
+            found += [min(calls)] if calls else []
+        return [(entity_id, method) for _, _, entity_id, method in sorted(found)[:HANGING_MAX]]
 
-        items = blocking_items()
-        try:
-            while (item := await self._in_thread(partial(next, items, _END))) is not _END:
-                yield item
-        finally:
-            await self._in_thread(items.close)
+    # -- the ways out -------------------------------------------------------------------------------------------------
 
-    async def _in_thread(self, job: Callable[[], T]) -> T:
-        """A cancellation cannot stop the thread, so the entity keeps its mutex until the job has ended."""
-        future = self._method_pool.submit(partial(contextvars.copy_context().run, _ending_of, job))
-        result: T = (await to_its_end(asyncio.wrap_future(future))).unwrap()
-        return result
+    def _deactivate(self, entity_id: str, cause: Cause) -> None:
+        self._activations.pop(entity_id).deactivate(cause)
 
-    # -- eviction -----------------------------------------------------------------------------------------------------
-
-    def evict(self, *, idle_s: float | None = None, examined_max: int = sys.maxsize) -> None:
-        """Deactivates the entities that were idle for `idle_s` (default: the plan's), and those beyond `live_max`."""
-        unused_since_s = self._clock() - (self._plan.idle_s if idle_s is None else idle_s)
+    def evict(self, *, examined_max: int = sys.maxsize) -> None:
+        """Deactivates the idle entities that were unused for `idle_s`, those beyond `live_max`, and in a replaced host
+        all of them."""
+        unused_since_s = self._clock() - (0 if self.is_replaced else self._plan.idle_s)
         for _ in range(min(examined_max, len(self._activations))):
             entity_id, activation = next(iter(self._activations.items()))
             if activation.used_s > unused_since_s and len(self._activations) <= self._plan.live_max:
                 return
             if activation.is_idle:
-                self._activations.pop(entity_id).unload()
+                self._deactivate(entity_id, Cause.IDLE)
             else:
                 self._note_use(entity_id)
 
@@ -295,56 +221,75 @@ class Activations:
         self._activations[entity_id].used_s = self._clock()
         self._activations.move_to_end(entity_id)
 
+    def release(self, entity_id: str, method: str | None, *, is_stream: bool, is_forced: bool) -> Release:
+        """Lets a later deployment's host have the entity, for a call of this method, or with None for a message.
+
+        An open call of an async entity may wait for a later call, as for an `asyncio.Event`. So later calls run here
+        for as long as a call from before the deployment is open. They do not prolong that time, or an entity with
+        overlapping calls would never move."""
+        if (activation := self.find(entity_id)) is not None:
+            if activation.open_calls and not is_forced:
+                found = self._methods.get(method or "")
+                can_run = self._plan.is_async and found is not None and found.is_generator == is_stream
+                return "send" if can_run and any(x.holds_move for x in activation.open_calls.values()) else "wait"
+            self._deactivate(entity_id, Cause.MOVED)
+        return "wait" if entity_id in self.deactivations else "moved"
+
+    def note_deletion(self, entity_id: str, version: int) -> None:
+        """`version`: the store's version at the deletion; 0: there was no state. An activation that has written the
+        head key since then has a new state."""
+        self.suspects.forget(entity_id)
+        if version and (activation := self.find(entity_id)) is not None and activation.head_version < version:
+            self._deactivate(entity_id, Cause.DELETED)
+
     def close(self) -> None:
         """Deactivates all entities, busy or not, rejects further calls, and lets the threads end. To wait for the
         hooks, await `deactivations.wait_for_all` afterwards."""
-        self._is_closed = True
-        for activation in self._activations.values():
-            activation.unload()
-        self._method_pool.stop_lingering()
+        self.is_closed = True
+        for entity_id in list(self._activations):
+            self._deactivate(entity_id, Cause.STOPPED)
+        self.shared.method_pool.stop_lingering()
         self.shared.pool.stop_lingering()
 
 
-@contextlib.contextmanager
-def _noticing_displacement(instance: DurableInstance, context: EntityContext) -> Iterator[None]:
-    try:
-        yield
-    except Exception as failure:
-        if context.has_ended:
-            raise Displaced(failure, is_rejected=instance.is_rejected) from None
-        raise
+_LEFT_ITS_HOST: Final = Exception("the entity has left its host, as after graceful_shutdown_timeout_s or a stop")
 
 
-async def to_its_end(awaitable: Awaitable[T], on_cancel: Callable[[], object] = bool) -> T:
-    """Awaits work that runs elsewhere. If this task is cancelled, it calls `on_cancel`, and still waits for the end."""
-    future = asyncio.ensure_future(awaitable)
-    try:
-        return await asyncio.shield(future)
-    except asyncio.CancelledError:
-        on_cancel()
-        while not future.done():
-            with contextlib.suppress(Exception, asyncio.CancelledError):
-                await asyncio.shield(future)
-        raise
+def _has_several(open_calls: dict[EntityCall, OpenCall]) -> bool:
+    return len(open_calls) > 1
 
 
-def _ending_of(job: Callable[[], Any]) -> BodyEnding:
-    """A future would mistake some exceptions for its own state, such as `StopIteration` and `CancelledError`."""
-    try:
-        return BodyEnding(job())
-    except BaseException as failure:
-        return BodyEnding(failure=failure)
+async def _in_thread(shared: SharedParts, job: Callable[[], Any]) -> Any:
+    return (await begin_in_thread(shared, job)).unwrap()
 
 
-async def _items_on_the_loop(
-    instance: DurableInstance, method: Method, arguments: Arguments
+async def _items_from_threads(
+    activation: Activation, method: Method, arguments: Arguments
 ) -> AsyncGenerator[Any, None]:
-    items = AsyncItems(instance.stream(Suspending(), method, *arguments))
+    def blocking_items() -> Generator[Any, None, None]:
+        yield from SyncItems(activation.stream(Blocking(), method, *arguments))
+
+    def in_turn(step: Callable[[], Any]) -> Any:
+        with turn:  # an abandoned step may still be running
+            return step()
+
+    items, turn = blocking_items(), threading.Lock()
+    try:
+        while (item := await activation.in_thread(partial(in_turn, partial(next, items, _END)))) is not _END:
+            yield item
+    finally:
+        with contextlib.suppress(Deactivated):
+            await activation.in_thread(partial(in_turn, items.close))
+
+
+async def _items_on_the_loop(activation: Activation, method: Method, arguments: Arguments) -> AsyncGenerator[Any, None]:
+    items = AsyncItems(activation.stream(Suspending(), method, *arguments))
     with contextlib.suppress(StopAsyncIteration):
         while True:
             item = await items.asend(None)
             try:
                 yield item
             except BaseException:  # the consumer has left
-                await items.aclose()
+                with contextlib.suppress(Deactivated):
+                    await items.aclose()
                 raise

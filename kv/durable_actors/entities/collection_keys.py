@@ -36,6 +36,11 @@ def status_prefix(name: str) -> str:
     return f"{STATUSES}{name}/"
 
 
+class HostId(NamedTuple):
+    generation: str
+    index: int  # type: ignore[assignment]  # hides `tuple.index`
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CollectionPlan:
     """The value of the plan key."""
@@ -55,10 +60,23 @@ class CollectionPlan:
     """Seconds without a call after which a host removes an entity from its memory."""
     live_max: int
     """The number of entities in memory above which idle entities are removed before `idle_s` has passed."""
+    graceful_shutdown_timeout_s: float = 60.0
+    """Seconds for which an open call may keep its entity in a host of an earlier generation."""
+    earlier: tuple[tuple[str, int], ...] = ()
+    """The earlier generations that had running hosts at this deployment, each with its number of hosts."""
+
+    @property
+    def generations(self) -> tuple[tuple[str, int], ...]:
+        """`earlier`, followed by this plan's own generation unless the collection is stopped."""
+        return (*self.earlier, (self.generation, self.hosts)) if self.hosts else self.earlier
+
+    def hosts_of(self, entity_id: str) -> list[HostId]:
+        """Returns the entity's host in each of the `generations`."""
+        return [HostId(generation, _hash(entity_id) % count) for generation, count in self.generations]
 
     def host_of(self, entity_id: str) -> int:
         """Returns the index of the entity's host, which is the same in every process."""
-        return int.from_bytes(hashlib.blake2b(entity_id.encode(), digest_size=8).digest()) % self.hosts
+        return _hash(entity_id) % self.hosts
 
     def encode(self) -> dict[str, Any]:
         return {stored: getattr(self, name) for name, stored in _PLAN_FIELDS.items()}
@@ -67,9 +85,17 @@ class CollectionPlan:
     def decode(value: Any) -> CollectionPlan:
         """Raises `ValueUnreadable`."""
         try:
-            return CollectionPlan(**{name: value[stored] for name, stored in _PLAN_FIELDS.items()})
+            return CollectionPlan(**{name: value[stored] for name, stored in _PLAN_FIELDS.items() if stored in value})
         except (KeyError, TypeError):
             raise damaged("collection") from None
+
+
+def _hash(entity_id: str) -> int:
+    return int.from_bytes(hashlib.blake2b(entity_id.encode(), digest_size=8).digest())
+
+
+def hosts_in(*generations: tuple[str, int]) -> list[HostId]:
+    return [HostId(generation, index) for generation, count in generations for index in range(count)]
 
 
 _PLAN_FIELDS: Final = {name: name.removesuffix("_name") for name in CollectionPlan.__dataclass_fields__}
@@ -91,15 +117,18 @@ class HostStatus(NamedTuple):
     """The number of messages that will run again, because their last delivery has raised."""
     notes: ActorNotes
     """The latest warnings of the host."""
+    hanging: tuple[tuple[str, str], ...] = ()
+    """The ids and methods of a few entities whose call has given no answer or item for over a minute."""
 
     def encode(self) -> list[Any]:
-        return [*self[:-1], self.notes.encode(self.actor)]
+        return [*self[:5], self.notes.encode(self.actor), self.hanging]
 
     @staticmethod
     def decode(value: Any) -> HostStatus | None:
         """Returns None for a damaged value: a status must never fail a listing."""
         match value:
-            case [str(generation), str(actor), int(live), int(overdue), int(failing), notes, *_]:
-                return HostStatus(generation, actor, live, overdue, failing, ActorNotes.of_actor(actor, notes))
+            case [str(generation), str(actor), int(live), int(overdue), int(failing), notes, *rest]:
+                hanging = rest[0] if rest and isinstance(rest[0], tuple) else ()
+                return HostStatus(generation, actor, live, overdue, failing, ActorNotes.of_actor(actor, notes), hanging)
             case _:
                 return None

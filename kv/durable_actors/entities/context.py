@@ -11,24 +11,46 @@ reads them from there.
 from __future__ import annotations
 
 from contextvars import ContextVar
-from typing import Final, NamedTuple
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final
 
+from raft_actors.kv.durable_actors.messages.schedule import DueMessage
 from raft_actors.kv.durable_actors.process.interface import LocalProcess
 
 
-class CallIdentity(NamedTuple):
-    """What a call has in common with its retries, also when one host forwards it to another."""
+@dataclass(slots=True, eq=False)
+class EntityCall:
+    """One try of a call, or of a message's delivery, in one host."""
 
-    id: str | None
-    sent_s: float | None
-    """When the caller has sent the call, in seconds since 1970. An entity's records expire, and this time shows
-    whether the call's record may have expired (expiring_calls.py)."""
+    method: str
+    id: str | None = None
+    """What the call has in common with its retries, also when one host forwards it to another."""
+    sent_s: float | None = None
+    """When the caller has sent the call, in seconds since 1970. An entity's records expire, and this time shows whether
+    the call's record may have expired (expiring_calls.py). None: the call has certainly not been tried before."""
+    message: DueMessage | None = None
+    has_begun: bool = False
+    """Whether the user's method has begun."""
 
 
-NO_CALL: Final = CallIdentity(None, None)
-"""For a host's code that Ray does not retry, such as the delivery of a message."""
-PRESENT_CALL: Final[ContextVar[CallIdentity | None]] = ContextVar("entity call", default=None)
+NO_CALL: Final = EntityCall("")
+"""For a host's code that belongs to no call, such as a `__ray_shutdown__`."""
+PRESENT_CALL: Final[ContextVar[EntityCall | None]] = ContextVar("entity call", default=None)
 """None: the running code is no part of a host."""
+
+
+class Cause(Enum):
+    """Why an entity is deactivated."""
+
+    IDLE = auto()
+    """The entity has no open call, and is evicted or has failed to load."""
+    MOVED = auto()
+    """A later deployment's host has asked for the entity."""
+    DISPLACED = auto()
+    """Another host has taken the state without asking, or the state is newer than the class."""
+    DELETED = auto()
+    STOPPED = auto()
 
 
 class EntityContext(LocalProcess):
@@ -41,8 +63,8 @@ class EntityContext(LocalProcess):
 
     def __init__(self) -> None:
         super().__init__(None)
-        self.has_ended = False
-        """Whether another host has taken the entity's state, or that state is newer than the class."""
+        self.cause: Cause | None = None
+        """Set once the activation has to end. Any thread may find that out."""
 
     def is_restarted(self) -> bool:
         """Always True, because any call of an entity may be the retry of a call that another process has committed. So
@@ -52,10 +74,7 @@ class EntityContext(LocalProcess):
     def call_id(self, method: str) -> str | None:
         return (PRESENT_CALL.get() or NO_CALL).id
 
-    def sent_s(self) -> float | None:
-        return (PRESENT_CALL.get() or NO_CALL).sent_s
-
-    def end(self) -> None:
-        """An ordinary durable actor would exit here. A host has other entities to serve, so it is only told to drop
-        this entity."""
-        self.has_ended = True
+    def end(self, cause: Cause = Cause.DISPLACED) -> None:
+        """An ordinary durable actor would exit here. A host has other entities to serve, so only this activation ends.
+        The first cause counts."""
+        self.cause = self.cause or cause

@@ -1,8 +1,8 @@
 """Ends each object that a host no longer uses, by one procedure, whatever the reason.
 
 Suppose that the `__init__` of `sessions["ann"]` starts a sandbox process, and `__ray_shutdown__` ends that process. The
-host stops using the object when the entity is evicted, a commit is undone, a load fails, another host takes the state,
-or the host is stopped. In each case:
+host stops using the object when the entity is deactivated (activation.py), a commit is undone, or a load fails. In each
+case:
 
 1. The object is discarded, so it commits nothing any more, and its calls and tasks are cancelled.
 2. That code gets up to `UNWIND_S` to end.
@@ -10,13 +10,14 @@ or the host is stopped. In each case:
    `kv.send` raises there.
 4. From then on the object's methods raise. Otherwise a late callback could change an object that nothing saves.
 
-The entity's next `__init__` on this host waits for step 4, for at most the class's `timeout_s`, so that two objects do
+The entity's next `__init__` waits for step 4, for at most the class's `timeout_s`, so that two objects do
 not use one sandbox. No stored state depends on steps 2 to 4.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import threading
 import time
@@ -38,34 +39,46 @@ POLL_S: Final = 0.01
 
 
 class Deactivations:
-    """The objects of one host that are between steps 1 and 4. Thread-safe."""
+    """The objects of one host that are between steps 1 and 4. Thread-safe. The host's event loop creates it."""
 
     def __init__(self, cls: type, timeout_s: float, in_thread: Callable[[Callable[[], Any]], Awaitable[Any]]) -> None:
         """`in_thread`: runs a job beside the event loop."""
-        self._class_name, self._has_hook = cls.__name__, hasattr(cls, HOOK)
-        self._timeout_s, self._in_thread = finite_s(timeout_s), in_thread
-        self._lock = threading.Lock()
+        self.has_hook = hasattr(cls, HOOK)
+        self._class_name, self._timeout_s, self._in_thread = cls.__name__, finite_s(timeout_s), in_thread
+        self._loop, self._lock = asyncio.get_running_loop(), threading.Lock()
         self._ended: dict[str, Latch] = {}
-        """By entity id: opens at step 4 of the entity's latest object. Only classes with a hook have entries."""
+        """By entity id: opens at step 4 of the entity's latest object, or after `timeout_s`. Only classes with a hook
+        have entries."""
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def begin(self, entity_id: str, live: LiveObject, loop: asyncio.AbstractEventLoop) -> None:
-        """Takes steps 2 to 4 for a discarded object. `loop`: the host's."""
-        if loop.is_closed() or not (self._has_hook or _has_running_code(live)):
-            live.make_ordinary()
-            reject_methods(live.actor)
-            return
-        ended = Latch()
-        if self._has_hook:
+    def __contains__(self, entity_id: str) -> bool:
+        """Whether the entity's next `__init__` has to wait."""
+        return entity_id in self._ended
+
+    def __len__(self) -> int:
+        return len(self._ended)
+
+    def begin(self, entity_id: str, live: LiveObject, discard: Callable[[], None]) -> None:
+        """`discard`: takes step 1."""
+        ended, has_hook = Latch(), self.has_hook
+        if has_hook:  # before step 1, which lets another thread build the next object
             with self._lock:
                 self._ended[entity_id] = ended
+        discard()
 
         def begin_task() -> None:
-            self._tasks.add(task := loop.create_task(self._deactivate(entity_id, live, ended)))
+            self._tasks.add(task := self._loop.create_task(self._deactivate(entity_id, live, ended, has_hook)))
             task.add_done_callback(self._tasks.discard)
 
-        # An empty context, or the task would belong to the call that happens to be running, and end with its object.
-        loop.call_soon_threadsafe(begin_task, context=Context())
+        if has_hook or _has_running_code(live):
+            with contextlib.suppress(RuntimeError):  # the host has ended, and its loop is closed
+                # An empty context, or the task would belong to the call that happens to be running, and end with its
+                # object.
+                self._loop.call_soon_threadsafe(begin_task, context=Context())
+                return
+        live.make_ordinary()
+        reject_methods(live.actor)
+        self._stop_waiting(entity_id, ended)
 
     async def wait(self, entity_id: str, waiter: CallWaiter) -> None:
         """Returns when the entity's last hook has ended, or after `timeout_s`."""
@@ -76,20 +89,26 @@ class Deactivations:
         """Returns when all hooks have ended, or after `timeout_s`."""
         await asyncio.gather(*(self.wait(entity_id, Suspending()) for entity_id in self._ended.copy()))
 
-    async def _deactivate(self, entity_id: str, live: LiveObject, ended: Latch) -> None:
+    def _stop_waiting(self, entity_id: str, ended: Latch) -> None:
+        with self._lock:
+            if self._ended.get(entity_id) is ended:
+                del self._ended[entity_id]
+        if not ended.is_open:
+            ended.open()
+
+    async def _deactivate(self, entity_id: str, live: LiveObject, ended: Latch, has_hook: bool) -> None:
+        giving_up = self._loop.call_later(self._timeout_s, self._stop_waiting, entity_id, ended)
         try:
             until_s = time.monotonic() + UNWIND_S
             while _has_running_code(live) and time.monotonic() < until_s:
                 await asyncio.sleep(POLL_S)
             live.make_ordinary()
-            if self._has_hook:
+            if has_hook:
                 await self._run_hook(entity_id, getattr(live.actor, HOOK))
         finally:
             reject_methods(live.actor)
-            with self._lock:
-                if self._ended.get(entity_id) is ended:
-                    del self._ended[entity_id]
-            ended.open()
+            giving_up.cancel()
+            self._stop_waiting(entity_id, ended)
 
     async def _run_hook(self, entity_id: str, hook: Callable[[], Any]) -> None:
         """A slow hook is not cancelled, because it may still end the sandbox."""

@@ -6,15 +6,16 @@ class that cannot be imported replaces nothing, and of two simultaneous deployme
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import math
 from dataclasses import replace as with_fields
 from types import CodeType
 from typing import Any
 
-from raft_actors.errors import ConfigError
+from raft_actors.errors import ConfigError, HeadUnreachable
 from raft_actors.kv import stand_ins
-from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, MethodKind, state_prefix
+from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, MethodKind, hosts_in, state_prefix
 from raft_actors.kv.durable_actors.entities.context import PRESENT_CALL
 from raft_actors.kv.durable_actors.entities.handles import ID_BYTES_MAX, Entities, blocking, is_valid_id, route_to
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
@@ -35,6 +36,7 @@ def entities(
     idle_s: float = 300,
     live_max: int = 10_000,
     replace: bool = False,
+    graceful_shutdown_timeout_s: float = 60,
 ) -> Entities:
     """Returns a collection of entities: durable objects that are loaded by their id, and share a few processes.
 
@@ -52,6 +54,8 @@ def entities(
         live_max: The most entities in each host's memory. Entities with a call, a task or a thread may exceed it.
         replace: Whether to deploy this class and these settings in place of running hosts. Calls continue meanwhile.
             Without it, running hosts keep their class and settings, and a difference is logged.
+        graceful_shutdown_timeout_s: Seconds for which an open call may keep its entity in a host that this deployment
+            replaces. After that time, the entity's next call or message moves it, and its open calls end as in a crash.
 
     Raises:
         ConfigError: An argument is invalid, the class's `__init__` cannot take the id, or the class has `key=`,
@@ -73,15 +77,15 @@ def entities(
         ray.get(sessions["ann"].say.remote("hi"))
     """
     settings = _checked_settings(durable_class)
-    _require_valid(name, hosts, idle_s, live_max)
+    _require_valid(name, hosts, idle_s, live_max, graceful_shutdown_timeout_s)
     if PRESENT_CALL.get() is None:
         stand_ins.reject_in_crash_test("kv.entities")
-        plan = _new_plan(durable_class, hosts, idle_s, live_max)
+        plan = _new_plan(durable_class, hosts, idle_s, live_max, graceful_shutdown_timeout_s)
         blocking(lambda: _deploy(route_to(settings.store, name), durable_class, plan, replaces=replace))
     return Entities(settings.store, name)
 
 
-def _new_plan(cls: Any, hosts: int, idle_s: float, live_max: int) -> CollectionPlan:
+def _new_plan(cls: Any, hosts: int, idle_s: float, live_max: int, graceful_s: float = 60) -> CollectionPlan:
     methods = methods_of(cls)
     return CollectionPlan(
         generation=new_generation(),
@@ -93,15 +97,17 @@ def _new_plan(cls: Any, hosts: int, idle_s: float, live_max: int) -> CollectionP
         methods={name: _kind(method) for name, method in methods.items() if not name.startswith("_")},
         idle_s=idle_s,
         live_max=live_max,
+        graceful_shutdown_timeout_s=graceful_s,
     )
 
 
 def _deploy(route: CollectionRoute, cls: type, plan: CollectionPlan, *, replaces: bool) -> None:
     while True:
         old, version = route.read_plan()
-        if old is not None and not replaces and route.has_hosts(old):
+        if old is not None and not replaces and route.has_hosts((old.generation, old.hosts)):
             _attach(route, cls, plan, old)
             return
+        plan = with_fields(plan, earlier=tuple(filter(route.has_hosts, () if old is None else old.generations)))
         _require_no_newer_state(route, plan, old)
         try:
             route.start_hosts(plan, cls)
@@ -110,11 +116,16 @@ def _deploy(route: CollectionRoute, cls: type, plan: CollectionPlan, *, replaces
             route.end_hosts(plan)
             raise
         if route.write_plan(plan, version):  # if the outcome stays unknown, hosts that no plan names end by themselves
-            if old is not None:
-                route.retire_hosts(old)
+            _announce(route, plan)
             return
         route.end_hosts(plan)
         plan, replaces = with_fields(plan, generation=new_generation()), False
+
+
+def _announce(route: CollectionRoute, plan: CollectionPlan) -> None:
+    """Lets the hosts follow the plan from now on. Otherwise each would notice it within a second."""
+    with contextlib.suppress(HeadUnreachable):
+        route.tell(hosts_in(*plan.generations), "refresh")
 
 
 def _require_no_newer_state(route: CollectionRoute, plan: CollectionPlan, old: CollectionPlan | None) -> None:
@@ -135,14 +146,15 @@ def _require_no_newer_state(route: CollectionRoute, plan: CollectionPlan, old: C
 
 
 def _attach(route: CollectionRoute, cls: type, wanted: CollectionPlan, running: CollectionPlan) -> None:
-    if with_fields(wanted, generation=running.generation) != running:
+    if with_fields(wanted, generation=running.generation, earlier=running.earlier) != running:
         warn_once(
             "the running hosts of the entities %r have other code or settings than this call of kv.entities, and keep "
             "them: pass replace=True to deploy yours",
             route.name,
         )
-    if (wanted.class_name, wanted.version, wanted.is_async) == (running.class_name, running.version, running.is_async):
-        route.start_hosts(running, cls)
+    is_alike = all(getattr(wanted, each) == getattr(running, each) for each in ("class_name", "version", "is_async"))
+    if is_alike and route.start_hosts(running, cls):
+        _announce(route, running)
 
 
 # -- the class --------------------------------------------------------------------------------------------------------
@@ -167,14 +179,15 @@ def _checked_settings(cls: Any) -> DurableSettings:
     return settings
 
 
-def _require_valid(name: str, hosts: int, idle_s: float, live_max: int) -> None:
+def _require_valid(name: str, hosts: int, idle_s: float, live_max: int, graceful_s: float) -> None:
     if not is_valid_id(name) or "/" in name:
         raise ConfigError(f'kv.entities: name={name!r:.80} must be a str of 1 to {ID_BYTES_MAX} bytes, without "/"')
     for option, count in (("hosts", hosts), ("live_max", live_max)):
         if type(count) is not int or count < 1:
             raise ConfigError(f"kv.entities: {option}={count!r:.80} must be a whole number above 0")
-    if type(idle_s) not in (int, float) or not 0 <= idle_s < math.inf:
-        raise ConfigError(f"kv.entities: idle_s={idle_s!r:.80} must be seconds, finite and at least 0")
+    for option, seconds in (("idle_s", idle_s), ("graceful_shutdown_timeout_s", graceful_s)):
+        if type(seconds) not in (int, float) or not 0 <= seconds < math.inf:
+            raise ConfigError(f"kv.entities: {option}={seconds!r:.80} must be seconds, finite and at least 0")
 
 
 def _kind(method: Method) -> MethodKind:

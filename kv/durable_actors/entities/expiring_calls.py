@@ -15,6 +15,9 @@ A call is committed after it is sent. So if a call was sent after the horizon an
 effect, and may run. If a call was sent before the horizon and has no record, it may have taken effect, and must not run
 (`may_have_forgotten`).
 
+A deletion removes the records, but keeps their task ids for `RECORD_TTL_S` (deletion.py). Those calls must not run
+either. An id without a state may have had one, so its horizon is ten minutes ago.
+
 Two kinds of record do not expire:
 
 - The records of `kv.once` calls are kept as in any durable actor (commit/remembered_calls.py). The code recognises them
@@ -28,13 +31,14 @@ more calls.
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator, Mapping
+import math
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
+from raft_actors.kv.durable_actors.commit.large_calls import hash_of, hashes_in
 from raft_actors.kv.durable_actors.commit.remembered_calls import RecordsUpdate, RememberedCalls
-from raft_actors.kv.durable_actors.layout import CallsRecord, RecordedEnding
+from raft_actors.kv.durable_actors.layout import DELETED, CallsRecord, RecordedEnding
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.store import Expiring
 from raft_actors.kv.protocol.conditions import MISSING
@@ -51,14 +55,23 @@ class ExpiringCalls(RememberedCalls):
     _AGES_WHILE_INACTIVE = True
 
     def __init__(
-        self, settings: DurableSettings, stored: Mapping[str, Any], now_s: float, committed_s: int | None, loaded_s: int
+        self,
+        time_of_day_s: Callable[[], float],
+        settings: DurableSettings,
+        stored: Mapping[str, Any],
+        now_s: float,
+        committed_s: int | None,
+        loaded_s: int,
     ) -> None:
         """Create it only after `stored` was read. The horizon is computed from the present time, and an earlier time
         would overlook records that expired during the read.
 
         `committed_s`: the time of the last commit, from the head key; None: a new state. `loaded_s`: the present time,
         by the clock of `committed_s`."""
-        self._horizon_s = 0.0 if committed_s is None else min(time.time() - RECORD_TTL_S, committed_s)
+        self._time_of_day_s = time_of_day_s
+        self._horizon_s = min(time_of_day_s() - RECORD_TTL_S, math.inf if committed_s is None else committed_s)
+        self._deleted = {each for path, x in stored.items() if path.startswith(DELETED) for each in hashes_in(x)}
+        """The hashes of the task ids that deleted states of this entity had recorded."""
         self._committed_s: float = committed_s or 0
         """No record in memory was committed after this time of day."""
         self._times_s: dict[int, float] = {}
@@ -66,11 +79,12 @@ class ExpiringCalls(RememberedCalls):
         from memory, the horizon advances to that time."""
         self._partial_records: dict[str, CallsRecord] = {}
         """The records that hold only the partial ending of one call, by that call's task id."""
-        super().__init__(settings, stored, now_s, committed_s, loaded_s)
+        records = {path: value for path, value in stored.items() if not path.startswith(DELETED)}
+        super().__init__(settings, records, now_s, committed_s, loaded_s)
 
-    def may_have_forgotten(self, sent_s: float) -> bool:
+    def may_have_forgotten(self, task_id: str, sent_s: float) -> bool:
         """Whether a call that was sent at this time may have taken effect although it has no record."""
-        return sent_s < self._horizon_s + CLOCK_SKEW_S
+        return sent_s < self._horizon_s + CLOCK_SKEW_S or (bool(self._deleted) and hash_of(task_id) in self._deleted)
 
     def prepare(self, endings: Mapping[str, RecordedEnding], now_s: float) -> RecordsUpdate:
         """Returns the changes that store these endings with the next commit, and gives the new records their expiry."""
@@ -92,7 +106,7 @@ class ExpiringCalls(RememberedCalls):
 
     def apply(self, update: RecordsUpdate) -> None:
         """Updates the memory after the commit of `update` has succeeded."""
-        self._committed_s = time.time()
+        self._committed_s = self._time_of_day_s()
         for call_id in update.endings:
             self._partial_records.pop(call_id, None)
         for record in update.expired:

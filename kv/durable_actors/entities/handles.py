@@ -21,10 +21,15 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, TypeVar
 
-from raft_actors.errors import Timeout
+from raft_actors.errors import RaftActorsError, Timeout
 from raft_actors.kv import stand_ins
-from raft_actors.kv.durable_actors.admin.inspection import delete_state
+from raft_actors.kv.calls import run
+from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.commit.live import live_object_of
+from raft_actors.kv.durable_actors.entities.activation import EntityObject
 from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, state_prefix
+from raft_actors.kv.durable_actors.entities.deletion import delete_from_outside, is_unused
+from raft_actors.kv.durable_actors.entities.host import host_of_this_thread
 from raft_actors.kv.durable_actors.entities.in_memory import MemoryRoute
 from raft_actors.kv.durable_actors.entities.ray_route import RayRoute
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
@@ -33,6 +38,7 @@ from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, messag
 from raft_actors.kv.durable_actors.messages.addresses import Addressed
 from raft_actors.kv.durable_actors.messages.backlog import wait_until_none_is_due
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
+from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
 from raft_actors.kv.durable_actors.scheduling.waiting import is_on_event_loop, submit_once
 from raft_actors.kv.durable_actors.store import deadline_of
 from raft_actors.kv.errors import InvalidArgument
@@ -56,10 +62,11 @@ def route_to(store: str, name: str) -> CollectionRoute:
     scope = stand_ins.scope_of(store)
     stand_in = None if scope is None else scope.stand_in
     setting = scope, None if stand_in else connection()
+    store = scope.name if scope and stand_in else store  # a store in memory may answer to any name
     with _ROUTES_LOCK:
         if (found := _ROUTES.get((store, name))) is None or found[0] != setting:
             if scope and stand_in:
-                found = setting, MemoryRoute(store, name, scope, stand_in.renewer.clock_s)
+                found = setting, MemoryRoute(name, scope, stand_in)
             else:
                 found = setting, RayRoute(store, name)
             _ROUTES[store, name] = found
@@ -73,6 +80,35 @@ def blocking(job: Callable[[], T]) -> T:
     a Ray Serve deployment. So on an event loop another thread runs the job, and this thread waits."""
     result: T = submit_once(job).result() if is_on_event_loop() else job()
     return result
+
+
+def delete_entity(store: Client, name: str, entity_id: str, *, unchanged_s: float | None) -> bool:
+    """Does what `Entities.delete` describes, for an entity of the collection `name`."""
+    key, caller = state_prefix(name) + entity_id, running_object()
+    if (live := live_object_of(caller)) is None and caller is not None:
+        # A forced move has left this thread behind. Its call runs again elsewhere, where the state may be a new one.
+        raise DurableActorError(
+            f"the object that deletes {entity_id!r} was deactivated, so nothing was done: let its method end",
+            outcome="not_done",
+        )
+    if isinstance(live, EntityObject) and (live.current.store.group, live.current.key) == (store.group, key):
+        if unchanged_s is not None and not blocking(lambda: is_unused(store, live.current.keys, unchanged_s)):
+            return False
+        return live.delete_at_end_of_call(if_unchanged=unchanged_s is not None)
+    version = blocking(lambda: delete_from_outside(store, key, unchanged_s=unchanged_s))
+    if version or unchanged_s is None:  # even an entity without a state may be barred
+        with contextlib.suppress(RaftActorsError):  # a host that is not told finds out at the entity's next commit
+            _tell_of_deletion(route_to(store.group, name), entity_id, version)
+    return bool(version)
+
+
+def _tell_of_deletion(route: CollectionRoute, entity_id: str, version: int) -> None:
+    plan, _ = blocking(route.read_plan)
+    hosts = [] if plan is None else plan.hosts_of(entity_id)
+    if (own := host_of_this_thread()) is not None and own.id in hosts:
+        hosts.remove(own.id)
+        run(own.note_deletion(entity_id, version))
+    blocking(lambda: route.tell(hosts, "note_deletion", entity_id, version))
 
 
 def is_valid_id(text: object) -> bool:
@@ -141,6 +177,14 @@ class Entities:
     def delete(self, entity_id: str, *, unchanged_s: float | None = None) -> bool:
         """Deletes an entity's state, its timers and the messages that wait for it. Its next call creates it anew.
 
+        The deletion waits for no call, and needs no host. A running host is told, within the store's default timeout:
+        the entity's object is dropped, and its calls that have begun raise `Interrupted`. A retry of a call that has
+        taken effect before the deletion raises `Interrupted` too.
+
+        An entity may delete itself, in a method, in a task, or through `asyncio.to_thread`. The deletion then takes
+        effect with the last commit of the running call, together with that call's messages to others, and the call
+        returns normally. The messages of other senders stay, and create the entity anew.
+
         An interrupted call may leave keys of a large or busy entity. Call it again, even if `ids` does not list the id.
 
         Args:
@@ -153,19 +197,20 @@ class Entities:
             Whether a state was deleted.
 
         Raises:
-            InvalidArgument: The id is invalid, or `unchanged_s` is not a finite number of at least 0.
+            InvalidArgument: The id is invalid, or `unchanged_s` is not a finite number of at least 0. Or an entity
+                deletes itself in `__init__`.
+            Conflict: Activations, copies or other deletions have interrupted every attempt.
         """
-        key = state_prefix(self.name) + _checked_id(entity_id)
         unchanged_s = None if unchanged_s is None else _checked_age_s(unchanged_s)
-        return blocking(lambda: delete_state(self._route.store, key, unchanged_s=unchanged_s))
+        return delete_entity(self._route.store, self.name, _checked_id(entity_id), unchanged_s=unchanged_s)
 
     def prune(self, *, unchanged_s: float, timeout_s: float | None = None) -> int:
         """Deletes each entity that no call has changed for `unchanged_s`, as `delete` does, and returns their number.
 
         The entities are checked one at a time. An entity that changes between its check and its deletion is kept.
         So is an entity with a waiting or failed message of another sender, but not one with only its own timers.
-        A call of a generator method counts as a change, unless the method has `kv.resumable` or `kv.stale` and changes
-        nothing.
+        A migration is no change, and neither is a stream that only reads, or a timer that changes no attribute. Any
+        other commit is.
 
         Args:
             unchanged_s: Seconds. An entity may be kept for one second longer, except that with 0 no age is checked.
@@ -211,7 +256,7 @@ class Entities:
             )
 
     def stop(self) -> None:
-        """Ends the hosts, so that open calls fail. The states and messages wait for the next `kv.entities`.
+        """Ends the hosts of all deployments, so that open calls fail. States and messages wait for `kv.entities`.
 
         Each entity in memory first gets its `__ray_shutdown__`. This call waits for those hooks, and for a host that
         does not answer, for at most the store's default timeout."""

@@ -1,7 +1,8 @@
-"""Runs a collection inside a test's process, if its store is in memory (kv/stand_ins.py).
+"""Runs a collection's hosts (host.py) inside a test's process, if its store is in memory (kv/stand_ins.py).
 
-One thread with an event loop stands in for all hosts. Calls reach that loop in the order in which they were made.
-Without Ray there are no `ObjectRef`s, so `.remote()` returns a `LocalAnswer`, and for a generator a `LocalStream`.
+`MemoryActor` does what Ray does for an actor: it runs the host on an event loop in a thread, and gives the open calls
+to a new host after a restart. Without Ray there are no `ObjectRef`s, so `.remote()` returns a `LocalAnswer`, and for a
+generator a `LocalStream`.
 """
 
 from __future__ import annotations
@@ -11,23 +12,29 @@ import contextlib
 import queue
 import threading
 import uuid
-from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator
-from concurrent.futures import Future, wait
-from contextvars import Context
-from dataclasses import replace
+from collections.abc import AsyncIterator, Callable, Collection, Generator, Iterator
+from concurrent.futures import Future, InvalidStateError, wait
+from contextvars import Context, ContextVar
+from dataclasses import dataclass, field
+from functools import partial
+from types import SimpleNamespace
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.entities.activations import Activations, Displaced
-from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan
-from raft_actors.kv.durable_actors.entities.context import CallIdentity
+from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId
+from raft_actors.kv.durable_actors.entities.host import Host
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
+from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.process.interface import LocalProcess
 from raft_actors.kv.durable_actors.scheduling.actor_call import pickled_copy
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
-from raft_actors.kv.stand_ins import StoreScope
+from raft_actors.kv.stand_ins import StandIn, StoreScope
 
 END_S: Final = 5.0
-"""The most seconds that the end of a host waits for its calls. A sync method cannot be cancelled."""
+"""The most seconds that the end of a test waits for a host, whose event loop may be blocked."""
+SETTLE_S: Final = 1.0
+"""The most seconds that a step of the test's clock waits for the entities that it has made idle."""
+
+_PRESENT_TASK: Final[ContextVar[tuple[str, bool]]] = ContextVar("task in memory")
 
 
 class LocalAnswer:
@@ -49,116 +56,235 @@ class LocalAnswer:
 class LocalStream:
     """Stands in for Ray's generator of `ObjectRef`s. As there, an exception is the last item."""
 
-    def __init__(self) -> None:
-        self._answers = queue.SimpleQueue[LocalAnswer | None]()
+    def __init__(self, call: Future[Any]) -> None:
+        self._completed = LocalAnswer(call)
+        self._items = items = queue.SimpleQueue[tuple[Any] | None]()
         """None follows the last item."""
+        self._has_ended = False
+        self.count = 0
+        """The number of items that were added."""
+        call.add_done_callback(lambda _: items.put(None))
 
     def add(self, item: Any) -> None:
-        (future := Future[Any]()).set_result(item)
-        self._answers.put(LocalAnswer(future))
+        self.count += 1
+        self._items.put((item,))
 
-    def end(self, call: Future[Any]) -> None:
-        if call.cancelled() or call.exception() is not None:
-            self._answers.put(LocalAnswer(call))
-        self._answers.put(None)
+    def completed(self) -> LocalAnswer:
+        return self._completed
 
     def __iter__(self) -> Iterator[LocalAnswer]:
         return self
 
     def __next__(self) -> LocalAnswer:
-        if (answer := self._answers.get()) is None:
-            self._answers.put(None)
+        if self._has_ended:
             raise StopIteration
-        return answer
+        if (found := self._items.get()) is not None:
+            (future := Future[Any]()).set_result(*found)
+            return LocalAnswer(future)
+        self._has_ended, call = True, self._completed.future()
+        return self._completed if call.cancelled() or call.exception() is not None else next(self)
 
     async def __aiter__(self) -> AsyncIterator[LocalAnswer]:
         while (answer := await asyncio.to_thread(next, self, None)) is not None:
             yield answer
 
 
-class _MemoryHost:
-    """The entities of one deployment, with their event loop and their dispatcher."""
+class MemoryHost(Host):
+    """One life of a `MemoryActor`, like a process on Ray."""
 
-    def __init__(self, activations: Activations) -> None:
-        self.activations: Final = activations
+    def __init__(self, route: MemoryRoute, plan: CollectionPlan, cls: type, index: int) -> None:
+        super().__init__(cls, route.name, plan, index, LocalProcess(None), route.stand_in.renewer.clock_s)
+        self._route = route
+        self.loop: Final = asyncio.get_running_loop()
+        self.thread: Final = threading.current_thread()
         self._ended = asyncio.Event()
-        self._open_calls: set[Future[Any]] = set()
-        started = Future[asyncio.AbstractEventLoop]()
-        self._thread = threading.Thread(target=asyncio.run, args=(self._run(started),), name="kv-entities", daemon=True)
-        self._thread.start()
-        self._loop = started.result()
-        self._dispatcher = activations.start_dispatcher(self._loop, 0)
 
-    async def _run(self, started: Future[asyncio.AbstractEventLoop]) -> None:
-        started.set_result(asyncio.get_running_loop())
-        await self._ended.wait()
-        self.activations.close()
-        await self.activations.deactivations.wait_for_all()
+    @classmethod
+    def start(cls, *arguments: Any) -> MemoryHost:
+        async def live() -> None:
+            started.set_result(host := cls(*arguments))
+            await host._ended.wait()
+            await host.close()
 
-    def begin(self, call: Coroutine[Any, Any, Any]) -> Future[Any]:
-        async def run_call() -> Any:
-            self.activations.evict()  # now instead of by a timer, so that a test's clock has its effect at once
-            try:
-                return await call
-            except Displaced as displaced:
-                raise displaced.failure from None
+        started = Future[MemoryHost]()
+        threading.Thread(target=lambda: asyncio.run(live()), name="kv-entities", daemon=True).start()
+        return started.result(END_S)
 
-        # An empty context, because a calling entity's context would make the call a part of that entity's call.
-        future = Context().run(asyncio.run_coroutine_threadsafe, run_call(), self._loop)
-        self._open_calls.add(future)
-        future.add_done_callback(self._open_calls.discard)
-        return future
-
-    def drain(self) -> None:
-        self._dispatcher.close()
-        wait(self._open_calls.copy(), END_S)
-
-    def end(self) -> None:
-        self._dispatcher.close()
+    def end(self, *, is_killed: bool) -> None:
+        """Any thread may call this. A killed process runs no hooks."""
+        self._activations.deactivations.has_hook &= not is_killed
         with contextlib.suppress(RuntimeError):  # it has ended already
-            self._loop.call_soon_threadsafe(self._ended.set)
-        self._thread.join(END_S)
+            self.loop.call_soon_threadsafe(self._ended.set)
+
+    async def evict(self) -> None:
+        self._activations.evict()
+        await self._activations.deactivations.wait_for_all()
+
+    def _present_task(self) -> tuple[str, bool]:
+        # A first attempt needs no check for lost records. So a test may advance its clock while calls are on their way.
+        return _PRESENT_TASK.get()
+
+    async def _find(self, host: HostId) -> Any:
+        return self._route.find(host)
+
+    def _cancel(self, reference: Any) -> None:
+        (reference.completed() if isinstance(reference, LocalStream) else reference).future().cancel()
+
+    def _kill(self, handle: Any, *, restarts: bool) -> None:
+        if (actor := handle or self._route.find(self.id)) is not None:
+            actor.restart() if restarts else actor.kill()
+
+
+@dataclass(slots=True, eq=False)
+class _MemoryTask:
+    """A call of a `MemoryActor` that has no answer yet."""
+
+    method: str
+    first: tuple[Any, ...]
+    """The arguments that need no copy."""
+    arguments: Arguments
+    answer: Future[Any] = field(default_factory=Future)
+    stream: LocalStream | None = None
+    attempt: Future[Any] | None = None
+
+
+class MemoryActor:
+    """Stands in for a host's Ray actor and for its handle, as in `actor.call.remote(...)`. Thread-safe."""
+
+    def __init__(self, start: Callable[[], MemoryHost], on_end: Callable[[], object]) -> None:
+        self._start, self._on_end = start, on_end
+        self._lock = threading.RLock()
+        self._tasks: dict[str, _MemoryTask] = {}
+        self.host = start()
+        self.has_ended = False
+
+    def __getattr__(self, method: str) -> Any:
+        return SimpleNamespace(remote=partial(self._submit, method))
+
+    def restart(self) -> None:
+        """Kills the host as a crash would, and gives the open calls to a new one."""
+        with self._lock:
+            if not self.has_ended:
+                self.host.end(is_killed=True)
+                self.host = self._start()
+                for task_id in list(self._tasks):
+                    self._begin(task_id, is_retry=True)
+
+    def kill(self, *, runs_hooks: bool = False) -> None:
+        with self._lock:
+            self.has_ended = True
+            self._on_end()
+            self.host.end(is_killed=not runs_hooks)
+            for task in list(self._tasks.values()):
+                _settle(task.answer.set_exception, _host_has_ended())
+
+    def _submit(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
+        task_id, task = uuid.uuid4().hex, _MemoryTask(method, args[:1], pickled_copy((args[1:], kwargs)))
+        if method == "stream":
+            task.stream = LocalStream(task.answer)
+        task.answer.add_done_callback(partial(self._forget, task_id))
+        with self._lock:
+            if self.has_ended:
+                task.answer.set_exception(_host_has_ended())
+            else:
+                self._tasks[task_id] = task
+                self._begin(task_id, is_retry=False)
+        return task.stream or LocalAnswer(task.answer)
+
+    def _begin(self, task_id: str, *, is_retry: bool) -> None:
+        task, host = self._tasks[task_id], self.host
+        args, kwargs = pickled_copy(task.arguments)  # a retry needs the originals
+        invoke = partial(getattr(host, task.method), *task.first, *args, **kwargs)
+        work = self._run(host, invoke, task.stream, (task_id, is_retry))
+        # An empty context, because a calling entity's context would make the call a part of that entity's call.
+        task.attempt = Context().run(asyncio.run_coroutine_threadsafe, work, host.loop)
+        task.attempt.add_done_callback(partial(self._answer, host, task_id))
+
+    async def _run(self, host: Host, invoke: Any, stream: LocalStream | None, identity: tuple[str, bool]) -> Any:
+        _PRESENT_TASK.set(identity)
+        if stream is None:
+            return await invoke()
+        position = 0
+        async with contextlib.aclosing(invoke()) as items:
+            async for item in items:
+                with self._lock:  # as Ray does, a retry drops the items that the caller has already
+                    if (position := position + 1) > stream.count and host is self.host:
+                        stream.add(item)
+        return None
+
+    def _answer(self, host: Host, task_id: str, attempt: Future[Any]) -> None:
+        with self._lock:
+            if host is not self.host or (task := self._tasks.get(task_id)) is None:
+                return
+        if attempt.cancelled():
+            task.answer.cancel()
+        elif (failure := attempt.exception()) is None:
+            _settle(task.answer.set_result, attempt.result())
+        else:
+            _settle(task.answer.set_exception, failure)
+
+    def _forget(self, task_id: str, _: object) -> None:
+        with self._lock:
+            if (task := self._tasks.pop(task_id, None)) is not None and task.attempt is not None:
+                task.attempt.cancel()
+
+    # -- for a test's clock (`stand_ins.Alarm`) -----------------------------------------------------------------------
+
+    def next_event_ms(self) -> None:
+        """A call finds out by itself whether its entity's time is over, so the clock need not stop."""
+
+    def settle(self, until_s: float) -> int:
+        wait([self._submit("evict").future()], SETTLE_S)
+        return 0
+
+
+def _settle(setter: Callable[[Any], None], outcome: Any) -> None:
+    with contextlib.suppress(InvalidStateError):  # the caller has cancelled the call
+        setter(outcome)
+
+
+def _host_has_ended() -> DurableActorError:
+    return DurableActorError(
+        "the host of this entity has ended during this call: start the hosts with kv.entities, and read the entity's "
+        "state before you call again",
+        outcome="unknown",
+    )
 
 
 class MemoryRoute(CollectionRoute):
     """Belongs to one test's store, and its hosts end with that store."""
 
-    def __init__(self, store_name: str, name: str, scope: StoreScope, clock: Callable[[], float]) -> None:
-        super().__init__(store_name, name)
-        self._scope, self._clock = scope, clock
-        self._hosts: dict[str, _MemoryHost] = {}
-        """By generation."""
+    def __init__(self, name: str, scope: StoreScope, stand_in: StandIn) -> None:
+        super().__init__(scope.name, name)
+        self.stand_in: Final = stand_in
+        self.actors: Final[dict[HostId, MemoryActor]] = {}
+        """The running hosts."""
+        scope.at_end(self, MemoryRoute._end_with_test)
 
-    def submit(self, plan: CollectionPlan, entity_id: str, method: str, arguments: Arguments) -> Any:
-        if (host := self._hosts.get(plan.generation)) is None:
-            raise self.no_hosts()
-        # Nothing retries a call in memory, so the call needs no time by which to judge a retry.
-        call = entity_id, method, pickled_copy(arguments), CallIdentity(uuid.uuid4().hex, sent_s=None)
-        if plan.methods[method] != "stream":
-            return LocalAnswer(host.begin(host.activations.call(*call)))
+    def find(self, host: HostId) -> MemoryActor | None:
+        return self.actors.get(host)
 
-        async def fill(stream: LocalStream) -> None:
-            async with contextlib.aclosing(host.activations.stream(*call)) as items:
-                async for item in items:
-                    stream.add(item)
+    def _create_hosts(self, plan: CollectionPlan, cls: type, missing: list[HostId]) -> None:
+        with self._lock:
+            for host in (each for each in missing if each not in self.actors):
+                start = partial(MemoryHost.start, self, plan, cls, host.index)
+                self.actors[host] = MemoryActor(start, partial(self._forget, host))
+                self.stand_in.alarms.add(self.actors[host])
 
-        host.begin(fill(stream := LocalStream())).add_done_callback(stream.end)
-        return stream
+    def _forget(self, host: HostId) -> None:
+        self.stand_in.alarms.discard(self.actors.pop(host, None))
 
-    def has_hosts(self, plan: CollectionPlan) -> bool:
-        return plan.generation in self._hosts
+    def _unfinished(self, references: Collection[Any], timeout_s: float = 0) -> set[Any]:
+        if timeout_s:
+            wait([each.future() for each in references], timeout_s)
+        return {each for each in references if not each.future().done()}
 
-    def start_hosts(self, plan: CollectionPlan, cls: type) -> None:
-        if not self.has_hosts(plan):
-            activations = Activations(cls, self.name, replace(plan, hosts=1), LocalProcess(None), self._clock)
-            host = self._hosts[plan.generation] = _MemoryHost(activations)
-            self._scope.at_end(host, _MemoryHost.end)
+    def _kill(self, handle: Any) -> None:
+        handle.kill()
 
-    def retire_hosts(self, plan: CollectionPlan) -> None:
-        if (host := self._hosts.get(plan.generation)) is not None:
-            host.drain()
-        self.end_hosts(plan)
-
-    def end_hosts(self, plan: CollectionPlan) -> None:
-        if (host := self._hosts.pop(plan.generation, None)) is not None:
-            host.end()
+    def _end_with_test(self) -> None:
+        self._open_calls.stop_lingering()
+        for actor in (actors := list(self.actors.values())):
+            actor.kill(runs_hooks=True)
+        for actor in actors:
+            actor.host.thread.join(END_S)

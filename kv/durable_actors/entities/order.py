@@ -21,9 +21,8 @@ from collections.abc import Callable, Collection, Hashable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
-import ray
 from ray.exceptions import OwnerDiedError, RayError, RayTaskError
 
 from raft_actors.kv.durable_actors.errors import DurableActorError
@@ -36,6 +35,9 @@ SWEEP_S: Final = 10.0
 """Seconds after which a call looks for the finished calls of all entities. A reference keeps its result in memory."""
 SWEEP_LINES: Final = 64
 """A call also does so once the lines have doubled, and grown by this many."""
+
+_Unfinished: TypeAlias = Callable[[Collection[Any]], set[Any]]
+"""Returns those of the references that are not ready, without waiting."""
 
 
 class EarlierCalls(NamedTuple):
@@ -74,28 +76,23 @@ class _Line:
     """The calls for which `fold` stands. If the fold fails, the next one is made from them."""
     recent: list[Any] = field(default_factory=list)
 
-    def prune(self) -> None:
+    def prune(self, unfinished_of: _Unfinished) -> None:
         oldest = list(islice(self.folded, FOLD_AT))  # a few are enough, because each call adds only one
-        unfinished = _unfinished([*oldest, *self.recent, *([] if self.fold is None else [self.fold])])
+        unfinished = unfinished_of([*oldest, *self.recent, *([] if self.fold is None else [self.fold])])
         self.recent = [each for each in self.recent if each in unfinished]
         for _ in oldest:
             self.folded.popleft()
         self.folded.extendleft(each for each in reversed(oldest) if each in unfinished)
         if self.fold is not None and self.fold not in unfinished:
-            self.recent[:0] = _unfinished(self.folded)  # none, unless the fold has failed
+            self.recent[:0] = unfinished_of(self.folded)  # none, unless the fold has failed
             self.fold, self.folded = None, deque()
-
-
-def _unfinished(references: Collection[Any]) -> set[Any]:
-    if not references:
-        return set()
-    return set(ray.wait(list(references), num_returns=len(references), timeout=0, fetch_local=False)[1])
 
 
 class OpenCalls:
     """The unfinished calls that one process has made of one collection. Not thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, unfinished: _Unfinished) -> None:
+        self._unfinished = unfinished
         self._lines: dict[Hashable, _Line] = {}
         self._pool = WorkerPool()
         self._sweep_at_count = self._sweep_at_s = 0.0
@@ -105,7 +102,7 @@ class OpenCalls:
         the reference of a new fold."""
         if (line := self._lines.get(line_key)) is None:
             return EarlierCalls()
-        line.prune()
+        line.prune(self._unfinished)
         if len(line.recent) >= FOLD_AT:
             submitted = self._pool.submit(partial(start_fold, EarlierCalls(line.fold, tuple(line.recent))))
             with contextlib.suppress(TimeoutError):
@@ -119,9 +116,13 @@ class OpenCalls:
             self._sweep()
         self._lines.setdefault(line_key, _Line()).recent.append(reference)
 
+    def stop_lingering(self) -> None:
+        """Lets the thread that submits the folds end."""
+        self._pool.stop_lingering()
+
     def _sweep(self) -> None:
         """Forgets the lines whose calls have all ended."""
         calls = {key: [*line.folded, *line.recent] for key, line in self._lines.items()}
-        unfinished = _unfinished([reference for references in calls.values() for reference in references])
+        unfinished = self._unfinished([reference for references in calls.values() for reference in references])
         self._lines = {key: line for key, line in self._lines.items() if not unfinished.isdisjoint(calls[key])}
         self._sweep_at_count, self._sweep_at_s = 2 * len(self._lines) + SWEEP_LINES, time.monotonic() + SWEEP_S

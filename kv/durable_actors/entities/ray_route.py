@@ -3,36 +3,27 @@
 A host is a detached Ray actor that holds some of the entities (host_actor.py). The collection's plan is a key in the
 store that says how many hosts there are, and has the random `generation` that is part of their actor names.
 
-For example, `sessions["ann"].say.remote()` reaches `RayRoute.submit`. That method hashes "ann" to the index of a host,
-looks the host up by its name, and calls it. routes.py has the base class, which reads the plan, and which describes the
-public methods.
+For example, `sessions["ann"].say.remote()` hashes "ann" to the index of a host,
+looks the host up by its name, and calls it. routes.py has the base class, which does all that does not depend on Ray.
 """
 
 from __future__ import annotations
 
 import contextlib
-import threading
-import time
+from collections.abc import Collection
 from typing import Any, Final
 
 import ray
 from ray import cloudpickle
 from ray.exceptions import RayError
 
-from raft_actors.client.timeouts import finite_s
-from raft_actors.errors import HeadUnreachable
-from raft_actors.kv.durable_actors.commit.live import live_object_of
-from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan
-from raft_actors.kv.durable_actors.entities.host_actor import NAMESPACE, CallEnvelope, HostActor, HostSetup, host_name
-from raft_actors.kv.durable_actors.entities.order import EarlierCalls, OpenCalls
-from raft_actors.kv.durable_actors.entities.routes import REFRESH_S, CollectionRoute
+from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId
+from raft_actors.kv.durable_actors.entities.host_actor import NAMESPACE, HostActor, HostSetup, find_host, host_name
+from raft_actors.kv.durable_actors.entities.order import EarlierCalls
+from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.layout import ENTITIES
 from raft_actors.kv.durable_actors.process import package_files
-from raft_actors.kv.durable_actors.process.ray_process import find_actor
-from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
-from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
-from raft_actors.kv.durable_actors.store import scope_of, timeout_of
+from raft_actors.kv.durable_actors.store import scope_of
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection, head_timeout
 from raft_actors.network.head import ask_head
@@ -62,68 +53,18 @@ class RayRoute(CollectionRoute):
         self._connection = connection()
         self._plans_of_test: list[CollectionPlan] = []
         """The plans whose hosts this route has started on a test's store."""
-        self._lock = threading.RLock()
-        self._open_calls = OpenCalls()
-        """This process's unfinished calls of each entity, by which the calls are kept in order (order.py)."""
-        self._hosts: dict[int, tuple[str, Any, float]] = {}
-        """By index: the generation and the handle of the host that was found last, and when it was looked up."""
 
-    def submit(self, plan: CollectionPlan, entity_id: str, method: str, arguments: Arguments) -> Any:
-        host, is_stream = self._host_of(plan, entity_id), plan.methods[method] == "stream"
-        envelope = CallEnvelope(entity_id, method, time.time())
-        if plan.is_async:
-            return envelope.send(host, arguments, is_stream=is_stream)
-        # A sync class runs one caller's calls in order, but a host is an async actor, for which Ray keeps no order. So
-        # each call carries references to the caller's unfinished calls of that entity, and the host waits for those. If
-        # the caller is itself an entity, its calls are ordered apart from those of other entities in this process.
-        # Otherwise its call could wait for another entity's call, which in turn waits for the calling entity.
-        caller = live_object_of(running_object())
-        calling_entity = caller.current.key if caller is not None and caller.current.key.startswith(ENTITIES) else None
-        line_key = calling_entity, entity_id
-        with self._lock:
-            # `fold` is an empty task that waits for several calls. Its one reference replaces theirs in a long list.
-            earlier = self._open_calls.earlier(line_key, host.fold.remote)
-            answer = envelope._replace(earlier=earlier).send(host, arguments, is_stream=is_stream)
-            self._open_calls.add(line_key, answer.completed() if is_stream else answer)
-        return answer
+    def find(self, host: HostId) -> Any:
+        return find_host(self._store_name, self.name, host)
 
-    def _host_of(self, plan: CollectionPlan, entity_id: str) -> Any:
-        """Returns the handle of the entity's host. A cached handle is looked up again after `REFRESH_S`, because the
-        host may have been killed, and `kv.entities` then starts a new actor under the same name."""
-        index = plan.host_of(entity_id)
-        generation, host, found_s = self._hosts.get(index, (None, None, 0.0))
-        if generation == plan.generation and time.monotonic() < found_s + REFRESH_S:
-            return host
-        try:
-            host = self._find(plan, index)
-        except HeadUnreachable:
-            if generation != plan.generation:  # otherwise keep using the cached handle while Ray's head node is down
-                raise
-        if host is None:
-            raise self.no_hosts()
-        self._hosts[index] = plan.generation, host, time.monotonic()
-        return host
-
-    def _find(self, plan: CollectionPlan, index: int) -> Any:
-        """Returns None if the host is not running."""
-        with contextlib.suppress(ValueError):
-            return find_actor(host_name(self._store_name, self.name, plan, index), NAMESPACE)
-        return None
-
-    def has_hosts(self, plan: CollectionPlan) -> bool:
-        return any(self._find(plan, index) is not None for index in range(plan.hosts))
-
-    def start_hosts(self, plan: CollectionPlan, cls: type) -> None:
-        if not (missing := [index for index in range(plan.hosts) if self._find(plan, index) is None]):
-            return
+    def _create_hosts(self, plan: CollectionPlan, cls: type, missing: list[HostId]) -> None:
         # The setup is an attribute of the host's class, and no argument of its constructor. Ray keeps a large argument
         # in the object store only while its creator lives, so a detached host could not restart later.
         setup = HostSetup(self._store_name, self.name, plan, cloudpickle.dumps(cls))
         factory: Any = ray.remote(type(f"{cls.__name__}Host", (HostActor,), {"setup": setup}))
         # Send raft-actors along with the class, for nodes that do not have it installed.
         ray_internals.export_class(factory, package_files.with_installer)
-        hosts = [_create(factory, host_name(self._store_name, self.name, plan, index), index) for index in missing]
-        self._hosts = {}
+        hosts = [_create(factory, host_name(self._store_name, self.name, host), host.index) for host in missing]
         if (scope := scope_of(self.store)) is not None:  # a detached host would outlive the test
             self._plans_of_test.append(plan)
             scope.at_end(self, RayRoute._end_with_test)
@@ -138,19 +79,14 @@ class RayRoute(CollectionRoute):
                 outcome="not_done",
             ) from failure
 
-    def retire_hosts(self, plan: CollectionPlan) -> None:
-        """Does nothing, because each host reads the plan every second, and notices by itself that it was replaced."""
+    def _unfinished(self, references: Collection[Any], timeout_s: float = 0) -> set[Any]:
+        if not references:
+            return set()
+        with ray_internals.no_blocking_get_warning() if timeout_s else contextlib.nullcontext():
+            return set(ray.wait(list(references), num_returns=len(references), timeout=timeout_s, fetch_local=False)[1])
 
-    def close_hosts(self, plan: CollectionPlan) -> None:
-        hosts = [host for index in range(plan.hosts) if (host := self._find(plan, index)) is not None]
-        closings = [host.close.remote() for host in hosts]
-        with ray_internals.no_blocking_get_warning():  # a host that hangs or restarts is killed without its hooks
-            ray.wait(closings, num_returns=len(closings), timeout=finite_s(timeout_of(self.store)))
-
-    def end_hosts(self, plan: CollectionPlan) -> None:
-        for index in range(plan.hosts):
-            if (host := self._find(plan, index)) is not None:
-                ray.kill(host)
+    def _kill(self, handle: Any) -> None:
+        ray.kill(handle)
 
     def _end_with_test(self) -> None:
         for plan in self._plans_of_test if connection() == self._connection else ():

@@ -10,9 +10,12 @@ and writes the collection's totals into the recorded run, if there is one.
 
 from __future__ import annotations
 
+import logging
 import math
+import threading
 import time
 from collections.abc import Iterable
+from typing import Final
 
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.entities.activations import Activations
@@ -28,31 +31,55 @@ from raft_actors.kv.durable_actors.messages.dispatcher import Dispatcher
 from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics, are_served
 from raft_actors.kv.durable_actors.monitoring.monitor import PERIOD_S
 from raft_actors.kv.durable_actors.monitoring.notes import latest_warnings
+from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.store import recorder_of
 from raft_actors.kv.protocol.conditions import value_of
 
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+CHECK_EVERY_S: Final = 1.0
+
 
 class HostReporter:
-    """Reports on one host, until a deployment replaces that host. One thread at a time uses it."""
+    """Reports on one host from a thread of its own, because a call that hangs may block the event loop. Thread-safe."""
 
-    def __init__(self, activations: Activations, name: str, plan: CollectionPlan, index: int, actor_id: str) -> None:
+    def __init__(self, activations: Activations, name: str, plan: CollectionPlan, index: int, process: Process) -> None:
+        self.dispatcher: Dispatcher | None = None
+        """The host's dispatcher. Without one, the plan does not name the host, which then reports nothing."""
         self._activations, self._name, self._plan = activations, name, plan
-        self._index, self._actor_id = index, actor_id
+        self._index, self._actor_id = index, process.actor_id
+        self._lock, self._closed = threading.Lock(), threading.Event()
         self._reported_s = -math.inf
         self._recorded: dict[str, int] = {}
         """The collection's counts that were last written into the recorded run."""
-        self._metrics = ActorMetrics(activations.settings.store, plan.class_name) if are_served() else None
+        has_metrics = process.has_own_process and are_served()
+        self._metrics = ActorMetrics(activations.shared.settings.store, plan.class_name) if has_metrics else None
         if self._metrics is not None:
             activations.shared.observers.append(self._metrics)
+        threading.Thread(target=self._keep_reporting, name="kv-entities-report", daemon=True).start()
+
+    def close(self) -> None:
+        self._closed.set()
+
+    def _keep_reporting(self) -> None:
+        while not self._closed.wait(CHECK_EVERY_S):
+            self.report_if_due()
+
+    def report_if_due(self) -> None:
+        """Reports unless the last report is less than `PERIOD_S` old. Blocks."""
+        try:
+            with self._lock:
+                if (dispatcher := self.dispatcher) is not None and time.monotonic() >= self._reported_s + PERIOD_S:
+                    self._reported_s = time.monotonic()
+                    self.report(dispatcher)
+        except Exception:  # the usual cause, an outage, reaches the user in other ways
+            LOG.debug("a host of entities could not report", exc_info=True)
 
     def report(self, dispatcher: Dispatcher) -> None:
-        """Exports the host's metrics, and updates its status key. Returns at once if the last report is less than
-        `PERIOD_S` old. Blocks, and raises the store's errors."""
-        if time.monotonic() < self._reported_s + PERIOD_S:
-            return
-        self._reported_s = time.monotonic()
+        """Exports the host's metrics, and updates its status key. Blocks, and raises the store's errors."""
         store, notes = self._activations.shared.connection().store, ActorNotes({}, latest_warnings())
-        status = HostStatus(self._plan.generation, self._actor_id, len(self._activations), *dispatcher.counts(), notes)
+        counts, hanging = (len(self._activations), *dispatcher.counts()), tuple(self._activations.hanging_calls())
+        status = HostStatus(self._plan.generation, self._actor_id, *counts, notes, hanging)
         if self._metrics is not None:  # before any request, so that an outage does not hide the overdue messages
             # An entity never answers before its commit, so it has no unsaved answers.
             self._metrics.export(unsaved_age_s=0)

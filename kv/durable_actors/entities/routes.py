@@ -15,22 +15,35 @@ from __future__ import annotations
 
 import contextlib
 import math
+import threading
 import time
 from abc import ABC, abstractmethod
+from collections.abc import Collection, Iterable
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import cached_property
 from typing import Any, Final
 
-from raft_actors.errors import RaftActorsError
+from raft_actors.client.timeouts import finite_s
+from raft_actors.errors import HeadUnreachable, RaftActorsError
 from raft_actors.kv import discovery
 from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES
-from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, CollectionPlan, status_prefix
+from raft_actors.kv.durable_actors.entities.collection_keys import (
+    PLANS,
+    CollectionPlan,
+    HostId,
+    hosts_in,
+    status_prefix,
+)
+from raft_actors.kv.durable_actors.entities.host import CallEnvelope
+from raft_actors.kv.durable_actors.entities.order import OpenCalls
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.layout import new_generation
+from raft_actors.kv.durable_actors.layout import ENTITIES, new_generation
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
-from raft_actors.kv.durable_actors.store import EncodedCommit
+from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
+from raft_actors.kv.durable_actors.store import EncodedCommit, time_of_day_ms, timeout_of
 from raft_actors.kv.protocol.conditions import MISSING
 
 REFRESH_S: Final = 10.0
@@ -55,10 +68,17 @@ class CollectionRoute(ABC):
         self._read_s = -math.inf
         """When the last read of the plan began, whether or not it succeeded."""
         self._unchecked_until_s = -math.inf
+        self._lock = threading.RLock()
+        self._open_calls = OpenCalls(self._unfinished)
+        """This process's unfinished calls of each entity, by which the calls are kept in order (order.py)."""
+        self._hosts: dict[int, tuple[str, Any, float]] = {}
+        """By index: the generation and the handle of the host that was found last, and when it was looked up."""
 
     @cached_property
     def store(self) -> Client:
         return discovery.connect(self._store_name, allow_pickle=False)
+
+    # -- the plan -----------------------------------------------------------------------------------------------------
 
     def plan(self, *, is_fresh: bool = False) -> CollectionPlan:
         """Returns the plan, or in an outage the cached plan. `is_fresh`: whether to read the plan now, however new the
@@ -125,16 +145,44 @@ class CollectionRoute(ABC):
             self._learn(plan)
         return is_written
 
-    def stop(self) -> None:
-        """Writes a plan without hosts, and then ends the present hosts. Starts over if the plan changes meanwhile."""
-        while True:
-            plan, version = self.read_plan()
-            if plan is None or not plan.hosts:
-                return
-            if self.write_plan(replace(plan, generation=new_generation(), hosts=0), version):
-                self.close_hosts(plan)
-                self.end_hosts(plan)
-                return
+    # -- calls --------------------------------------------------------------------------------------------------------
+
+    def submit(self, plan: CollectionPlan, entity_id: str, method: str, arguments: Arguments) -> Any:
+        """Begins a call, and returns what `.remote()` returns. Raises `DurableActorError` if its host is gone."""
+        host, is_stream = self._host_of(plan, entity_id), plan.methods[method] == "stream"
+        envelope = CallEnvelope(entity_id, method, time_of_day_ms(self.store) / 1000)
+        if plan.is_async:
+            return envelope.send(host, arguments, is_stream=is_stream)
+        # A sync class runs one caller's calls in order, but a host is an async actor, for which Ray keeps no order. So
+        # each call carries references to the caller's unfinished calls of that entity, and the host waits for those. If
+        # the caller is itself an entity, its calls are ordered apart from those of other entities in this process.
+        # Otherwise its call could wait for another entity's call, which in turn waits for the calling entity.
+        caller = live_object_of(running_object())
+        calling_entity = caller.current.key if caller is not None and caller.current.key.startswith(ENTITIES) else None
+        line_key = calling_entity, entity_id
+        with self._lock:
+            # `fold` is an empty task that waits for several calls. Its one reference replaces theirs in a long list.
+            earlier = self._open_calls.earlier(line_key, host.fold.remote)
+            answer = envelope._replace(earlier=earlier).send(host, arguments, is_stream=is_stream)
+            self._open_calls.add(line_key, answer.completed() if is_stream else answer)
+        return answer
+
+    def _host_of(self, plan: CollectionPlan, entity_id: str) -> Any:
+        """Returns the handle of the entity's host. A cached handle is looked up again after `REFRESH_S`, because the
+        host may have been killed, and `kv.entities` then starts a new actor under the same name."""
+        index = plan.host_of(entity_id)
+        generation, host, found_s = self._hosts.get(index, (None, None, 0.0))
+        if generation == plan.generation and time.monotonic() < found_s + REFRESH_S:
+            return host
+        try:
+            host = self.find(HostId(plan.generation, index))
+        except HeadUnreachable:
+            if generation != plan.generation:  # otherwise keep using the cached handle while Ray's head node is down
+                raise
+        if host is None:
+            raise self.no_hosts()
+        self._hosts[index] = plan.generation, host, time.monotonic()
+        return host
 
     def no_hosts(self) -> DurableActorError:
         return DurableActorError(
@@ -143,28 +191,66 @@ class CollectionRoute(ABC):
             outcome="not_done",
         )
 
-    @abstractmethod
-    def submit(self, plan: CollectionPlan, entity_id: str, method: str, arguments: Arguments) -> Any:
-        """Begins a call, and returns what `.remote()` returns. Raises `DurableActorError` if its host is gone."""
+    # -- the hosts ----------------------------------------------------------------------------------------------------
 
-    @abstractmethod
-    def has_hosts(self, plan: CollectionPlan) -> bool:
-        """Whether any host of this plan is running."""
+    def has_hosts(self, generation: tuple[str, int]) -> bool:
+        """Whether any host is running. `generation`: as in `CollectionPlan.generations`."""
+        return any(self.find(host) is not None for host in hosts_in(generation))
 
-    @abstractmethod
-    def start_hosts(self, plan: CollectionPlan, cls: type) -> None:
-        """Starts the plan's missing hosts, and waits for them. Raises `DurableActorError`."""
+    def start_hosts(self, plan: CollectionPlan, cls: type) -> bool:
+        """Starts the plan's missing hosts, and waits for them. Returns whether any was missing. Raises
+        `DurableActorError`."""
+        if missing := [host for host in hosts_in((plan.generation, plan.hosts)) if self.find(host) is None]:
+            self._create_hosts(plan, cls, missing)
+            self._hosts = {}
+        return bool(missing)
 
-    @abstractmethod
-    def retire_hosts(self, plan: CollectionPlan) -> None:
-        """Lets the hosts of a replaced plan end once their calls have ended."""
-
-    def close_hosts(self, plan: CollectionPlan) -> None:  # noqa: B027
-        """Lets the hosts run the `__ray_shutdown__` of their entities, if `end_hosts` would not."""
-
-    @abstractmethod
     def end_hosts(self, plan: CollectionPlan) -> None:
-        """Ends the plan's hosts at once."""
+        """Ends the hosts of the plan's own generation at once."""
+        for handle in self._running(hosts_in((plan.generation, plan.hosts))):
+            self._kill(handle)
+
+    def tell(self, hosts: Iterable[HostId], method: str, *args: Any) -> None:
+        """Invokes a method of each of these hosts that is running, and waits for at most the store's default timeout.
+        Ignores their errors, and the hosts of a release without that method. Raises `HeadUnreachable`."""
+        methods = filter(None, [getattr(handle, method, None) for handle in self._running(hosts)])
+        self._unfinished([each.remote(*args) for each in methods], finite_s(timeout_of(self.store)))
+
+    def stop(self) -> None:
+        """Writes a plan without hosts, and then ends the hosts of all generations. That plan lists them, so a second
+        `stop` completes an interrupted one."""
+        while True:
+            plan, version = self.read_plan()
+            if plan is None:
+                return
+            stopped = replace(plan, generation=new_generation(), hosts=0, earlier=plan.generations)
+            if not plan.hosts or self.write_plan(stopped, version):
+                break
+        hosts = hosts_in(*plan.generations)
+        self.tell(hosts, "close")  # a host that hangs or restarts is killed without its hooks
+        for handle in self._running(hosts):
+            self._kill(handle)
+
+    def _running(self, hosts: Iterable[HostId]) -> list[Any]:
+        return [handle for host in hosts if (handle := self.find(host)) is not None]
+
+    # -- the transport ------------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def find(self, host: HostId) -> Any:
+        """Returns the host's handle, or None if the host is not running. Raises `HeadUnreachable`."""
+
+    @abstractmethod
+    def _create_hosts(self, plan: CollectionPlan, cls: type, missing: list[HostId]) -> None:
+        """Returns when these hosts have started. Raises `DurableActorError`."""
+
+    @abstractmethod
+    def _unfinished(self, references: Collection[Any], timeout_s: float = 0) -> set[Any]:
+        """Returns the references that are not ready within that time."""
+
+    @abstractmethod
+    def _kill(self, handle: Any) -> None:
+        """Ends a host permanently."""
 
 
 def _decoded(read: Future[Any]) -> CollectionPlan | None:

@@ -18,14 +18,20 @@ An entity runs the same code as an ordinary durable actor, with these difference
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+from raft_actors.kv.durable_actors.calls.decision import may_have_run
 from raft_actors.kv.durable_actors.commit.connection import StoreConnection
-from raft_actors.kv.durable_actors.entities.context import EntityContext
+from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, Outgoing
+from raft_actors.kv.durable_actors.entities.context import NO_CALL, Cause, EntityContext
 from raft_actors.kv.durable_actors.entities.expiring_calls import ExpiringCalls
 from raft_actors.kv.durable_actors.entities.group_commit import GroupCommitter
-from raft_actors.kv.durable_actors.layout import ActorManifest
+from raft_actors.kv.durable_actors.errors import ActorReplaced, Interrupted, KeyChanged, StateRejected
+from raft_actors.kv.durable_actors.layout import ActorHead, ActorManifest
+from raft_actors.kv.durable_actors.messages.dispatcher import is_waiting
 from raft_actors.kv.durable_actors.messages.init_messages import prepare_messages
 from raft_actors.kv.durable_actors.monitoring.measuring import RUN, ActorMeter, ActorObserver, CallMeasurement
 from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording
@@ -34,8 +40,11 @@ from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.start.crashes import CrashHistory
 from raft_actors.kv.durable_actors.start.dependencies import Dependencies
+from raft_actors.kv.durable_actors.start.loading import StoredState
+from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.durable_actors.start.succession import StateSuccession
-from raft_actors.kv.durable_actors.store import EncodedCommit
+from raft_actors.kv.durable_actors.store import EncodedCommit, time_of_day_ms
+from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.results import Committed
 from raft_actors.recording.schema import ACTIVATION
 
@@ -74,17 +83,50 @@ class EntityRecording(ActorRecording):
 
 
 class EntitySuccession(StateSuccession):
-    """Logs the values of `__init__` that an entity of an earlier deployment ignores. The entities of this deployment
-    are left out, or `self.created = time.time()` would be logged although no code has changed."""
+    """Decides whether a missing state may be created, and logs the values of `__init__` that a saved state ignores."""
 
-    def __init__(self, context: EntityContext, generation: str, logged: dict[str, object]) -> None:
-        """`logged`: has the attributes that the host has logged. All its entities share this dict."""
+    def __init__(self, context: EntityContext, shared: SharedParts) -> None:
         super().__init__(context)
-        self.deployment, self._logged = generation, logged
+        self.deployment, self._context, self._shared = shared.generation, context, shared
+        self.creator = NO_CALL
+        """The call for which the object is being built."""
+        self._has_had_state = False
+
+    def note_start(self, current: CurrentInstance, *, has_state: bool) -> None:
+        self._has_had_state = True
+
+    def admit(self, current: CurrentInstance, head: ActorHead | None, manifest: ActorManifest | None) -> None:
+        """Ends an activation whose state is gone, even if the deletion could not tell the host."""
+        if manifest is None and self._has_had_state:
+            self._context.end(Cause.DELETED)
+            raise ActorReplaced(f"the entity {current.key!r} was deleted: call it to create it anew")
+
+    def before_start_commit(
+        self, live: LiveObject, stored: StoredState, sent: Sequence[Outgoing], manifest: ActorManifest
+    ) -> ActorManifest:
+        """The `StartHook` of an entity. Only a new call or a stored message may create the state. The head key is
+        taken by now, so a deletion that this check misses also fails the commit that would create the state."""
+        if not stored.exists and (objection := self._objection(live, stored)) is not None:
+            live.current.write({live.current.keys.head: MISSING})
+            raise objection
+        return prepare_messages(live, stored, sent, manifest)
+
+    def _objection(self, live: LiveObject, stored: StoredState) -> Exception | None:
+        call = self.creator
+        if call.message is not None and not is_waiting(live.current.store, call.message):
+            return KeyChanged("the message was removed with its entity: send it again if it is needed")
+        if call.id is not None and call.sent_s is not None:
+            records = ExpiringCalls(self._shared.time_of_day_s, self._shared.settings, stored.records, 0, None, 0)
+            if records.may_have_forgotten(call.id, call.sent_s):
+                return may_have_run(f"{type(live.actor).__name__}.{call.method}")
+        return None
 
     def note_ignored(self, manifest: ActorManifest, names: list[str]) -> None:
+        """The entities of this deployment are left out, or `self.created = time.time()` would be logged although no
+        code has changed."""
+        logged = self._shared.ignored
         for name in names if manifest.deployment != self.deployment else ():
-            if len(self._logged) < WARNINGS_MAX and self._logged.setdefault(name, mine := object()) is mine:
+            if len(logged) < WARNINGS_MAX and logged.setdefault(name, mine := object()) is mine:
                 warn_of_event(
                     "an entity of an earlier deployment continues from its saved state, and ignores the new value that "
                     "__init__ gave to %s.%s. If the new value should apply, list the attribute in transient=, or raise "
@@ -101,9 +143,13 @@ class SharedParts:
         """`generation`: that of the host's plan."""
         self.pool: Final = WorkerPool()
         """The threads for loads and commits. No method runs there, so a commit never queues behind methods."""
+        self.method_pool: Final = WorkerPool()
+        """The threads for the methods of a sync class, and for sync hooks."""
         self.observers: Final[list[ActorObserver]] = []
-        self._settings, self._generation = settings, generation
-        self._ignored: dict[str, object] = {}
+        self.settings: Final = settings
+        self.generation: Final = generation
+        self.ignored: Final[dict[str, object]] = {}
+        """Has the attributes whose ignored values the host has logged."""
         self._connections: list[SharedConnection] = []
         self._warn_of_load = warn_of_event
 
@@ -112,27 +158,34 @@ class SharedParts:
         # There is no lock here. In an outage, threads that connected one after another would each wait for a whole
         # timeout in turn. So several threads may connect at once, and all use the connection that was appended first.
         if not self._connections:
-            self._connections.append(SharedConnection(self._settings))
+            self._connections.append(SharedConnection(self.settings))
         return self._connections[0]
 
-    def dependencies(self, context: EntityContext, class_name: str, entity_id: str, *, is_async: bool) -> Dependencies:
+    def time_of_day_s(self) -> float:
+        return time_of_day_ms(self.connection().store) / 1000
+
+    def dependencies(
+        self, context: EntityContext, succession: EntitySuccession, construction: Construction, entity_id: str
+    ) -> Dependencies:
         """Returns the parts with which the code of a durable actor runs one entity."""
         return Dependencies(
             process=context,
-            history=CrashHistory(context, class_name, is_async=is_async),
-            succession=EntitySuccession(context, self._generation, self._ignored),
+            history=CrashHistory(context, construction.cls.__name__, is_async=construction.is_async),
+            succession=succession,
             connect=lambda _: self.connection(),
-            records=ExpiringCalls,
+            records=partial(ExpiringCalls, self.time_of_day_s),
             pool=self.pool,
             observers=self.observers,
             recording=EntityRecording,
-            before_start_commit=prepare_messages,
-            on_build_failed=partial(self._note_failed_load, entity_id),
+            before_start_commit=succession.before_start_commit,
+            on_build_failed=partial(self._note_failed_load, context, entity_id),
         )
 
-    def _note_failed_load(self, entity_id: str, failure: Exception) -> None:
+    def _note_failed_load(self, context: EntityContext, entity_id: str, failure: Exception) -> None:
         """The host's status carries the latest such event to `raft-kv doctor` (reporting.py). Only the first is logged,
         because a broken class fails every call, and each caller gets the error."""
+        if not isinstance(failure, StateRejected) and (context.cause or isinstance(failure, Interrupted | KeyChanged)):
+            return  # the class is not at fault
         warn, self._warn_of_load = self._warn_of_load, renew_event
         warn(
             "the entity %r cannot load, so its calls raise: if the class is at fault, deploy one that fits with "

@@ -67,6 +67,8 @@ class EntitySuspects:
         self._mutex = asyncio.Lock()
         self._saving = asyncio.Lock()
         self._is_saved = True
+        self._forgetting: asyncio.Task[None] | None = None
+        """Keeps that task alive."""
         if is_restarted:  # or a death in which no entity has a part would count against the same suspects again
             process.write_history(self._history())
 
@@ -77,6 +79,11 @@ class EntitySuspects:
     def objection(self, entity_id: str) -> DurableActorError | None:
         """Returns the error for a call of a barred entity."""
         return _barred(entity_id) if self._barred_until_s.get(entity_id, 0) > time.time() else None
+
+    def forget(self, entity_id: str) -> None:
+        """Lifts the bar of an entity that was deleted, and forgets its deaths."""
+        if self._barred_until_s.pop(entity_id, None) or self._deaths.pop(entity_id, None):
+            self._forgetting = asyncio.create_task(self._save())
 
     @contextlib.asynccontextmanager
     async def watching(self, entity_id: str) -> AsyncIterator[None]:
@@ -131,6 +138,6 @@ def _barred(entity_id: str) -> DurableActorError:
     return DurableActorError(
         f"the entity {entity_id!r} was running during at least {DEATHS_MAX} deaths of its host in a row, so it does "
         f"not run for {BARRED_S:g} s: remove the cause, such as a lack of memory, and read the entity's state before "
-        "you call again. kv.entities(..., replace=True) lets the entity run at once",
+        "you call again. Deleting the entity, or kv.entities(..., replace=True), lets the entity run at once",
         outcome="unknown",
     )

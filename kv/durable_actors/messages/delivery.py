@@ -196,6 +196,8 @@ class _Run:
         if (found := await self._read(self._due.key)) is None or found.version != self._due.version:
             return
         self._message, self._has_begun = StoredMessage.decode_leniently(found.value), True
+        is_delayed = bool(self._message.due_ms or timer_of_message(self._due.key))
+        self._call.is_timer = is_delayed and self._message.sender is None
         # From here on the call compares the head key, even if the method raises without a change. The method may raise
         # only because the object is out of date, for example after an operator has replaced the state.
         self._live.require_commit()

@@ -105,11 +105,6 @@ class Process(Protocol):
         called method. None: the call has no id, so a retry could not be recognised."""
         return None
 
-    def sent_s(self) -> float | None:
-        """Returns when the running call was first sent, in seconds since 1970, or None if that is unknown. Only an
-        entity knows. The time shows whether the call's record may have expired since an earlier attempt."""
-        return None
-
     def is_retry(self) -> bool:
         """Whether the running call is a retry by Ray, and not the first attempt. Ray tells this only to a sync
         actor."""

@@ -221,9 +221,6 @@ class RayProcess:
         is_invoked = self._context.get_task_function_name().rpartition(".")[2] == method
         return self._context.get_task_id() if is_invoked else None
 
-    def sent_s(self) -> float | None:
-        return None  # Ray does not say when a call was first sent
-
     def is_retry(self) -> bool:
         return ray_internals.attempt_number() > 0
 

@@ -95,6 +95,11 @@ class ActorCall:
     measured: CallEvents = UNMEASURED
     """Collects the call's metrics. All runs of the call share this object."""
 
+    task_id: str | None = None
+    """The value for `RecordedEnding.task_id`."""
+    is_timer: bool = False
+    """Whether the call delivers a timer that the object has set for itself."""
+
     stage: CallStage = CallStage.OPEN
     """Whether the method has begun, and whether the call has ended."""
     commit: CommitState = CommitState.UNCOMMITTED
@@ -212,10 +217,15 @@ class ActorCall:
                 self.name,
             )
 
+    def partial_record(self) -> RecordedEnding:
+        """Returns the record of the call while it is open."""
+        kinds = {"is_stream": self.items is not None, "is_resumable": self.is_resumable}
+        return RecordedEnding("partial", None, self.arguments, (), self.task_id, **kinds)
+
     def final_record(self, ending: BodyEnding, codec: StateCodec) -> RecordedEnding:
         """Returns the record of the ended call. A stream's record has no result, because `replay` never returns one."""
         if self.items is None:
-            return ending.record(codec, self.arguments)
+            return ending.record(codec, self.arguments, self.task_id)
         return RecordedEnding("returned" if ending.failure is None else "raised", is_stream=True)
 
     def error(self) -> Exception:
@@ -283,9 +293,9 @@ class BodyEnding:
         copied.__suppress_context__ = failure.__suppress_context__
         return BodyEnding(failure=copied.with_traceback(failure.__traceback__))
 
-    def record(self, codec: StateCodec, arguments: str | None) -> RecordedEnding:
-        """Returns the ending in its stored form. `arguments`: as in `ActorCall.arguments`."""
-        recorded = RecordedEnding("returned" if self.failure is None else "raised", None, arguments)
+    def record(self, codec: StateCodec, arguments: str | None, task_id: str | None = None) -> RecordedEnding:
+        """Returns the ending in its stored form. `arguments` and `task_id`: as in `ActorCall`."""
+        recorded = RecordedEnding("returned" if self.failure is None else "raised", None, arguments, (), task_id)
         if self.failure is None or isinstance(self.failure, Exception):
             try:
                 recorded.data = codec.encode(self.result if self.failure is None else self.failure, is_state=False)

@@ -12,7 +12,7 @@ entities/shared_parts.py gives an entity what it shares with the other entities 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
@@ -25,7 +25,6 @@ from raft_actors.kv.durable_actors.monitoring.measuring import ActorObserver
 from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
-from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.start.crashes import CrashHistory
 from raft_actors.kv.durable_actors.start.loading import StoredState
@@ -52,8 +51,8 @@ class Dependencies:
     """Decides which instance may take the state over."""
     connect: Callable[[DurableSettings], StoreConnection] = StoreConnection
     """Returns the clients and the way to commit. Blocks."""
-    records: type[RememberedCalls] = RememberedCalls
-    """The class that keeps the records of past calls, and decides for how long."""
+    records: Callable[..., RememberedCalls] = RememberedCalls
+    """Creates the object that keeps the records of past calls, and decides for how long."""
     new_object: Callable[..., LiveObject] = LiveObject
     """Creates the `LiveObject`, which runs the dirty checks and queues the checkpoints. Write-behind has a subclass
     that does so later."""
@@ -63,8 +62,6 @@ class Dependencies:
     """They receive the object's measurements, as for metrics (monitoring/measuring.py)."""
     recording: type[ActorRecording] = ActorRecording
     """The observer that is added in a recorded run."""
-    before_init: Callable[[CallWaiter], Awaitable[None]] | None = None
-    """Awaited before each run of `__init__`. Every earlier object of the instance is discarded by then."""
     before_start_commit: StartHook
     on_built: Callable[[LiveObject], None] = lambda _: None
     """Called with each new object, once it has its state."""

@@ -29,6 +29,7 @@ from raft_actors.kv.durable_actors.commit.reading import read_generation
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, apply_changes, in_steps
 from raft_actors.kv.durable_actors.errors import MigrationFailed
 from raft_actors.kv.durable_actors.layout import (
+    DELETED,
     KEYS_AT_ONCE,
     ActorHead,
     ActorManifest,
@@ -56,7 +57,7 @@ class StoredState:
     attributes: dict[str, Any]
     """The stored values of the attributes, by path: the key without its generation, such as "a/count"."""
     records: dict[str, Any]
-    """The stored records of past calls, by path."""
+    """The stored records of past calls, by path. The paths under `DELETED` are those of deleted states."""
     is_replaced: bool
     """Whether the state is missing, or a deletion or a copy was the last to write its head."""
 
@@ -73,8 +74,8 @@ class _Admission:
     """The version that the head must still have when it is taken; None: any version."""
     predecessor: str | None
     """The id of the Ray actor that the head names; None: there is no head, or it names this actor."""
-    committed_s: int
-    """The time of the last commit, as the head has it. The start writes the same time back into the head."""
+    times_s: tuple[int, int]
+    """The head's `committed_s` and `changed_s`. The start writes the same times back into the head."""
     is_replaced: bool
     """The value for `StoredState.is_replaced`."""
 
@@ -99,10 +100,11 @@ class Loader:
             # (entities/expiring_calls.py). That time is read here, so `take` must fail if another commit follows.
             head_version = 0 if head is None else head.version
         owner = None if head is None else ActorHead.decode(head)
-        committed_s = time_of_day_s(self.current.store) if owner is None or manifest is None else owner.committed_s
+        now_s = time_of_day_s(self.current.store)
+        times_s = (now_s, now_s) if owner is None or manifest is None else (owner.committed_s, owner.changed_s)
         predecessor = self.succession.admit(self.current, owner, manifest)
         is_replaced = manifest is None or (head is not None and is_from_outside(head))
-        admission = _Admission(found, manifest, head_version, predecessor, committed_s, is_replaced)
+        admission = _Admission(found, manifest, head_version, predecessor, times_s, is_replaced)
         if manifest is not None:
             is_in_use = partial(self.succession.is_running, predecessor)
             self._check_and_record_attempt(
@@ -158,7 +160,7 @@ class Loader:
         # succeeded, so that the earlier class can still load the state if the start fails.
         if found is not None and manifest != old:
             found = replace(found, value=found.value | {"replaced": manifest.replaced, "job": manifest.job})
-        self.current.committed_s = admission.committed_s
+        self.current.committed_s, self.current.changed_s = admission.times_s
         self.current.take(admission.head_version, found)
         return StoredState(manifest, old is not None, admission.predecessor is not None, {}, {}, admission.is_replaced)
 
@@ -176,6 +178,8 @@ class Loader:
                 state.attributes[path] = value
             elif generation == manifest.records_generation:
                 state.records[path] = value
+            elif key.startswith(keys.deleted):
+                state.records[DELETED + path] = value
             # Any other key is removed, except for notes that this Ray actor has written and that are not empty.
             elif key != keys.notes or not any(ActorNotes.of_actor(self.current.actor_id, value)):
                 leftovers.append((key, MISSING))

@@ -120,7 +120,13 @@ class ObjectBuilder:
         `__init__` must then not run again in this process."""
         self._has_reported = False
         """Whether a build of this process has come as far as `_report`, which logs only once."""
+        self.is_closed = False
         register_types(*settings.types)
+
+    def close(self) -> None:
+        """Ends the timers. From now on a build raises at its next use of the store, and so takes no head."""
+        self.is_closed = True
+        self.timers.close()
 
     async def build(
         self,
@@ -286,7 +292,7 @@ class ObjectBuilder:
     def _retrying(self, job: Callable[[], T], *, waits: bool) -> T:
         outage = OutageWait(self._settings.store)
         with self._store_lock:
-            while True:
+            while not self.is_closed:
                 try:
                     return job()
                 except OUTAGES as failure:
@@ -296,13 +302,14 @@ class ObjectBuilder:
                         failure.outcome = "not_done"  # a start changes nothing that a call could see
                         raise
                     outage.pause(failure)
+        raise DurableActorError(f"{self._class_name} was stopped during this call: call again", outcome="not_done")
 
     def _admit_before_init(self) -> None:
         """Raises now if this actor may not take the state, so that a slow `__init__` does not run in vain.
 
-        The load makes the same check again. So an entity, which is loaded often, skips this first check and its
-        read."""
-        if (loader := self._loader()).succession.belongs_to_an_actor:
+        The load makes the same check again. So the first build of an entity, which is loaded often, skips this first
+        check and its read."""
+        if (loader := self._loader()).succession.belongs_to_an_actor or loader.current.has_begun:
             loader.admit()
 
     def _loader(self) -> Loader:
@@ -355,7 +362,7 @@ class ObjectBuilder:
         )
         if must_write_manifest or manifest != old:
             writes[keys.manifest] = manifest.encode()
-        if manifest.version != old.version:
+        if manifest.version != old.version:  # a migration is a commit, but no use of the state, so `changed_s` stays
             self.current.committed_s = time_of_day_s(self.current.store)
         unsent = live.unsent
         update = calls.prepare(unsent.endings, time.monotonic()) if unsent.endings else None

@@ -17,7 +17,7 @@ import ray
 from ray.exceptions import RayTaskError, TaskCancelledError
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.entities.collection_keys import HostStatus, status_prefix
+from raft_actors.kv.durable_actors.entities.collection_keys import HostId, HostStatus, status_prefix
 from raft_actors.kv.durable_actors.entities.handles import route_to
 from raft_actors.kv.durable_actors.entities.host_actor import NAMESPACE, host_name
 from raft_actors.kv.durable_actors.layout import MESSAGES
@@ -123,7 +123,7 @@ def get(reference: Any) -> Any:
 def host_of(collection: kv.types.Entities) -> Any:
     """Returns the handle of the collection's first host."""
     plan = route_to(collection.store, collection.name).plan()
-    return ray.get_actor(host_name(collection.store, collection.name, plan, 0), NAMESPACE)
+    return ray.get_actor(host_name(collection.store, collection.name, HostId(plan.generation, 0)), NAMESPACE)
 
 
 def test_calls_keep_their_order_past_a_cancel_a_failed_argument_and_a_stream(journals: Any, tmp_path: Path) -> None:
@@ -419,7 +419,7 @@ def test_the_commands_show_a_collection_and_their_advice_brings_a_lost_host_back
 
     ray.kill(host_of(journals))
     eventually(lambda: row() == ["dead", 0, 5, 0])
-    assert "has lost 1 of its 1 hosts: call kv.entities" in findings("problems")[0]
+    assert "has lost 1 of its 1 hosts (host 0): call kv.entities" in findings("problems")[0]
     gate.touch()
     kv.entities(journal_class(), name, hosts=1, live_max=2)
     eventually(lambda: row() == ["running", 1, 4, 0])

@@ -84,7 +84,7 @@ every_hook = pytest.mark.parametrize("cls", [SyncHook, AsyncHook, SyncHookOnALoo
 
 
 def sessions_of(cls: type, timeout_s: float = LONG_S) -> kv.types.Entities:
-    return kv.entities(kv.durable(timeout_s=timeout_s)(type("Session", (cls,), {})), "sessions", live_max=1)
+    return kv.entities(kv.durable(timeout_s=timeout_s)(type("Session", (cls,), {})), "sessions", hosts=1, live_max=1)
 
 
 def get(answer: Any) -> Any:
@@ -158,7 +158,8 @@ def test_a_call_that_is_open_at_a_stop_commits_nothing(user: str, store: kv.Clie
     sessions.stop()
     assert paying.future().cancelled() or isinstance(paying.future().exception(LONG_S), kv.errors.DurableActorError)
     assert not kv.admin.list_messages(store, ".entities/sessions/")
-    assert kv.read_durable(store, f".entities/sessions/{user}")["count"] == 0
+    counts = {each: kv.read_durable(store, f".entities/sessions/{each}")["count"] for each in sessions.ids()}
+    assert counts == ({"ann": 0, "eve": 1} if user == "ann" else {"eve": 1})
 
 
 @pytest.mark.parametrize("cls", [Counting, SyncHook, AsyncHook])

@@ -18,18 +18,17 @@ import pytest
 
 from raft_actors import analysis, kv
 from raft_actors.kv.cli.actor_findings import stored_findings
-from raft_actors.kv.durable_actors.admin import inspection
+from raft_actors.kv.durable_actors.admin.removal import StateRemoval
 from raft_actors.kv.durable_actors.calls import watchdog
 from raft_actors.kv.durable_actors.commit import live as live_objects
 from raft_actors.kv.durable_actors.commit import staging
-from raft_actors.kv.durable_actors.entities import deployment, routes
+from raft_actors.kv.durable_actors.entities import deletion, deployment, routes
 from raft_actors.kv.durable_actors.entities.expiring_calls import RECORD_TTL_S
-from raft_actors.kv.durable_actors.entities.reporting import HostReporter
 from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.durable_actors.messages import backlog
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage, failed_message_key, new_message_key, timer_key
 from raft_actors.kv.durable_actors.process import advice
-from raft_actors.kv.durable_actors.store import time_of_day_ms
+from raft_actors.kv.durable_actors.store import EncodedCommit, time_of_day_ms
 from raft_actors.kv.testing import ManualClock
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.kv.recorded import recording_into
@@ -192,7 +191,7 @@ def test_an_activated_entity_runs_the_tasks_of_init_that_it_has_not_cancelled(cl
 
 @both_kinds
 def test_the_least_recently_used_entity_is_dropped_unless_it_is_busy(cls: type) -> None:
-    bank = kv.entities(cls, "bank", live_max=3)
+    bank = kv.entities(cls, "bank", hosts=1, live_max=3)
     busy = bank["busy"].add_after_gate.remote()
     for user in ("ann", "bob", "ann", "eve", "ann", "bob"):
         get(bank[user].add.remote())
@@ -290,16 +289,15 @@ def test_ids_are_listed_by_pages_and_deleted(clock: ManualClock, store: kv.Clien
 
 def kill_a_deletion(bank: kv.types.Entities, entity_id: str) -> None:
     """The caller dies right after the deletion's first commit."""
-    commit = kv.Client.commit
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(kv.Client, "commit", lambda *args, **kwargs: (commit(*args, **kwargs), sys.exit()))
+        patch.setattr(StateRemoval, "finish", lambda *_: sys.exit())
         with pytest.raises(SystemExit):
             bank.delete(entity_id)
 
 
 @pytest.mark.parametrize("live_max", [1, 2], ids=["inactive", "live"])
 def test_a_killed_deletion_of_a_small_entity_leaves_no_key(live_max: int, clock: ManualClock, store: kv.Client) -> None:
-    bank = kv.entities(Account, "bank", live_max=live_max)
+    bank = kv.entities(Account, "bank", hosts=1, live_max=live_max)
     get(bank["bob"].read.remote())
     keys = list(store.scan())
     get(bank["ann"].add_later.remote(1))
@@ -342,7 +340,7 @@ def test_prune_deletes_the_old_entities_of_every_page_but_none_that_changes_mean
     assert bank.prune(unchanged_s=60) == 0
     get(bank["b"].add.remote())
     clock.advance(2)
-    monkeypatch.setattr(inspection, "time_of_day_ms", time_of_next_check)
+    monkeypatch.setattr(deletion, "time_of_day_ms", time_of_next_check)
     monkeypatch.setitem(kv.types.Entities.ids.__kwdefaults__ or {}, "limit", 2)
     assert bank.prune(unchanged_s=60) == 3
     assert (bank.ids(), other.ids(), get(bank["c"].read.remote())) == (["b", "c"], ["x"], 2)
@@ -370,17 +368,17 @@ def test_a_message_of_another_sender_keeps_its_target_from_prune_but_a_timer_doe
         store.put(key, credit.encode())
 
     def commit_after_a_message(*args: Any, **kwargs: Any) -> Any:
-        if ActorKeys(bob).head in kwargs["then"]:
+        if ActorKeys(bob).head in args[0].changes:
             send()
         return commit(*args, **kwargs)
 
-    bank, bob, commit = kv.entities(Account, "bank"), ".entities/bank/bob", kv.Client.commit
+    bank, bob, commit = kv.entities(Account, "bank"), ".entities/bank/bob", EncodedCommit.send
     for user in ("bo", "bob"):
         get(bank[user].add_later.remote(1))
     clock.advance(61)
     with monkeypatch.context() as patch:
         if message == "sent during the deletion":
-            patch.setattr(kv.Client, "commit", commit_after_a_message)
+            patch.setattr(EncodedCommit, "send", commit_after_a_message)
         else:
             send()
         assert bank.prune(unchanged_s=unchanged_s) == 1
@@ -615,10 +613,10 @@ def failing_migration(attributes: dict[str, Any], _: int) -> dict[str, Any]:
 
 
 def doctor_of(bank: kv.types.Entities) -> list[str]:
-    """Returns the risks that `doctor` finds after one report of the collection's host."""
+    """Returns the risks that `doctor` finds after one report of each host."""
     route: Any = bank._route
-    host = route._hosts[(plan := route.plan()).generation]
-    HostReporter(host.activations, bank.name, plan, 0, "actor").report(host._dispatcher)
+    for host in [actor.host for actor in route.actors.values() if actor.host._dispatcher is not None]:
+        host._reporter.report(host._dispatcher)
     return stored_findings("default", LONG_S)[1]
 
 
@@ -685,7 +683,7 @@ def test_a_migration_during_the_deployment_of_an_older_class_is_loud_and_loses_n
         if step == "start_hosts":
             with pytest.raises(kv.errors.DurableActorError, match="pass the newer class"):
                 kv.entities(older, "bank", replace=True)
-            assert (len(route._hosts), get(bank["ann"].read.remote())) == (1, 2)
+            assert (len(route.actors), get(bank["ann"].read.remote())) == (4, 2)
             return
         kv.entities(older, "bank", replace=True)
     with pytest.raises(kv.errors.DurableActorError, match="has version 2"):
@@ -714,7 +712,7 @@ def test_a_host_logs_once_each_value_of_init_that_an_entity_of_an_earlier_deploy
                 return self.prompt
 
         caplog.clear()
-        sessions = kv.entities(Session, "chat", live_max=1, replace=True)
+        sessions = kv.entities(Session, "chat", hosts=1, live_max=1, replace=True)
         return {get(sessions[user].read.remote()) for user in ("ann", "bob", "ann", "bob")}
 
     def logged() -> list[str]:
@@ -749,6 +747,7 @@ def with_options(**options: Any) -> type:
         ({"hosts": 0}, "hosts="),
         ({"live_max": 1.5}, "live_max="),
         ({"idle_s": -1}, "idle_s="),
+        ({"graceful_shutdown_timeout_s": None}, "graceful_shutdown_timeout_s="),
     ],
 )
 def test_a_bad_class_or_setting_creates_nothing(arguments: dict[str, Any], message: str, store: kv.Client) -> None:

@@ -12,28 +12,27 @@ from concurrent.futures import Future
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 from ray.actor import exit_actor
-from ray.exceptions import RayTaskError
 from ray.util.metrics import Metric
 
 from raft_actors import analysis, kv
-from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.durable_actors.calls import lifecycle, watchdog
 from raft_actors.kv.durable_actors.commit import committer, staging
 from raft_actors.kv.durable_actors.commit.gathering import Gathering
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
-from raft_actors.kv.durable_actors.entities import expiring_calls, host_actor, order, reporting, suspects
-from raft_actors.kv.durable_actors.entities.activations import Activations, Displaced
+from raft_actors.kv.durable_actors.entities import host_actor, order, reporting, shared_parts, suspects
+from raft_actors.kv.durable_actors.entities.activation import Deactivated
+from raft_actors.kv.durable_actors.entities.activations import Activations
 from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, STATUSES
-from raft_actors.kv.durable_actors.entities.context import CallIdentity
+from raft_actors.kv.durable_actors.entities.context import Cause, EntityCall
 from raft_actors.kv.durable_actors.entities.deployment import _new_plan
 from raft_actors.kv.durable_actors.entities.group_commit import GroupCommitter
+from raft_actors.kv.durable_actors.entities.host import Host
 from raft_actors.kv.durable_actors.monitoring.metrics import COLLECTION_METRICS
 from raft_actors.kv.durable_actors.process.interface import LocalProcess
-from raft_actors.kv.durable_actors.process.ray_process import RayProcess, StreamFailed
 from raft_actors.kv.durable_actors.scheduling import pool
 from raft_actors.kv.durable_actors.start import loading, starting
 from raft_actors.kv.durable_actors.store import EncodedCommit
@@ -110,22 +109,30 @@ class World:
 
     def host(self, cls: type = Tally, *, idle_s: float = 300, live_max: int = 100) -> Activations:
         plan = _new_plan(cls, hosts=1, idle_s=idle_s, live_max=live_max)
-        self.hosts.append(Activations(cls, "c", plan, LocalProcess(None)))
+        self.hosts.append(Activations(cls, "c", plan, LocalProcess(None), time.monotonic))
         return self.hosts[-1]
 
-    def identity(self, call_id: str) -> CallIdentity:
+    def host_with(self, loop: asyncio.AbstractEventLoop, **options: Any) -> Activations:
+        """For a test that blocks, and so runs the loop only during its calls."""
+
+        async def make() -> Activations:
+            return self.host(**options)
+
+        return loop.run_until_complete(make())
+
+    def identity(self, call_id: str, method: str = "") -> EntityCall:
         """A repeat has the time of the first attempt."""
-        return CallIdentity(call_id, self._sent_s.setdefault(call_id, self.time()))
+        return EntityCall(method, call_id, self._sent_s.setdefault(call_id, self.time()))
 
     async def call(self, host: Activations, call_id: str, method: str, *args: Any, entity_id: str = "ann") -> Any:
-        return await host.call(entity_id, method, (args, {}), self.identity(call_id))
+        return await host.call(entity_id, self.identity(call_id, method), (args, {}))
 
 
 @pytest.fixture
 def world(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     world = World(rig)
-    for module in (committer, expiring_calls):
-        monkeypatch.setattr(module, "time", world)
+    monkeypatch.setattr(committer, "time", world)
+    monkeypatch.setattr(shared_parts, "time_of_day_ms", lambda _: int(1000 * world.time()))
     for module in (committer, loading, starting):
         monkeypatch.setattr(module, "time_of_day_s", lambda _: int(world.time()))
     GATE.clear()
@@ -133,6 +140,12 @@ def world(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     GATE.set()
     for host in world.hosts:
         host.close()
+
+
+@pytest.fixture
+def loop() -> Iterator[asyncio.AbstractEventLoop]:
+    with asyncio.Runner() as runner:
+        yield runner.get_loop()
 
 
 # -- retries ----------------------------------------------------------------------------------------------------------
@@ -157,7 +170,7 @@ async def test_a_retry_gets_its_result_and_a_late_one_raises(world: World) -> No
     with pytest.raises(kv.Interrupted, match="may have expired"):
         await world.call(host, "a", "add")
     with pytest.raises(kv.Interrupted, match="may have expired"):
-        await anext(host.stream("ann", "items", ((), {}), world.identity("a")))
+        await anext(host.stream("ann", world.identity("a", "items"), ((), {})))
     assert await world.call(host, "b", "add_once", "order") == 2
     assert await world.call(host, "c", "add") == 3
 
@@ -237,7 +250,7 @@ async def test_the_retry_of_a_stream_is_interrupted_before_and_after_its_record_
     cls: type, world: World, store: kv.Client
 ) -> None:
     def stream(host: Activations, call_id: str) -> Any:
-        return host.stream("ann", "tokens", ((), {}), world.identity(call_id))
+        return host.stream("ann", world.identity(call_id, "tokens"), ((), {}))
 
     await world.call(host := world.host(cls), "start", "read")
     keys = list(await store.aio.scan())
@@ -292,12 +305,12 @@ async def test_a_resumable_call_wakes_its_entity_after_an_outage(
 async def test_a_displaced_call_is_answered_once_by_the_other_host(world: World) -> None:
     old, new = world.host(), world.host()
     assert [await world.call(old, "a", "add"), await world.call(new, "b", "add")] == [1, 2]
-    with pytest.raises(Displaced) as displaced:
+    with pytest.raises(Deactivated) as displaced:
         await world.call(old, "c", "add")
-    assert isinstance(displaced.value.failure, kv.errors.ActorReplaced)
+    assert displaced.value.cause is Cause.DISPLACED
     assert [await world.call(new, "c", "add"), await world.call(old, "c", "add")] == [3, 3]
-    with pytest.raises(Displaced):
-        await anext(new.stream("ann", "items", ((), {}), world.identity("d")))
+    with pytest.raises(Deactivated):
+        await anext(new.stream("ann", world.identity("d", "items"), ((), {})))
 
 
 @on_a_loop
@@ -318,32 +331,6 @@ async def test_a_start_never_puts_an_older_time_of_the_last_commit_back(
     world.pass_time(1000)
     with pytest.raises(kv.Interrupted, match="may have expired"):
         await world.call(world.host(), "a", "add")
-
-
-@on_a_loop
-async def test_a_call_that_cannot_be_forwarded_may_have_been_done(monkeypatch: pytest.MonkeyPatch) -> None:
-    old, new = (_new_plan(Tally, hosts=1, idle_s=300, live_max=100) for _ in range(2))
-    host = Mock(_is_named=False, _read_plan=AsyncMock(return_value=new), setup=host_actor.HostSetup("s", "c", old, b""))
-    monkeypatch.setattr(host_actor, "find_actor", Mock(side_effect=HeadUnreachable("down", outcome="not_done")))
-    with pytest.raises(kv.errors.DurableActorError) as raised:
-        await host_actor.HostActor._successor(host, host_actor.CallEnvelope("ann", "add", 0), None)
-    assert raised.value.outcome == "unknown"
-
-
-@pytest.mark.parametrize("is_forwarded", [False, True])
-@on_a_loop
-async def test_any_error_of_a_stream_fails_the_whole_task_of_its_host(is_forwarded: bool, world: World) -> None:
-    """The task may be a retry, of which Ray drops the first results."""
-
-    async def references(*_: object) -> Any:
-        yield AsyncMock(side_effect=RayTaskError("stream", "", kv.InvalidArgument("no such generator")))()
-
-    host: Any = object.__new__(host_actor.HostActor)
-    host._open_count, host._activations, host._process = 0, world.host(), object.__new__(RayProcess)
-    host._successor = AsyncMock(return_value=Mock(stream=Mock(remote=references)) if is_forwarded else None)
-    with pytest.raises(StreamFailed) as failed:
-        await anext(host.stream(host_actor.CallEnvelope("ann", "removed", world.time(), call_id="a")))
-    assert type(failed.value.args[0]) is kv.InvalidArgument
 
 
 # -- threads and tasks ------------------------------------------------------------------------------------------------
@@ -381,14 +368,13 @@ async def test_cancelling_the_activating_call_fails_no_other(
 
 
 def test_a_call_does_without_a_fold_that_cannot_be_submitted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(order, "_unfinished", set)
     monkeypatch.setattr(order, "SUBMIT_S", 0.001)
-    calls, gate = order.OpenCalls(), threading.Event()
+    calls, gate = order.OpenCalls(set), threading.Event()
     for reference in "abcd":
         calls.add("line", reference)
     assert calls.earlier("line", lambda _: gate.wait(LONG_S)) == order.EarlierCalls(None, tuple("abcd"))
     gate.set()
-    calls._pool.stop_lingering()
+    calls.stop_lingering()
 
 
 @on_a_loop
@@ -575,10 +561,11 @@ async def test_entities_settle_a_round_whose_answer_is_lost(world: World, rig: D
 # -- what an operator sees --------------------------------------------------------------------------------------------
 
 
-def test_a_recorded_run_has_activations_and_calls_but_no_restarts(world: World, tmp_path: Path) -> None:
+@on_a_loop
+async def test_a_recorded_run_has_activations_and_calls_but_no_restarts(world: World, tmp_path: Path) -> None:
     with RunWriter(tmp_path / "run", RunFacts(cluster_size=1, began="created")) as writer, recording_into(writer):
         for call_id in "ab":
-            asyncio.run(world.call(world.host(), call_id, "add"))
+            await world.call(world.host(), call_id, "add")
     run = analysis.load_run(writer.directory)
     assert not run.meta["malformed"]
     assert sorted(run.calls["method"]) == ["(wake)", "(wake)", "add", "add"]
@@ -587,16 +574,15 @@ def test_a_recorded_run_has_activations_and_calls_but_no_restarts(world: World, 
 
 
 def test_a_host_reports_its_status_and_metrics_while_the_plan_names_it(
-    world: World, rig: DurableRig, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+    world: World, rig: DurableRig, store: kv.Client, loop: asyncio.AbstractEventLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     values: dict[str, float] = {}
     monkeypatch.setattr(Metric, "_record", lambda metric, value, tags: values.update({metric.info["name"]: value}))
     monkeypatch.setattr(reporting, "are_served", lambda: True)
-    monkeypatch.setattr(reporting, "PERIOD_S", 0)
-    asyncio.run(world.call(world.host(), "a", "add", entity_id="inactive"))
-    host, dispatcher = world.host(), Mock(counts=lambda: (3, 4))
-    reporter = reporting.HostReporter(host, "c", host._plan, 0, "actor")
-    asyncio.run(world.call(host, "b", "add"))
+    loop.run_until_complete(world.call(world.host_with(loop), "a", "add", entity_id="inactive"))
+    host, dispatcher = world.host_with(loop), Mock(counts=lambda: (3, 4))
+    (reporter := reporting.HostReporter(host, "c", host._plan, 0, Mock(actor_id="actor"))).close()
+    loop.run_until_complete(world.call(host, "b", "add"))
     reporter.report(dispatcher)
     assert values["raft_durable_calls_total"] == 1
     assert not store.scan(STATUSES)
@@ -613,15 +599,17 @@ def test_a_host_reports_its_status_and_metrics_while_the_plan_names_it(
 
 @pytest.mark.long
 def test_the_report_has_one_line_with_the_last_counts_of_a_collection(
-    world: World, store: kv.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    world: World, store: kv.Client, tmp_path: Path, loop: asyncio.AbstractEventLoop
 ) -> None:
-    monkeypatch.setattr(reporting, "PERIOD_S", 0)
     with RunWriter(tmp_path / "run", RunFacts(cluster_size=1, began="created")) as writer, recording_into(writer):
-        hosts = [world.host(live_max=1), world.host(live_max=1)]
-        reporters = [reporting.HostReporter(host, "c", hosts[0]._plan, x, "actor") for x, host in enumerate(hosts)]
+        process = LocalProcess(None)
+        hosts = [world.host_with(loop, live_max=1) for _ in range(2)]
+        reporters = [reporting.HostReporter(host, "c", hosts[0]._plan, x, process) for x, host in enumerate(hosts)]
+        for reporter in reporters:
+            reporter.close()
         store.put(PLANS + "c", hosts[0]._plan.encode())
         for number in range(3):
-            asyncio.run(world.call(hosts[number % 2], "a", "add", entity_id=str(number)))
+            loop.run_until_complete(world.call(hosts[number % 2], "a", "add", entity_id=str(number)))
             for reporter in reporters[::-1] * 2:
                 reporter.report(Mock(counts=lambda: (3, 4)))
     run = analysis.load_run(writer.directory)
@@ -635,9 +623,9 @@ def test_the_report_has_one_line_with_the_last_counts_of_a_collection(
 async def test_a_host_warns_of_a_blocked_event_loop(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(host_actor, "TICK_S", 0.001)
-    host = Mock(setup=Mock(plan=Mock(is_async=True, class_name="Blocker")))
-    watching = asyncio.create_task(host_actor.HostActor._evict_and_watch_loop(host))
+    monkeypatch.setattr("raft_actors.kv.durable_actors.entities.host.TICK_S", 0.001)
+    host = Mock(_own_plan=Mock(is_async=True, class_name="Blocker"))
+    watching = asyncio.create_task(Host._evict_and_watch_loop(host))
     until_s = time.monotonic() + LONG_S
     while "a host of Blocker was blocked" not in caplog.text:
         assert time.monotonic() < until_s, "the host has logged no warning"

@@ -16,7 +16,7 @@ from unittest import mock
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.admin import inspection
+from raft_actors.kv.durable_actors.admin import removal
 from raft_actors.kv.durable_actors.commit import lease, outside
 from raft_actors.kv.durable_actors.layout import ENTITIES, UNNAMED, ActorKeys, is_marked
 from raft_actors.kv.durable_actors.start import cleanup
@@ -295,7 +295,7 @@ def test_a_change_from_outside_waits_after_its_mark(
 def test_a_busy_actor_cannot_starve_a_deletion(rig: DurableRig, store: kv.Client) -> None:
     actor = counter(1)
     rig.writes.append(after(lambda: Context().run(actor.add)))  # in another process, outside the mark's transaction
-    with mock.patch.object(inspection, "DELETION_ATTEMPTS", 1):
+    with mock.patch.object(removal, "DELETION_ATTEMPTS", 1):
         assert kv.delete_durable(store, "it")
 
 
@@ -445,7 +445,7 @@ def test_a_deletion_gives_up_if_its_marks_are_taken(store: kv.Client, leases: Le
 
     counter(1)
     head = store.get(KEYS.head)
-    leases.sleeps.extend([take_the_mark] * inspection.DELETION_ATTEMPTS)
+    leases.sleeps.extend([take_the_mark] * removal.DELETION_ATTEMPTS)
     with pytest.raises(kv.Conflict, match="nothing was deleted"):
         kv.delete_durable(store, "it")
     assert kv.delete_durable(store, "it")

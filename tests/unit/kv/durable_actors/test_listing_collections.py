@@ -82,7 +82,7 @@ def test_the_messages_of_a_dead_host_are_counted_in_the_store(store: kv.Client, 
     overdue = sum(map(plan(2).host_of, IDS))
     assert summary(store) == ("dead", 2, 7, overdue, 1)
     lost, late = stored_findings("default", 30)[0]
-    assert lost == "collection 'chat' (Session) has lost 1 of its 2 hosts: call kv.entities to start its hosts"
+    assert lost == "collection 'chat' (Session) has lost 1 of its 2 hosts (host 1): call kv.entities to start its hosts"
     assert f"due for over a minute, {overdue} in all" in late
 
 

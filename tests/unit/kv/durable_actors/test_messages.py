@@ -1225,7 +1225,6 @@ def test_a_deletion_removes_the_messages_and_logs_those_of_other_senders(
     monkeypatch.setattr(staging, "KEYS_AT_ONCE", 2)
     diary().later("own", delay_s=60)
     diary(key="ann").do(lambda _: [kv.send(Address(name), "a secret") for name in ("it", "it", "it", "it/2")])
-    assert not inspection.delete_state(store, "it", unchanged_s=600)
     assert kv.delete_durable(store, "it")
     assert [target_of_message(key) for key in store.scan(MESSAGES)] == ["it/2"]
     assert caplog.messages == ["the deletion of 'it' has removed a message from 'ann' to note"] * 3

@@ -1,0 +1,109 @@
+"""Removes a state's keys from any process, without the actor or its class.
+
+A running actor may answer reads from its memory for as long as its lease lasts. So a deletion takes these steps:
+
+1. Write a mark into the head key, and wait until the actor's lease has expired (commit/outside.py). An in-memory store
+   has no leases, and skips this step.
+2. In one commit, remove the manifest, the head key, and as many messages and data keys as fit. The state is now
+   deleted, and no commit that was built on it can apply. If the state is small, nothing is left, even if the deleting
+   process is killed.
+3. Remove the remaining keys in further commits.
+
+The deletion of an entity adds to step 2 (entities/deletion.py).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
+from typing import Final
+
+from raft_actors.kv import discovery
+from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.commit.lease import timing_of
+from raft_actors.kv.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
+from raft_actors.kv.durable_actors.commit.staging import in_steps
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, Changes
+from raft_actors.kv.durable_actors.messages.stored import StoredMessage
+from raft_actors.kv.errors import Conflict
+from raft_actors.kv.protocol.conditions import MISSING, version_of
+
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+DELETION_ATTEMPTS: Final = 10
+
+
+class StateRemoval:
+    """The keys that one deletion removes. The methods block, and raise the store's errors."""
+
+    def __init__(self, store: Client, key: str, *, keeps_received: bool) -> None:
+        """Changes nothing. `store`: a client that opens no pickle. `keeps_received`: whether the messages of other
+        senders stay. Those that are committed after this moment always stay, for the next state under this key."""
+        self._store, self._key = store, key
+        self._keys = keys = ActorKeys(key)
+        received = () if keeps_received else store.scan_iter(keys.others_messages, limit=KEYS_AT_ONCE)
+        self._received = {name: StoredMessage.summary_of(x) for name, x in received}
+        # Removing the guard key makes an unfinished copy to this state fail, since its keys are deleted too
+        # (copying.py).
+        last = dict.fromkeys([keys.manifest, keys.head, keys.guard], MISSING)
+        self.first: Final = next(self._removals(self._received), {}) | last
+        """The changes of step 2."""
+
+    def finish(self, removed: Mapping[str, int]) -> None:
+        """Takes step 3. `removed`: the `versions` of step 2's commit, in which a key that did not exist has 0."""
+        keys = self._keys
+        self._log_lost(removed)
+        if_absent = [version_of(keys.head) == 0, version_of(keys.manifest) == 0]
+        # The actor may have added keys between the first scan and step 2, so even a small state is scanned again.
+        for step in self._removals(name for name in self._received if name not in self.first):
+            if not (removal := self._store.commit(compare=if_absent, then=step | {keys.guard: MISSING})).held:
+                break  # a start or a copy has made a new state here, and removes the old state's keys itself
+            self._log_lost(removal.versions)
+
+    def _removals(self, received: Iterable[str]) -> Iterator[Changes]:
+        """Yields the removals of the `received` messages of other senders, of the state's messages to itself, and of
+        its data, in batches that each fit into one commit.
+
+        The messages come first in case the deletion is interrupted. The delivery of a leftover message can create the
+        state again, whereas leftover data only takes space."""
+        scans = (self._store.scan_iter(x, limit=KEYS_AT_ONCE) for x in (self._keys.own_messages, self._keys.data))
+        own = (name for name, _ in chain.from_iterable(scans) if not name.startswith(self._keys.deleted))
+        return in_steps((name, MISSING) for name in chain(received, own))
+
+    def _log_lost(self, removed: Mapping[str, int]) -> None:
+        """Logs the messages of other senders that a commit has removed. Their arguments may be secret."""
+        for each in (self._received[name] for name, number in removed.items() if number and name in self._received):
+            what = "a message" if each.equal_count == 1 else f"{each.equal_count} equal messages"
+            LOG.warning("the deletion of %r has removed %s from %r to %s", self._key, what, each.sender, each.method)
+
+
+def delete_actor_state(store: Client, key: str) -> bool:
+    """Does what `kv.delete_durable` describes, for a key that is no entity's."""
+    with discovery.connect_again(store, allow_pickle=False) as reader:
+        removal = StateRemoval(reader, key, keeps_received=False)
+        if timing_of(store, key).wait_s:  # whether an actor of this state may hold a lease
+            removed = _commit_after_lease(store, key, removal.first)
+        else:
+            removed = store.commit(then=removal.first).versions
+        removal.finish(removed)
+    return bool(removed[ActorKeys(key).manifest])
+
+
+def _commit_after_lease(store: Client, key: str, changes: Changes) -> dict[str, int]:
+    """Takes steps 1 and 2, and starts over if another writer interferes. Returns the commit's `versions`."""
+    for _ in range(DELETION_ATTEMPTS):
+        with contextlib.suppress(*INTERFERENCE):
+            writer = OutsideWriter(store, key)
+            writer.mark()
+            return writer.commit(changes)
+    raise always_interrupted(key, "ray.kill the actor if it keeps restarting or runs a release 1.x, and delete again")
+
+
+def always_interrupted(key: str, cure: str) -> Conflict:
+    return Conflict(
+        f"a start, a copy or another deletion has interrupted the deletion of {key!r:.80} {DELETION_ATTEMPTS} times, "
+        f"so nothing was deleted: {cure}",
+        outcome="not_done",
+    )

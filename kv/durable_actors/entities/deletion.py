@@ -1,0 +1,162 @@
+"""Deletes an entity's state, so that no retry of an earlier call takes effect a second time.
+
+Suppose that `pay(10)` commits with its message, the entity is deleted, and the host dies before it answers. Ray retries
+the call, whose record is gone. So the commit that removes the head key and the manifest (admin/removal.py) also keeps
+the hashes of the recorded task ids, for as long as a record would have stayed. expiring_calls.py rejects their retries.
+
+The ids are complete only if no call commits between their reading and that commit. There are three ways to ensure that:
+
+    the deletion                    what stops other commits meanwhile
+    from outside                    a mark in the head key (commit/outside.py), so a busy entity cannot starve it
+    from outside, if unchanged      nothing: the commit compares the head key, and a changed entity is kept
+    by the entity itself            the deletion is the object's own last commit
+
+Many ids are written ahead, page by page. That is harmless if the deletion then fails, because a record counts first.
+The entity is never loaded, so a broken or a deadly entity can be deleted too.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping
+from itertools import chain, islice
+from typing import Any, Final
+
+from raft_actors.errors import RaftActorsError
+from raft_actors.kv import discovery
+from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.admin.removal import DELETION_ATTEMPTS, StateRemoval, always_interrupted
+from raft_actors.kv.durable_actors.commit.large_calls import hash_of
+from raft_actors.kv.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
+from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, HeadChanged, KeyChange, Outgoing
+from raft_actors.kv.durable_actors.commit.staging import StagingArea
+from raft_actors.kv.durable_actors.entities.expiring_calls import RECORD_TTL_S
+from raft_actors.kv.durable_actors.layout import (
+    KEYS_AT_ONCE,
+    ActorHead,
+    ActorKeys,
+    CallsRecord,
+    Changes,
+    RecordedEnding,
+    new_generation,
+)
+from raft_actors.kv.durable_actors.store import EncodedCommit, Expiring, time_of_day_ms
+from raft_actors.kv.errors import Conflict, ValueUnreadable
+from raft_actors.kv.protocol.conditions import MISSING
+from raft_actors.kv.protocol.encoded import Versioned
+
+IDS_AT_ONCE: Final = 4000
+"""The most ids in one key."""
+
+
+def delete_from_outside(store: Client, key: str, *, unchanged_s: float | None) -> int:
+    """Does to the store what `Entities.delete` describes. Returns the store's version at the deletion, or 0 if there
+    was no state, or the state was kept."""
+    keys = ActorKeys(key)
+    if unchanged_s is not None and not _is_old(store, head := _read_head(store, keys), unchanged_s):
+        return 0
+    with discovery.connect_again(store, allow_pickle=False) as reader:  # so the scans unpickle no user's class
+        removal = StateRemoval(reader, key, keeps_received=unchanged_s is not None)
+        for _ in range(DELETION_ATTEMPTS):
+            with contextlib.suppress(*INTERFERENCE):
+                writer = OutsideWriter(reader, key)
+                if unchanged_s is None:
+                    writer.mark()
+                elif unchanged_s:
+                    writer.versions[keys.head] = 0 if head is None else head.version
+                removal.finish(removed := _commit(reader, writer, removal, if_unused=unchanged_s is not None))
+                return removed[keys.manifest]
+            if unchanged_s is not None:
+                return 0
+    raise always_interrupted(key, "delete again")
+
+
+def _commit(store: Client, writer: OutsideWriter, removal: StateRemoval, *, if_unused: bool) -> dict[str, int]:
+    """Returns the versions of the commit that deletes the state. Raises `Conflict`."""
+
+    def send(changes: Changes) -> dict[str, int]:
+        # A sender does not write its target's head key, so the commit itself has to look for messages.
+        if_empty = writer.keys.others_messages if if_unused else None
+        committed = EncodedCommit.of(store, writer.versions, changes).send(store, may_overdraw=True, if_empty=if_empty)
+        if not committed.held:
+            raise Conflict("the entity has changed during its deletion: delete again", outcome="not_done")
+        writer.versions |= {key: x for key, x in committed.versions.items() if key in writer.versions}
+        return committed.versions
+
+    writer.versions.setdefault(writer.keys.head, 0 if writer.head is None else writer.head.version)
+    ids = _recorded_ids(store, writer.keys, writer.manifest and writer.manifest.value)
+    # Each page renews the mark, or a start would take it for abandoned.
+    rest = _write_pages(ids, writer.keys, lambda page: send(page | writer.mark_change))
+    return send(removal.first | (_page_of(rest, writer.keys) if rest else {}))
+
+
+def delete_from_within(current: CurrentInstance, items: list[Outgoing], endings: Mapping[str, RecordedEnding]) -> None:
+    """Writes an object's last commit, which deletes its state: a `StateCheckpoint.delete_state`. The object's messages
+    to others are sent, and those to itself are not."""
+    store, keys = current.store, current.keys
+    removal = StateRemoval(store, current.key, keeps_received=True)
+    ids = chain(_recorded_ids(store, keys, store.get(keys.manifest, consistency="linearizable")), _task_ids(endings))
+    page = _page_of(_write_pages(ids, keys, lambda page: current.write(page, may_overdraw=True)), keys)
+    outgoing = [
+        x._replace(value=MISSING) if isinstance(x, KeyChange) and x.key.startswith(keys.own_messages) else x
+        for x in items
+    ]
+    try:
+        current.write(removal.first | page, outgoing, may_overdraw=True)
+    except HeadChanged as changed:
+        # If the commit's answer is lost, the missing head key does not tell who has removed it. The page's name does.
+        if not (changed.is_in_doubt and _is_known_to_exist(store, *page)):
+            raise
+    with contextlib.suppress(RaftActorsError):  # the deletion has taken effect, so its call must not fail
+        removal.finish({})
+
+
+def is_unused(store: Client, keys: ActorKeys, unchanged_s: float) -> bool:
+    """Whether `Entities.prune` would delete the entity now."""
+    has_received = store.scan(keys.others_messages, limit=1, consistency="linearizable")
+    return not has_received and _is_old(store, _read_head(store, keys), unchanged_s)
+
+
+def _is_old(store: Client, head: Versioned[Any] | None, unchanged_s: float) -> bool:
+    """A state that a copy has just created has no head key, so its age is unknown. The head key has whole seconds,
+    rounded down. Hence the added second."""
+    now_s = time_of_day_ms(store) / 1000
+    return not unchanged_s or (head is not None and now_s >= ActorHead.decode(head).changed_s + 1 + unchanged_s)
+
+
+def _read_head(store: Client, keys: ActorKeys) -> Versioned[Any] | None:
+    return store.get_versioned(keys.head, consistency="linearizable")
+
+
+def _is_known_to_exist(store: Client, key: str) -> bool:
+    with contextlib.suppress(RaftActorsError):
+        return store.contains(key, consistency="linearizable")
+    return False
+
+
+def _recorded_ids(store: Client, keys: ActorKeys, manifest: Any) -> Iterator[str]:
+    """Yields the task ids in the state's records, also in those of a staged change. Skips what is damaged."""
+    match manifest:
+        case {"fields_generation": str(fields), "records_generation": str(records)}:
+            prefix = keys.prefix(records) + "0"  # a record's name is its number, in 16 digits
+            for each in (prefix, StagingArea(keys, fields).staged(prefix)):
+                for _, value in store.scan_iter(each, limit=KEYS_AT_ONCE):
+                    with contextlib.suppress(ValueUnreadable):
+                        yield from _task_ids(CallsRecord.decode("0", {"0": value}).endings)
+        case _:
+            return
+
+
+def _task_ids(endings: Mapping[str, RecordedEnding]) -> Iterator[str]:
+    return filter(None, (call_id if x.arguments is None else x.task_id for call_id, x in endings.items()))
+
+
+def _write_pages(ids: Iterator[str], keys: ActorKeys, write: Callable[[Changes], object]) -> list[str]:
+    """Writes each full page of ids, and returns the remaining ids."""
+    while len(page := list(islice(ids, IDS_AT_ONCE))) == IDS_AT_ONCE:
+        write(_page_of(page, keys))
+    return page
+
+
+def _page_of(ids: list[str], keys: ActorKeys) -> Changes:
+    return {keys.deleted + new_generation(): Expiring(b"".join(map(hash_of, ids)), RECORD_TTL_S)}

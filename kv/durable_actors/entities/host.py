@@ -1,0 +1,478 @@
+"""The host: holds some of a collection's entities in memory, and decides where each call that arrives has to run.
+
+host_actor.py runs a host as a Ray actor, and in_memory.py in a test's process. They add only the way to other hosts.
+
+The collection's plan is a key in the store (collection_keys.py). Each deployment writes a plan with a new random
+`generation`, and starts its hosts with that generation. The plan names a host if both have the same generation. While
+that is so, the host runs calls (activations.py) and delivers the messages of `kv.send`.
+
+Suppose that `kv.entities(..., replace=True)` writes a new plan while `sessions["ann"]` runs a slow tool. The plan lists
+the earlier generations, so the new host asks the old one for Ann before it activates her:
+
+    Ann in the old host                                     the call that has made the new host ask
+    has no open call                                        runs in the new host, after her `__ray_shutdown__`
+    is async, and has a call from before the deployment     runs in the old host, if the old class has the method
+    has any other open call                                 waits
+    has one after `graceful_shutdown_timeout_s`             runs in the new host, and so do her open calls, again
+
+A call that reaches the old host is routed by the same table. A forwarded call keeps its id and its time. The old host
+ends when it has had no call for a minute.
+
+No stored state depends on the asking. If two hosts load one entity, its head key lets just one of them commit
+(commit/owner.py). In the other host the call is tried again, and if it has taken effect, its record answers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, Callable, Iterator
+from functools import partial
+from typing import Any, Final, Literal, NamedTuple
+
+from raft_actors.client.timeouts import finite_s
+from raft_actors.errors import HeadUnreachable, RaftActorsError
+from raft_actors.kv.durable_actors.entities.activation import Deactivated, to_its_end
+from raft_actors.kv.durable_actors.entities.activations import Activations, Release
+from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, CollectionPlan, HostId, state_prefix
+from raft_actors.kv.durable_actors.entities.context import Cause, EntityCall
+from raft_actors.kv.durable_actors.entities.order import EarlierCalls
+from raft_actors.kv.durable_actors.entities.reporting import HostReporter
+from raft_actors.kv.durable_actors.errors import DurableActorError, Interrupted
+from raft_actors.kv.durable_actors.layout import messages_prefix
+from raft_actors.kv.durable_actors.messages.dispatcher import Dispatcher, is_waiting
+from raft_actors.kv.durable_actors.messages.schedule import DueMessage
+from raft_actors.kv.durable_actors.messages.stored import target_of_message
+from raft_actors.kv.durable_actors.process.advice import log_error, warn_once
+from raft_actors.kv.durable_actors.process.interface import Process
+from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, copy_arguments
+
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+TICK_S: Final = 1.0
+"""Seconds between two reads of the plan, and between two evictions of idle entities."""
+PLAN_TIMEOUT_S: Final = 2.0
+RELEASE_S: Final = 1.0
+"""The most seconds for which a host keeps a request for an entity open, before it answers "wait"."""
+POLL_S: Final = 0.01
+FORWARD_S: Final = 60.0
+"""Seconds without an open call after which a replaced host ends."""
+UNNAMED_S: Final = 600.0
+"""Seconds after which a new host ends if no plan has ever named it. The time is long, because `kv.entities` writes the
+plan only after all new hosts have started."""
+
+_THREAD: Final = threading.local()
+
+
+def host_of_this_thread() -> Host | None:
+    """Returns the host whose event loop runs in this thread. That host answers nothing while the thread blocks."""
+    return getattr(_THREAD, "host", None)
+
+
+class CallEnvelope(NamedTuple):
+    """Describes a call, apart from its arguments. The arguments are passed beside the envelope, because Ray resolves an
+    `ObjectRef` only if it is a top-level argument."""
+
+    entity_id: str
+    method: str
+    sent_s: float
+    """When the caller has sent the call, in seconds since 1970 (expiring_calls.py)."""
+    earlier: EarlierCalls = EarlierCalls()
+    """This caller's other unfinished calls of this entity, which have to end first (order.py)."""
+    call_id: str | None = None
+    """Set if the call is forwarded. Otherwise the id is that of Ray's task."""
+
+    def send(self, host: Any, arguments: Arguments, *, is_stream: bool) -> Any:
+        return (host.stream if is_stream else host.call).remote(self, *arguments[0], **arguments[1])
+
+
+class _Arrival:
+    """A call that has reached this host, with what its tries here have shown."""
+
+    def __init__(self, envelope: CallEnvelope, arguments: Arguments, *, is_stream: bool, may_be_retry: bool) -> None:
+        self.envelope, self.arguments, self.is_stream = envelope, arguments, is_stream
+        self._may_be_retry = may_be_retry
+        self.ended: tuple[Cause, Exception | None] | None = None
+        """The attributes of the last try's `Deactivated`."""
+
+    @contextlib.contextmanager
+    def trying(self) -> Iterator[EntityCall]:
+        """Wraps one try. If the entity is deactivated meanwhile, the block ends without an exception, unless the call
+        must not be tried again."""
+        entity_id, method, sent_s, _, call_id = self.envelope
+        call = EntityCall(method, call_id, sent_s if self._may_be_retry else None)
+        spare = copy_arguments(self.arguments, may_pickle=True)  # the method may change the originals
+        try:
+            yield call
+        except Deactivated as ended:
+            if call.has_begun and (ended.cause is Cause.DELETED or spare is None):
+                what = "was deleted" if ended.cause is Cause.DELETED else "has left its host"
+                raise Interrupted(
+                    f"the entity {entity_id!r} {what} during this call of {method}, which may have taken effect, and "
+                    "was not run again: read the entity's state before you call again"
+                ) from None
+            self.arguments = spare or self.arguments
+            self._may_be_retry |= call.has_begun
+            self.ended = ended.cause, ended.rejection
+
+
+class Host(ABC):
+    """Lives on one event loop. The public methods are those of the actor, whose handles have Ray's form, as in
+    `handle.call.remote(...)`."""
+
+    def __init__(
+        self, cls: type, name: str, plan: CollectionPlan, index: int, process: Process, clock: Callable[[], float]
+    ) -> None:
+        """`plan`: that of this host's own deployment. `clock`: a monotonic clock, in seconds."""
+        _THREAD.host = self
+        self.id: Final = HostId(plan.generation, index)
+        self._cls, self._name, self._own_plan, self._process, self._clock = cls, name, plan, process, clock
+        self._activations = Activations(cls, name, plan, process, clock)
+        self._reporter = HostReporter(self._activations, name, plan, index, process)
+        self._dispatcher: Dispatcher | None = None
+        self._plan: CollectionPlan | None = plan
+        """The plan by which calls are routed (`_read_plan`). None: the store has none."""
+        self._is_named = False
+        """Whether the last plan that was read names this host."""
+        self._plan_since_s = clock()
+        """When this host has first seen that it is named, or that it is replaced."""
+        self._read_count, self._reading = 0, asyncio.Lock()
+        self._emptied: set[HostId] = set()
+        """The earlier hosts that need not be asked any more."""
+        self._requests: dict[tuple[Any, ...], asyncio.Task[tuple[Release, Any]]] = {}
+        """The open requests to earlier hosts. All calls that wait for one entity and method share a request."""
+        self._was_deployed = False
+        """Whether any plan has named this host."""
+        self._open_count = 0
+        self._needed_s = clock()
+        """When this host was last known to be named, or had an open call."""
+        self._tasks = [asyncio.create_task(self._follow_plan()), asyncio.create_task(self._evict_and_watch_loop())]
+
+    # -- the transport ------------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def _present_task(self) -> tuple[str, bool]:
+        """Returns the id of the task that has invoked `call` or `stream`, and whether that task may be a retry."""
+
+    @abstractmethod
+    async def _find(self, host: HostId) -> Any:
+        """Returns a host's handle, or None if that host has ended. Raises `HeadUnreachable`."""
+
+    @abstractmethod
+    def _cancel(self, reference: Any) -> None: ...
+
+    @abstractmethod
+    def _kill(self, handle: Any, *, restarts: bool) -> None:
+        """Kills a host's process; with None, this host's. A host that `restarts` gets its open calls again."""
+
+    # -- the actor's methods ------------------------------------------------------------------------------------------
+
+    async def call(self, _kv_envelope: CallEnvelope, *args: Any, **kwargs: Any) -> Any:
+        """Runs a call of an entity's method here, or forwards it to another host. The odd name `_kv_envelope` cannot
+        collide with a keyword argument of the user's method."""
+        with self._counting():
+            arrival = await self._receive(_kv_envelope, (args, kwargs), is_stream=False)
+            while (other := await self._destination_of(arrival)) is None:
+                with arrival.trying() as call:
+                    return await self._activations.call(_kv_envelope.entity_id, call, arrival.arguments)
+            forwarded = arrival.envelope.send(other, arrival.arguments, is_stream=False)
+            # If this call is cancelled, cancel the forwarded call, and still wait for its end. The caller's next call
+            # waits only for this call, and could otherwise overtake the forwarded one.
+            return await to_its_end(forwarded, partial(self._cancel, forwarded))
+
+    async def stream(self, _kv_envelope: CallEnvelope, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
+        """Like `call`, for a generator method. A second try leaves out the items that were sent, as Ray does after a
+        crash."""
+        with self._counting(), self._failing_the_stream():
+            arrival, sent_count = await self._receive(_kv_envelope, (args, kwargs), is_stream=True), 0
+            while True:
+                other, position = await self._destination_of(arrival), 0
+                with arrival.trying() as call:
+                    if other is None:
+                        items = self._activations.stream(_kv_envelope.entity_id, call, arrival.arguments)
+                    else:
+                        items = self._forwarded_items(arrival, other)
+                    async with contextlib.aclosing(items):
+                        async for item in items:
+                            if (position := position + 1) > sent_count:
+                                sent_count = position
+                                yield item
+                    return
+
+    async def fold(self, earlier: EarlierCalls) -> None:
+        """Returns when these calls have ended. A caller with many unfinished calls sends the one reference of this task
+        with its next call, instead of a reference for each of those calls (order.py)."""
+        with self._counting():
+            await earlier.wait()
+
+    async def release(self, entity_id: str, method: str | None, is_stream: bool) -> Release | Literal["empty"]:
+        """Answers a later deployment's host, as `Activations.release` does. "empty": this host has no entity left."""
+        if not self._activations.is_replaced:
+            await self._read_plan()
+        answer = await self._release(entity_id, method, is_stream)
+        is_empty = self._activations.is_replaced and not (self._activations or self._activations.deactivations)
+        return "empty" if is_empty else answer
+
+    async def refresh(self) -> None:
+        """Reads the plan now, and reports if the plan names this host. A deployment calls this after its write."""
+        await self._read_plan()
+        await asyncio.to_thread(self._reporter.report_if_due)
+
+    async def note_deletion(self, entity_id: str, version: int) -> None:
+        """Does what `Activations.note_deletion` describes, without suspending."""
+        self._activations.note_deletion(entity_id, version)
+
+    async def close(self) -> None:
+        """Deactivates all entities, and waits for their `__ray_shutdown__`. The caller then kills this host."""
+        self._activations.close()
+        self._stop_delivering()
+        self._reporter.close()
+        await self._activations.deactivations.wait_for_all()
+
+    # -- where a call runs --------------------------------------------------------------------------------------------
+
+    async def _receive(self, envelope: CallEnvelope, arguments: Arguments, *, is_stream: bool) -> _Arrival:
+        """Returns when the caller's earlier calls have ended."""
+        task_id, may_be_retry = (envelope.call_id, True) if envelope.call_id else self._present_task()
+        received = envelope._replace(earlier=EarlierCalls(), call_id=task_id)
+        arrival = _Arrival(received, arguments, is_stream=is_stream, may_be_retry=may_be_retry)
+        if any(envelope.earlier):
+            # An earlier call may hang in a replaced host. It ends only if this call forces the move.
+            await self._destination_of(arrival)
+            await envelope.earlier.wait()
+        return arrival
+
+    async def _destination_of(self, arrival: _Arrival) -> Any:
+        if arrival.ended is not None:
+            await self._look_for_successor(*arrival.ended)
+        return await self._destination(arrival.envelope.entity_id, arrival.envelope.method, arrival.is_stream)
+
+    async def _look_for_successor(self, cause: Cause, rejection: Exception | None) -> None:
+        """Runs between two tries. If another host has taken the entity, the plan has probably changed."""
+        if cause is Cause.DISPLACED:
+            await self._read_plan()
+            if rejection is not None and self._plan == self._own_plan:
+                raise rejection
+
+    async def _destination(self, entity_id: str, method: str | None, is_stream: bool) -> Any:
+        """Returns the handle of the host in which a call has to run, by the table at the top of this file. None: this
+        host, provided that the caller begins the call before it suspends."""
+        while not self._activations.is_closed:
+            if not self._is_named:
+                await self._read_plan()
+            if (plan := self._plan) is None or not plan.hosts:
+                break
+            *earlier, present = plan.hosts_of(entity_id)
+            if present == self.id and (not earlier or self._activations.find(entity_id) is not None):
+                return None
+            for host in (each for each in earlier if each not in self._emptied):
+                answer, handle = await self._ask(host, entity_id, method, is_stream)
+                if answer == "send":
+                    return handle
+                if answer == "wait":
+                    break
+            else:
+                if self._plan != plan:  # a later host may have been told meanwhile that the entity is not here
+                    continue
+                if present == self.id:
+                    return None
+                # `HeadUnreachable` would tell the caller that the call had no effect, although an earlier try may have
+                # committed. So it gives way to the error below.
+                with contextlib.suppress(HeadUnreachable):
+                    if (handle := await self._find(present)) is not None:
+                        return handle
+                break
+        raise DurableActorError(
+            f"the hosts of the entities {self._name!r} were stopped during this call, or Ray's head node is down: "
+            "start them with kv.entities, and read the entity's state before you call again",
+            outcome="unknown",
+        )
+
+    async def _ask(self, host: HostId, *question: Any) -> tuple[Release, Any]:
+        """Asks an earlier host for an entity. Returns the answer and that host's handle; None for this host."""
+        if host == self.id:
+            return await self._release(*question), None
+        if (request := self._requests.get(key := (host, *question))) is None or request.done():
+            request = self._requests[key] = asyncio.create_task(self._request(host, question))
+            request.add_done_callback(lambda _: self._requests.get(key) is request and self._requests.pop(key))
+        return await asyncio.shield(request)
+
+    async def _request(self, host: HostId, question: tuple[Any, ...]) -> tuple[Release, Any]:
+        try:
+            handle = await self._find(host)
+            if (answer := await self._answer_of(handle, question)) != "empty":
+                return answer, handle
+        except Exception:  # that host has ended, cannot be reached, or runs release 2.0.0. The head key protects anyway
+            LOG.debug("a host of entities could not ask an earlier host", exc_info=True)
+        self._emptied.add(host)
+        return "moved", None
+
+    async def _answer_of(self, handle: Any, question: tuple[Any, ...]) -> Any:
+        """A host whose event loop is blocked can neither answer nor end its calls. So a forced move restarts it."""
+        answer = asyncio.ensure_future(handle.release.remote(*question))
+        silent_s = finite_s(self._activations.shared.settings.timeout_s) + PLAN_TIMEOUT_S + RELEASE_S
+        until_s = time.monotonic() + silent_s
+        while not (await asyncio.wait([answer], timeout=RELEASE_S))[0]:
+            if self._is_overdue() and time.monotonic() > until_s:
+                log_error("a replaced host of %r has not answered for %g s, and is restarted", self._name, silent_s)
+                answer.cancel()
+                self._kill(handle, restarts=True)
+                return "empty"
+        return answer.result()
+
+    async def _release(self, entity_id: str, method: str | None, is_stream: bool) -> Release:
+        until_s = time.monotonic() + RELEASE_S
+        while True:
+            is_forced = self._activations.is_replaced and self._is_overdue()
+            answer = self._activations.release(entity_id, method, is_stream=is_stream, is_forced=is_forced)
+            if answer != "wait" or time.monotonic() > until_s:
+                return answer
+            await asyncio.sleep(POLL_S)
+
+    def _is_overdue(self) -> bool:
+        return self._plan is None or self._clock() >= self._plan_since_s + self._plan.graceful_shutdown_timeout_s
+
+    async def _forwarded_items(self, arrival: _Arrival, host: Any) -> AsyncGenerator[Any, None]:
+        references = arrival.envelope.send(host, arrival.arguments, is_stream=True)
+        try:
+            async for reference in references:
+                yield await reference
+        except (asyncio.CancelledError, GeneratorExit):
+            self._cancel(references)
+            await asyncio.gather(references.completed(), return_exceptions=True)
+            raise
+
+    async def _deliver(self, message: DueMessage) -> bool:
+        """Returns what `Activations.deliver` does, or False if this host has been replaced."""
+        entity_id = target_of_message(message.key).removeprefix(state_prefix(self._name))
+        with self._counting():
+            while self._is_named and not self._activations.is_closed:
+                # A message that is gone must not activate its entity, or force a move.
+                if self._activations.find(entity_id) is None:
+                    shared = self._activations.shared
+                    waits = shared.pool.submit(partial(is_waiting, shared.connection().store, message))
+                    if not await asyncio.wrap_future(waits):
+                        return True
+                try:
+                    if await self._destination(entity_id, None, False) is None:
+                        return await self._activations.deliver(entity_id, message)
+                except Deactivated as ended:
+                    await self._look_for_successor(ended.cause, ended.rejection)
+        return False
+
+    @contextlib.contextmanager
+    def _failing_the_stream(self) -> Iterator[None]:
+        """Raises an error in a form that reaches the stream's caller.
+
+        Suppose that a stream has sent five items, its host dies, and Ray's retry fails at once. Ray drops the first
+        five results of the retry, even an error, so the caller would see a normal end. A host cannot tell whether a
+        stream is such a retry, so it does this for all streams, including forwarded ones."""
+        try:
+            yield
+        except Exception as failure:
+            if (failed := self._process.failed_stream(failure)) is failure:
+                raise
+            raise failed from failure
+
+    @contextlib.contextmanager
+    def _counting(self) -> Iterator[None]:
+        """Counts an open call, during which a replaced host must not end."""
+        self._open_count += 1
+        try:
+            yield
+        finally:
+            self._open_count -= 1
+            self._needed_s = self._clock()
+
+    # -- following the plan -------------------------------------------------------------------------------------------
+
+    async def _read_plan(self) -> bool:
+        """Updates `_plan` by a read that begins after this call, and returns whether the read has succeeded. Calls that
+        arrive together share one read.
+
+        A replaced host forwards only by a plan that was just read. With cached plans, two hosts could each take the
+        other for the present one, and pass a call back and forth. In an outage, a host forwards only to its successors,
+        and otherwise keeps its calls."""
+        return await asyncio.shield(self._read_plan_after(self._read_count))
+
+    async def _read_plan_after(self, read_count: int) -> bool:
+        async with self._reading:
+            if self._read_count > read_count:
+                return False
+            self._read_count += 1
+            try:
+                self._adopt(await asyncio.to_thread(self._read_plan_blocking))
+            except RaftActorsError:  # an outage reaches the user in other ways
+                if self._plan is None or self._own_plan.generation not in dict(self._plan.earlier):
+                    self._plan = self._own_plan
+                return False
+            return True
+
+    def _read_plan_blocking(self) -> CollectionPlan | None:
+        value = self._activations.shared.connection().store.get(PLANS + self._name, None, timeout_s=PLAN_TIMEOUT_S)
+        return None if value is None else CollectionPlan.decode(value)
+
+    def _adopt(self, plan: CollectionPlan | None) -> None:
+        """Runs the dispatcher while the plan names this host."""
+        is_named = plan is not None and plan.generation == self.id.generation
+        if is_named != self._is_named:
+            self._plan_since_s = self._clock()
+        self._plan, self._is_named = self._own_plan if is_named else plan, is_named
+        self._was_deployed |= plan is not None and self.id.generation in dict(plan.generations)
+        self._activations.is_replaced = self._was_deployed and not is_named
+        if not is_named or self._activations.is_closed:
+            self._stop_delivering()
+            return
+        self._needed_s = self._clock()
+        if self._dispatcher is None:
+            self._dispatcher = self._reporter.dispatcher = self._start_dispatcher()
+        if self._dispatcher.is_synced:
+            # For some seconds after a restart, the host notes which entities run, to find one that keeps killing it
+            # (suspects.py). Those seconds begin only once the stored messages are read, since a message may be the
+            # cause.
+            self._activations.suspects.begin_countdown()
+
+    def _start_dispatcher(self) -> Dispatcher:
+        loop, prefix = asyncio.get_running_loop(), state_prefix(self._name)
+        return Dispatcher(
+            self._activations.shared.connection().store,
+            messages_prefix(prefix),
+            self._cls,
+            lambda message: asyncio.run_coroutine_threadsafe(self._deliver(message), loop),
+            lambda key: self._own_plan.host_of(key.removeprefix(prefix)) == self.id.index,
+        )
+
+    def _stop_delivering(self) -> None:
+        if self._dispatcher is not None:
+            self._dispatcher.close()
+            self._dispatcher = self._reporter.dispatcher = None
+
+    async def _follow_plan(self) -> None:
+        """Ends the host when it is no longer needed."""
+        while True:
+            try:
+                is_unused = await self._read_plan() and not (self._is_named or self._open_count)
+                if is_unused and self._clock() > self._needed_s + (FORWARD_S if self._was_deployed else UNNAMED_S):
+                    await self.close()
+                    self._kill(None, restarts=False)
+            except Exception:  # such as a process that can start no thread
+                LOG.debug("a host of entities could not follow its plan", exc_info=True)
+            await asyncio.sleep(TICK_S)
+
+    async def _evict_and_watch_loop(self) -> None:
+        """Deactivates idle entities every second. Also warns if its own sleep ends over a second late, which shows that
+        something has blocked the event loop."""
+        while True:
+            self._activations.evict()
+            due_s = time.monotonic() + TICK_S
+            await asyncio.sleep(TICK_S)
+            if self._own_plan.is_async and time.monotonic() > due_s + TICK_S:
+                warn_once(
+                    "the event loop of a host of %s was blocked for over a second, which stalls all entities of that "
+                    "host: move blocking work into asyncio.to_thread, or pass more hosts= to kv.entities",
+                    self._own_plan.class_name,
+                )
