@@ -1,6 +1,6 @@
 """Fixtures for the tests on real Ray: one shared Ray cluster, and a unique group name and data folder for each test.
 
-Every test module here has the mark `cluster`. Helpers are in tests/support/cluster/world.py.
+Every test here that needs Ray has the mark `cluster`. Helpers are in tests/support/cluster/world.py.
 """
 
 from __future__ import annotations

@@ -13,16 +13,18 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from raft_actors import analysis, kv
+from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.cli.actor_findings import stored_findings
 from raft_actors.kv.durable_actors.admin.removal import StateRemoval
 from raft_actors.kv.durable_actors.calls import watchdog
 from raft_actors.kv.durable_actors.commit import live as live_objects
 from raft_actors.kv.durable_actors.commit import staging
-from raft_actors.kv.durable_actors.entities import deletion, deployment, routes
+from raft_actors.kv.durable_actors.entities import deletion, deployment, host, in_memory, routes
 from raft_actors.kv.durable_actors.entities.expiring_calls import RECORD_TTL_S
 from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.durable_actors.messages import backlog
@@ -615,8 +617,8 @@ def failing_migration(attributes: dict[str, Any], _: int) -> dict[str, Any]:
 def doctor_of(bank: kv.types.Entities) -> list[str]:
     """Returns the risks that `doctor` finds after one report of each host."""
     route: Any = bank._route
-    for host in [actor.host for actor in route.actors.values() if actor.host._dispatcher is not None]:
-        host._reporter.report(host._dispatcher)
+    for each in [actor.host for actor in route.actors.values() if actor.host._dispatcher is not None]:
+        each._reporter.report(each._dispatcher)
     return stored_findings("default", LONG_S)[1]
 
 
@@ -636,6 +638,82 @@ def test_the_doctor_names_a_broken_migration_and_the_old_class_cures_it(cls: typ
         bank.stop()
     kv.entities(cls, "bank", replace=True)
     assert get(bank["ann"].read.remote()) == 1
+
+
+@pytest.mark.parametrize("cure", ["delete", "deploy"])
+@pytest.mark.parametrize("kind", ["sync", "async", "blocking the loop"])
+def test_the_doctor_names_a_call_that_hangs_and_its_advice_ends_the_call(
+    kind: str, cure: str, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cls = type("Account", (Account if kind == "sync" else AsyncAccount,), {"block": lambda _: GATE.wait(LONG_S)})
+    monkeypatch.setattr(in_memory, "SETTLE_S", 0.01)
+    bank = kv.entities(cls, "bank", hosts=1)
+    call = bank["ann"].add_after_gate.remote()
+    until(lambda: bank.ids() == ["ann"])
+    clock.advance(59)
+    assert not doctor_of(bank)
+    if kind == "blocking the loop":
+        bank["bob"].block.remote()
+        until(lambda: any(x.running for x in list(live_objects._BY_ID.values()) if x.current.key.endswith("bob")))
+    clock.advance(61)
+    named = re.findall(r"a call of (\w+) of the entity '(\w+)'.*? delete the entity, or deploy", str(doctor_of(bank)))
+    assert named == [("block", "bob")] * (kind == "blocking the loop") + [("add_after_gate", "ann")]
+    if kind == "blocking the loop":  # test_life_cycle.py follows the advice, which takes seconds
+        return
+    if cure == "delete":
+        bank.delete("ann")
+        assert isinstance(call.future().exception(LONG_S), kv.Interrupted)
+    else:
+        kv.entities(type("Account", (Account,), {"add_after_gate": lambda self: self.add()}), "bank", replace=True)
+        clock.advance(60)
+        get(bank["ann"].read.remote())
+        assert get(call) == 1
+    assert not doctor_of(bank)
+
+
+def test_a_second_stop_completes_an_interrupted_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    route: Any = kv.entities(Account, "bank")._route
+    with monkeypatch.context() as patch:
+        patch.setattr(route, "tell", lambda *_: sys.exit())
+        with pytest.raises(SystemExit):
+            route.stop()
+    assert len(route.actors) == 2
+    route.stop()
+    assert not route.actors
+
+
+def test_the_plan_lists_only_the_earlier_generations_that_still_run(
+    clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(host, "TICK_S", 0.01)
+    route: Any = kv.entities(Account, "bank", hosts=1)._route
+    kv.entities(Account, "bank", hosts=2, replace=True)
+    clock.advance(61)
+    until(lambda: len(route.actors) == 2)
+    kv.entities(Account, "bank", hosts=3, replace=True)
+    assert [count for _, count in route.plan().generations] == [2, 3]
+
+
+def test_a_call_that_cannot_be_forwarded_may_have_been_done(monkeypatch: pytest.MonkeyPatch) -> None:
+    route: Any = kv.entities(Account, "bank")._route
+    old_plan = route.plan()
+    kv.entities(Account, "bank", replace=True)
+    monkeypatch.setattr(in_memory.MemoryHost, "_find", AsyncMock(side_effect=HeadUnreachable("down")))
+    assert route.submit(old_plan, "ann", "add", ((), {})).future().exception(LONG_S).outcome == "unknown"
+
+
+@pytest.mark.parametrize("is_forwarded", [False, True])
+def test_any_error_of_a_stream_fails_the_whole_task_of_its_host(
+    is_forwarded: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The task may be a retry, of which Ray drops the first results."""
+    route: Any = kv.entities(Account, "bank", hosts=1)._route
+    [actor], plan = route.actors.values(), route.plan()
+    monkeypatch.setattr(actor.host._process, "failed_stream", lambda x: ExceptionGroup("task", [x]))
+    if is_forwarded:
+        kv.entities(Account, "bank", replace=True)
+    [answer] = route.submit(plan, "ann", "count_up", ((0,), {}))
+    assert [type(each) for each in answer.future().exception().exceptions] == [KeyError]
 
 
 def test_a_failed_init_is_reported_without_its_text(caplog: pytest.LogCaptureFixture) -> None:
