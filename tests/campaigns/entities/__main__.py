@@ -1,6 +1,6 @@
 """Kills the hosts of entities and the store's leader under load, loses the cluster once, and deploys new code once.
 
-Each transfer and each timer must take effect exactly once, and the sum of the balances must be exact.
+Each transfer, stream and timer must take effect once, also across deletions. The sum of the balances must be exact.
 """
 
 from __future__ import annotations

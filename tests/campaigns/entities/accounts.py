@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
+import uuid
+from collections.abc import Iterator
 from typing import Any, Final
 
 from raft_actors import kv
@@ -23,6 +25,21 @@ class Account:
     def transfer(self, number: int, amount: int, receiver: str) -> None:
         self._debit(number, amount)
         kv.send(kv.entities(type(self), BANK)[receiver].credit, number, amount)
+
+    def transfer_in_stream(self, *arguments: Any) -> Iterator[str]:
+        """Each run has other items, so a stream that is spliced from two runs shows."""
+        yield (run := uuid.uuid4().hex)
+        Account.transfer(self, *arguments)
+        yield run
+
+    def give(self, number: int, receiver: str, own_id: str | None) -> None:
+        """For an entity that is deleted all the time, so that only the credit tells how often the call has run."""
+        kv.send(kv.entities(type(self), BANK)[receiver].credit, number, 0)
+        if own_id is not None:
+            self.delete(own_id)
+
+    def delete(self, entity_id: str) -> None:
+        kv.entities(type(self), BANK).delete(entity_id)
 
     def hold(self, number: int, amount: int, delay_s: float) -> None:
         """Takes the amount away until a timer returns it."""

@@ -14,14 +14,28 @@ import ray
 from raft_actors import kv
 from raft_actors.errors import RaftActorsError
 from tests.campaigns.entities.accounts import BANK
-from tests.campaigns.entities.verdict import ACKNOWLEDGED, NOT_DONE, UNFLUSHED, UNKNOWN, Call
+from tests.campaigns.entities.verdict import (
+    ACKNOWLEDGED,
+    DELETIONS,
+    GIFTS,
+    LAST_GIFTS,
+    NOT_DONE,
+    STREAMS,
+    TIMERS,
+    TRANSFERS,
+    UNFLUSHED,
+    UNKNOWN,
+    Call,
+)
 from tests.support.cluster.three_nodes import NAME
 from tests.support.cluster.world import PATIENCE_S
 
 T = TypeVar("T")
 
 OPEN_CALLS: Final = 32
-TIMER_SHARE: Final = 0.3
+SHARES: Final = {TRANSFERS: 40, TIMERS: 25, STREAMS: 15, GIFTS: 12, LAST_GIFTS: 4, DELETIONS: 4}
+GIVERS: Final = [f"giver {number}" for number in range(8)]
+"""The entities that are deleted."""
 DELAY_S_MAX: Final = 20.0
 """Long enough for a timer to outlast several kills."""
 POLL_S: Final = 0.05
@@ -36,6 +50,8 @@ class Caller:
         self._ids, self._rng = ids, rng
         self._accounts = kv.types.Entities(NAME, BANK)
         self._open: dict[Any, Call] = {}
+        self._streams: dict[Any, Any] = {}
+        """By the reference of their completion."""
         self._acknowledged: list[Call] = []
         self._flushed_count = 0
         """How many of the acknowledged calls are known to be in the archive."""
@@ -59,6 +75,7 @@ class Caller:
     def note_lost_cluster(self) -> None:
         """The outcomes of the open calls stay unknown."""
         self._open.clear()
+        self._streams.clear()
         for call in self._acknowledged[self._flushed_count :]:
             call.outcome = UNFLUSHED
 
@@ -76,17 +93,27 @@ class Caller:
 
     def _send(self) -> None:
         (sender, receiver), number, amount = self._rng.sample(self._ids, 2), len(self.calls), self._rng.randint(1, 99)
-        if self._rng.random() < TIMER_SHARE:
+        [kind], giver = self._rng.choices(list(SHARES), list(SHARES.values())), self._rng.choice(GIVERS)
+        if kind == TIMERS:
             receiver = sender
             reference = self._accounts[sender].hold.remote(number, amount, self._rng.uniform(0, DELAY_S_MAX))
+        elif kind == STREAMS:
+            stream = self._accounts[sender].transfer_in_stream.remote(number, amount, receiver)
+            self._streams[reference := stream.completed()] = stream
+        elif kind in (GIFTS, LAST_GIFTS):
+            reference = self._accounts[giver].give.remote(number, receiver, giver if kind == LAST_GIFTS else None)
+        elif kind == DELETIONS:
+            reference = self._accounts[sender].delete.remote(giver)
         else:
             reference = self._accounts[sender].transfer.remote(number, amount, receiver)
-        self._open[reference] = call = Call(sender, receiver, amount)
+        self._open[reference] = call = Call(sender, receiver, amount, kind=kind)
         self.calls.append(call)
 
     def _receive(self, reference: Any) -> None:
         call = self._open.pop(reference)
         try:
+            for item in self._streams.pop(reference, ()):
+                call.items = [*call.items, ray.get(item)]
             ray.get(reference)
         except RaftActorsError as failure:
             cause = getattr(failure, "cause", failure)

@@ -25,8 +25,8 @@ from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, Collec
 from raft_actors.kv.durable_actors.layout import MESSAGES
 from tests.campaigns import Finding, UnitResult
 from tests.campaigns.entities.accounts import BANK, Account, AsyncAccount
-from tests.campaigns.entities.calls import OPEN_CALLS, Caller
-from tests.campaigns.entities.verdict import faults
+from tests.campaigns.entities.calls import OPEN_CALLS, SHARES, Caller
+from tests.campaigns.entities.verdict import ACKNOWLEDGED, faults
 from tests.support.cluster.three_nodes import NAME, Nodes
 from tests.support.cluster.world import PATIENCE_S, all_running, eventually, kill_process
 
@@ -35,7 +35,7 @@ ADDRESSES: Final = {"a": "127.0.0.2", "b": "127.0.0.3"}
 HOST_KILLS: Final = "kills of a host"
 LEADER_KILLS: Final = "kills of the leader"
 RESTORED_TIMERS: Final = "timers that waited in the archive"
-MUST_BE_SEEN: Final = (HOST_KILLS, LEADER_KILLS, RESTORED_TIMERS)
+MUST_BE_SEEN: Final = (HOST_KILLS, LEADER_KILLS, RESTORED_TIMERS, *(f"{kind} {ACKNOWLEDGED}" for kind in SHARES))
 CALLS_BETWEEN_KILLS: Final = 2 * OPEN_CALLS, 6 * OPEN_CALLS
 """A dead host soon has all open calls, so this many answers show that the host is back."""
 LIVE_SHARE: Final = 0.3
@@ -180,6 +180,6 @@ def play(_unit: int, *, kills: int, accounts: int, seed: int, replay: str) -> Un
         bank.deploy()
         bank.kill(kills - 2 * (kills // 3))
         found = list(itertools.islice(faults(bank.caller.calls, bank.final_state()), FAULTS_SHOWN))
-    calls = Counter(f"{'timers' if x.sender == x.receiver else 'transfers'} {x.outcome}" for x in bank.caller.calls)
+    calls = Counter(f"{x.kind} {x.outcome}" for x in bank.caller.calls)
     findings = (Finding(rule="each effect is there once", text="\n".join(found), replay=replay),) if found else ()
     return UnitResult(done=kills, counters=bank.counters + bank.caller.errors + calls, findings=findings)

@@ -10,8 +10,10 @@ from tests.campaigns.entities.verdict import (
     ACKNOWLEDGED,
     CREDIT,
     DEBIT,
+    GIFTS,
     NOT_DONE,
     OPENING_BALANCE,
+    STREAMS,
     UNFLUSHED,
     UNKNOWN,
     Call,
@@ -37,6 +39,18 @@ def accounts_after(debits: int, credits: int, receiver: str) -> dict[str, Any]:
 def test_an_outcome_allows_only_these_debits_and_credits(outcome: str, allowed: list[Any], receiver: str) -> None:
     calls, counts = [Call("ann", receiver, 5, outcome)], [(x, y) for x in range(3) for y in range(3)]
     assert [each for each in counts if not any(faults(calls, accounts_after(*each, receiver)))] == allowed
+
+
+@pytest.mark.parametrize("credits", range(3))
+def test_an_acknowledged_gift_has_one_credit(credits: int) -> None:
+    accounts = {"bob": (OPENING_BALANCE, [(CREDIT, 0)] * credits)}
+    assert any(faults([Call("ann", "bob", 5, ACKNOWLEDGED, GIFTS)], accounts)) == (credits != 1)
+
+
+@pytest.mark.parametrize("items", ["aa", "ab", "a"])
+def test_a_spliced_or_short_stream_is_found(items: str) -> None:
+    calls = [Call("ann", "bob", 5, ACKNOWLEDGED, STREAMS, items)]
+    assert any(faults(calls, accounts_after(1, 1, "bob"))) == (items != "aa")
 
 
 def test_a_credit_of_another_account_is_found() -> None:

@@ -39,7 +39,7 @@ def test_the_error_of_a_call_reflects_the_commits_of_all_its_runs() -> None:
     [
         ({}, None, None, RunMethod),
         ({}, None, "expired", RejectCall),
-        ({"once_by": "order"}, None, "expired", RunMethod),  # the record of a `once` call does not expire
+        ({"once_by": "order"}, None, "expired", RejectCall),  # a deletion may have removed its record
         ({"is_generator": True}, None, "deleted", RejectCall),
         ({"is_generator": True, "repeats_items": True}, None, "deleted", RunMethod),
         ({}, RecordedEnding("returned"), "expired", ReplayRecord),

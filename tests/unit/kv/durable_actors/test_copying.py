@@ -15,7 +15,7 @@ from unittest import mock
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.admin import copying, inspection
+from raft_actors.kv.durable_actors.admin import copying, inspection, removal
 from raft_actors.kv.durable_actors.commit import staging
 from raft_actors.kv.durable_actors.layout import UNNAMED, ActorKeys
 from raft_actors.kv.durable_actors.process import ray_process
@@ -56,7 +56,7 @@ def shop(key: str | None = None, **settings: Any) -> Any:
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """A state of a few keys is larger than one commit."""
     monkeypatch.setattr(staging, "KEYS_AT_ONCE", 3)
-    monkeypatch.setattr(inspection, "KEYS_AT_ONCE", 3)
+    monkeypatch.setattr(removal, "KEYS_AT_ONCE", 3)
 
 
 def copy(source: str = "source", target: str = "it", before: Callable[[], object] = bool) -> None:

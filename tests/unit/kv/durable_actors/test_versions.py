@@ -23,7 +23,7 @@ import pytest
 from ray import ObjectRef
 
 from raft_actors import IncompatibleVersion, kv
-from raft_actors.kv.durable_actors.admin import inspection
+from raft_actors.kv.durable_actors.admin import removal
 from raft_actors.kv.durable_actors.calls.methods import WRAPPED
 from raft_actors.kv.durable_actors.commit import staging
 from raft_actors.kv.durable_actors.errors import MigrationFailed
@@ -408,7 +408,7 @@ def test_a_deletion_removes_all_keys_of_this_actor_and_a_living_one_begins_again
 def test_a_deletion_spares_the_state_of_an_instance_that_starts_meanwhile(
     rig: DurableRig, store: kv.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(inspection, "KEYS_AT_ONCE", 1)
+    monkeypatch.setattr(removal, "KEYS_AT_ONCE", 1)
     monkeypatch.setattr(staging, "KEYS_AT_ONCE", 1)
     call("a", First().add, "x", "y")
     rig.reads += [*[passes] * 3, after(lambda: call("a", First().add, "z"))]  # after the deletion's first commit
