@@ -104,7 +104,7 @@ class AsyncItems(_Driver):
 
     async def aclose(self) -> None:
         with contextlib.suppress(GeneratorExit, StopAsyncIteration):
-            await self.athrow(GeneratorExit())
+            await self._next(BodyEnding(failure=GeneratorExit()))
 
     @types.coroutine
     def _next(self, reply: BodyEnding) -> Generator[Any, None, Any]:
@@ -118,5 +118,6 @@ class AsyncItems(_Driver):
                 given = BodyEnding(failure=failure)
             outcome = self._step(given)
         if isinstance(outcome, BodyEnding):
-            raise StopAsyncIteration if outcome.failure is None else outcome.failure
+            outcome.unwrap()
+            raise StopAsyncIteration
         return outcome.item

@@ -161,16 +161,17 @@ class DurableInstance(ObjectLifecycle):
                 self._crashes.note_answer(call)
                 return ending
             # The checkpoint was not committed. `call.failure` is set if this call has to report the cause.
-            if isinstance(ending.failure, _STOPS) and not live.scheduler.has_cancelled(call):
-                return ending  # the call was stopped from outside, and not because its object was discarded
-            if call.failure is not None and call.commit.has_part and not call.stage.has_run:
-                return ending  # a repeat of a committed call, which must not fail as not done
-            if live.is_outgoing_error(call.failure) and not call.has_committed_part:
-                # `kv.send` or `kv.enqueue` has failed. The ending is that same error, with the method's traceback.
-                return ending
-            resumes = method.is_resumable and call.commit.has_part and isinstance(call.failure, NO_STORE)
-            if (call.failure is not None and not resumes) or call.has_sent_items:
-                raise _final_error(call)
+            with call.reading_failure():
+                if isinstance(ending.failure, _STOPS) and not live.scheduler.has_cancelled(call):
+                    return ending  # the call was stopped from outside, and not because its object was discarded
+                if call.failure is not None and call.commit.has_part and not call.stage.has_run:
+                    return ending  # a repeat of a committed call, which must not fail as not done
+                if live.is_outgoing_error(call.failure) and not call.has_committed_part:
+                    # `kv.send` or `kv.enqueue` has failed. The ending is that same error, with the method's traceback.
+                    return ending
+                resumes = method.is_resumable and call.commit.has_part and isinstance(call.failure, NO_STORE)
+                if (call.failure is not None and not resumes) or call.has_sent_items:
+                    raise _final_error(call)
             # If the body has not run, the arguments of this pass are still untouched.
             next_arguments = next_arguments if call.stage.has_run else given
             call = call.next_run()

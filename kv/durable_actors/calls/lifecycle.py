@@ -78,7 +78,7 @@ class ObjectLifecycle:
         actors behind, so that another try needs a new process."""
         self._first_raised_s: float | None = None
         """When a call first got `_start_failure`, by the monotonic clock."""
-        self._rejection: StateRejected | None = None
+        self._rejection: Exception | None = None
         """Set if the actor has ended because its class may not use the stored state. The process may live for a few
         more seconds, and calls get this error meanwhile."""
 
@@ -196,7 +196,7 @@ class ObjectLifecycle:
             try:
                 return await self._build(waiter, waits=waits)
             except StateRejected as rejection:
-                self._rejection = rejection
+                self._rejection = own_copy(rejection)
                 LOG.error("%s", rejection)
                 self._report_start(rejection)
                 self.process.end()
@@ -205,6 +205,8 @@ class ObjectLifecycle:
                 self._restart_if_stuck(failed.failure)
                 raise failed.failure from failed.failure.__cause__
         except Exception as failure:
+            if isinstance(failure.__context__, ClassFailed):  # a reference cycle, which would keep the failed object
+                failure.__context__ = None
             if not isinstance(failure, (*NO_STORE, ActorReplaced)):
                 self._dependencies.on_build_failed(failure)
             if not isinstance(failure, RaftActorsError):
@@ -214,7 +216,7 @@ class ObjectLifecycle:
                     failure.add_note(MAY_BE_COMMITTED)
                 failure.outcome = "unknown"
             if not waits and isinstance(failure, OUTAGES):
-                self._outage = time.monotonic(), failure
+                self._outage = time.monotonic(), own_copy(failure)
             raise
 
     def _restart_if_stuck(self, failure: BaseException) -> None:
@@ -276,6 +278,7 @@ class ObjectLifecycle:
         # Only a test's store has a scope. The object ends when that test ends.
         if (scope := scope_of(live.current.store)) is not None:
             scope.at_end(live, _end_with_test)
+            scope.at_end(watchdog, lambda _: watchdog.check_now())  # the object may be freed by then
         watchdog.watch(live)
         self._monitor.follow(live)
         # Warn if a restore, a deletion or a copy has replaced the state under the running actor. Either a commit has

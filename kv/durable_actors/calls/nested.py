@@ -222,11 +222,11 @@ class AtomicBlock:
                 checkpoint = await asyncio.create_task(self._checkpoint(block))
             else:
                 checkpoint = await self._checkpoint(block)
-        with self._live.scheduler.call.in_phase(COMMIT):
+        with block.reading_failure(), self._live.scheduler.call.in_phase(COMMIT):
             is_committed = await self._live.committer.wait(self._waiter, checkpoint)
-        if not is_committed and isinstance(failure, Exception | None):
-            call = self._live.scheduler.call
-            raise block.failure or call.failure or undone(is_in_doubt=call.commit.is_in_doubt)
+            if not is_committed and isinstance(failure, Exception | None):
+                call = self._live.scheduler.call
+                raise block.failure or call.failure or undone(is_in_doubt=call.commit.is_in_doubt)
 
     async def _checkpoint(self, block: ActorCall) -> StateCheckpoint:
         self._live.find_changes(block)

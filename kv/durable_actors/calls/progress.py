@@ -36,7 +36,7 @@ async def commit_block(live: LiveObject, call: ActorCall) -> None:
     # A sync method on the actor's event loop keeps the mutex: no other call could run while it blocks that loop.
     blocks_the_loop = live.is_async and not waiter.may_call_store
     async with contextlib.nullcontext() if blocks_the_loop else letting_others_run(live, waiter, call):
-        with call.in_phase(COMMIT):
+        with call.in_phase(COMMIT), block.reading_failure():
             await live.committer.wait(waiter, checkpoint)
     if live.is_discarded or live.committer.is_closed:
         raise ObjectDiscarded

@@ -149,7 +149,8 @@ class Committer:
         self._records_prefix = current.keys.prefix(manifest.records_generation)
         self._area = StagingArea(current.keys, manifest.fields_generation)
         self._thread = thread
-        self._on_close = on_close
+        self._on_close: Callable[[], None] | None = on_close
+        """None once closed, because the function refers to the object that holds this committer."""
         self._lock = threading.Lock()
         self._remembered = remembered
         self._queue: deque[StateCheckpoint] = deque()
@@ -242,15 +243,15 @@ class Committer:
         The queued checkpoints are still committed, unless `with_queue` says that the caller is about to drop them.
         `cause`: None if a method or a commit was abandoned half-way, as at Ctrl-C."""
         with self._lock:
-            was_closed, self.is_closed = self.is_closed, True
+            on_close, self._on_close, self.is_closed = self._on_close, None, True
             # Answered calls are lost if a queue with changes is dropped, or if their checkpoint is not queued yet. A
             # dropped queue without changes loses nothing.
             drops_changes = with_queue and self.has_queued_changes and self._oldest_answer_s() is not None
             has_loss, self.answered_s = drops_changes or self.answered_s is not None, None
         if has_loss:
             self.on_loss(cause)
-        if not was_closed:
-            self._on_close()
+        if on_close is not None:
+            on_close()
 
     # -- waiting ------------------------------------------------------------------------------------------------------
 
@@ -334,6 +335,7 @@ class Committer:
             if rejection is not None:
                 checkpoints[0].blame(rejection)
                 self._undo_all(rejection)
+                del rejection  # its traceback holds this frame, and such a cycle would keep the discarded object
             self._gathering.note_duration(time.monotonic() - began_s)
         except HeadChanged as changed:
             self.has_head_changed = True

@@ -62,6 +62,16 @@ def live_object_of(actor: object) -> LiveObject | None:
     return _BY_ID.get(id(actor))
 
 
+class _FreedActor:
+    """Stands for a user's object that was dropped, as in a table's entry that a late callback unpickles."""
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(f"{name!r} is not available, because this entity's object was deactivated and dropped")
+
+
+_FREED: Final = _FreedActor()
+
+
 class LiveObject:
     """One object of the user's class, from its `__init__` until it is discarded."""
 
@@ -161,8 +171,19 @@ class LiveObject:
         self.scheduler.cancel_all(self.constructor, has_neighbours=self.has_neighbours)
 
     def make_ordinary(self) -> None:
-        """Lets the methods of this discarded object run as in the plain class."""
+        """Lets the methods of this discarded object run as in the plain class, and lets reference counting free it.
+
+        The user's attributes may lead to the scheduler, through a task's context, and to the codec, through a table.
+        So from now on these two refer back only weakly. A call that is still open holds this `LiveObject`, and so
+        notices nothing."""
         del _BY_ID[id(self.actor)]
+        live = weakref.ref(self)  # not to the actor, whose class may have `__slots__`
+
+        def actor() -> object:
+            return getattr(live(), "actor", _FREED)
+
+        self.scheduler.detach(actor)
+        self.codec.detach(actor)
 
     @property
     def saved_names(self) -> list[str]:
@@ -515,7 +536,7 @@ class LiveObject:
             self.scheduler.mutex.release()
         if checkpoint is not None:
             await self.committer.wait(waiter, checkpoint)
-        self._is_autosave_scheduled = False
+        self._is_autosave_scheduled, timer.failure = False, None
         may_change_again = self._unscheduled or self.codec.references.pending
         if may_change_again or self.scheduler.background in (self._author, *self.unsent.authors.copy()):
             self._schedule_autosave()

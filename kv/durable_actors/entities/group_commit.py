@@ -85,7 +85,10 @@ class GroupCommitter:
             return commit.send(self._store)
         LAST_OP_ID.set(waiter.op_id)
         if isinstance(waiter.outcome, BaseException):
-            raise waiter.outcome
+            try:
+                raise waiter.outcome
+            finally:
+                waiter.outcome = None  # its traceback holds the waiter, and the cycle would keep the entity's object
         return waiter.outcome
 
     def _wait(self, waiter: _Waiter) -> None:
@@ -130,6 +133,7 @@ class GroupCommitter:
                 self._waiters.popleft()
             if self._waiters:
                 self._waiters[0].woken.set()
+        del outcome  # an exception's traceback holds this frame
         for waiter in members:
             waiter.woken.set()
 

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import queue
 import threading
+import traceback
 import uuid
 from collections.abc import AsyncIterator, Callable, Collection, Generator, Iterator
 from concurrent.futures import Future, InvalidStateError, wait
@@ -221,7 +222,9 @@ class MemoryActor:
         elif (failure := attempt.exception()) is None:
             _settle(task.answer.set_result, attempt.result())
         else:
-            _settle(task.answer.set_exception, failure)
+            # As on Ray, the caller gets the traceback as text. Its frames would keep the entity's object alive.
+            (sent := pickled_copy(failure)).add_note("".join(traceback.format_exception(failure)))
+            _settle(task.answer.set_exception, sent)
 
     def _forget(self, task_id: str, _: object) -> None:
         with self._lock:

@@ -78,7 +78,8 @@ async def deliver(
     # Ray queues the calls of such an actor, and does not say whether there are any. So assume that there are.
     if instance.process.takes_one_call_at_a_time():
         has_queue = lambda: True  # noqa: E731
-    return await _Delivery(instance, message, has_queue).run(instance, waiter)
+    with contextlib.closing(_Delivery(instance, message, has_queue)) as delivery:
+        return await delivery.run(instance, waiter)
 
 
 class _BlockedCalls:
@@ -118,7 +119,7 @@ class _Delivery:
         self._latest: _Run | None = None
         # `is_stale` lets a delivery that does nothing skip the comparison of the head key. After a deletion of the
         # state, that comparison would fail, and the target would load again and so create the state anew.
-        self.method: Final = Method(
+        self.method = Method(
             name=f"{due.method} (message)",
             function=self._run_async if instance.is_async else self._run_sync,
             is_async=instance.is_async,
@@ -150,11 +151,16 @@ class _Delivery:
                 await self._latest.store_attempt(waiter, cause)
             raise
         finally:
-            # This delivery and its `method` form a reference cycle, which must not keep the target's object alive.
-            latest, self._latest = self._latest, None
-        if latest is not None and latest.failure is not None:
+            cause = None  # its traceback may hold this frame
+        if (latest := self._latest) is not None and latest.failure is not None:
             await latest.report(waiter, latest.failure)
         return latest is None or not latest.keeps_place
+
+    def close(self) -> None:
+        """Ends the reference cycles through `method` and through tracebacks, which would keep the target's object."""
+        if self._latest is not None:
+            self._latest.forget_errors()
+        del self._latest, self.method
 
     def _run_sync(self, actor: object) -> None:
         run(self._run_async(actor))
@@ -203,8 +209,11 @@ class _Run:
         self._live.require_commit()
         if (failure := await self._invoke(found.value)) is None:
             self._delete_key()
-        else:
+            return
+        try:
             await self._handle(failure)
+        finally:
+            del failure  # its traceback may hold this frame
 
     async def _read(self, key: str) -> Any:
         if self._live.is_async:
@@ -246,7 +255,8 @@ class _Run:
         # error). Both undo the call's changes.
         if is_a_crash(failure) or live.is_outgoing_error(failure):
             self.failure = failure
-            raise failure
+            del failure  # its traceback will hold this frame
+            raise self.failure
         if self._has_own_process and isinstance(failure, ACTOR_EXITS):
             self._delete_key()  # otherwise the message would also end the next actor that loads this state
             raise failure
@@ -321,6 +331,9 @@ class _Run:
             return self.failure if raised is self.failure or is_outgoing_error else None
         is_of_the_store = isinstance(rejection, (*NO_STORE, StoreFull))
         return rejection if self._has_begun and not is_of_the_store else None
+
+    def forget_errors(self) -> None:
+        self.failure = self._call.failure = None
 
     async def report(self, waiter: CallWaiter, failure: BaseException) -> None:
         """Logs the method's exception after the call's commit. Counts an attempt, unless the message is kept as

@@ -109,7 +109,8 @@ class ActorCall:
     earlier_runs: EarlierRuns = EarlierRuns.NONE
     """Whether the call was tried before in this process, and what the store holds of those runs."""
     failure: Exception | None = None
-    """Why the call's changes could not be committed."""
+    """Why the call's changes could not be committed. The error's traceback leads back to this call and its object, so
+    the last reader resets this field. Otherwise only the cycle collector could free the discarded object."""
 
     # These four are independent of each other, and only ever become true.
     is_duplicate: bool = False
@@ -188,6 +189,15 @@ class ActorCall:
         finally:
             if self.is_open:
                 self.measured.enter(RUN)
+
+    @contextlib.contextmanager
+    def reading_failure(self) -> Iterator[None]:
+        """Resets `failure` after the `with` block. The delivery of a message reads the field later, and resets it."""
+        try:
+            yield
+        finally:
+            if self.method is None or not self.method.is_internal:
+                self.failure = None
 
     def begin_body(self, *, has_record: bool) -> None:
         """Notes that the user's method begins. `has_record`: whether an earlier run of the call has left a record."""
@@ -272,13 +282,23 @@ class BodyEnding:
     failure: BaseException | None = None
 
     def unwrap(self) -> Any:
-        if self.failure is not None:
+        """Returns the result, or raises the exception. An ending that has raised gives its exception up, and cannot be
+        used again: the traceback leads to the ending, and such a reference cycle would keep the actor alive."""
+        if self.failure is None:
+            return self.result
+        try:
             raise self.failure
-        return self.result
+        finally:
+            del self.failure
 
     def pass_to(self, send: Callable[[Any], Any], throw: Callable[[Any], Any]) -> Any:
-        """Resumes a generator or coroutine with this value or exception."""
-        return send(self.result) if self.failure is None else throw(self.failure)
+        """Resumes a generator or coroutine with this value or exception. Gives the exception up, as `unwrap` does."""
+        if self.failure is None:
+            return send(self.result)
+        try:
+            return throw(self.failure)
+        finally:
+            del self.failure
 
     def copy(self) -> BodyEnding:
         """Returns a copy of the ending. The original may refer to the actor's state, which later calls can change

@@ -117,3 +117,4 @@ def settle(job: Callable[[], T], future: Future[T]) -> None:
         future.set_result(job())
     except BaseException as failure:  # `future.result()` raises it again
         future.set_exception(failure)
+        del future  # the exception's traceback holds this frame

@@ -45,6 +45,16 @@ class StepObserver(Protocol):
         """Called before code that runs without the mutex, and that may change the state."""
 
 
+class _NoObserver:
+    """Observes a discarded object, which has no further dirty check."""
+
+    def before_step(self, call: ActorCall) -> None:
+        pass
+
+    def note_unscheduled(self) -> None:
+        pass
+
+
 @dataclass(slots=True)  # never changed; a frozen class would take three times as long to create
 class Scope:
     """The call, the hold and the `kv.once` methods to which the running code belongs. Its tasks inherit the scope."""
@@ -76,7 +86,7 @@ class Scheduler:
         self.generators: Final[dict[ActorCall, Any]] = {}
         """The generators of the open streams."""
         self._is_async = is_async
-        self._actor = actor
+        self._actor: Callable[[], object] = lambda: actor
         self._observer = observer
         self._present_scope: ContextVar[Scope | None] = ContextVar("durable call", default=None)
         self._no_call = Scope(self.background)
@@ -241,6 +251,7 @@ class Scheduler:
             # `has_cancelled` must be false.
             if call in self._cancelled and task.uncancel():
                 self._cancelled.remove(call)
+            del task  # the task will hold the body's exception, whose traceback holds this frame
 
     async def run_task(self, coroutine: Coroutine[Any, Any, T], *, is_foreign: bool = False) -> T:
         """Runs a coroutine that does not have the mutex yet, such as that of a new task, step by step."""
@@ -266,6 +277,9 @@ class Scheduler:
                 awaited = coroutine.send(None) if thrown is None else coroutine.throw(thrown)
             except StopIteration as end:
                 return end.value  # type: ignore[no-any-return]
+            except BaseException:
+                awaited = thrown = None  # either may hold the exception, whose traceback holds this frame
+                raise
             self.leave()
             try:
                 thrown = yield awaited
@@ -295,7 +309,7 @@ class Scheduler:
     ) -> asyncio.Task[Any]:
         """Creates the task for a coroutine that the object's code starts, so that this scheduler drives the coroutine.
         `create`: makes a task as the event loop would without `_TaskFactory`."""
-        is_foreign = not _refers_to(coroutine, self._actor)
+        is_foreign = not _refers_to(coroutine, self._actor())
         task = create(self.run_task(coroutine, is_foreign=is_foreign))
         self._children[task] = _Task(coroutine, self.scope.call, is_foreign)
         task.add_done_callback(self._forget, context=Context())
@@ -323,6 +337,11 @@ class Scheduler:
             has_own_starter = each.call is constructor or (each.call.is_open and not each.call.is_background)
             if not each.is_foreign or (has_own_starter and not has_neighbours):
                 self._cancel_soon(task)
+
+    def detach(self, actor: Callable[[], object]) -> None:
+        """Stops keeping the discarded object alive. `actor`: returns the object, without holding it."""
+        self._actor, self._observer = actor, _NoObserver()
+        self.background.failure = None
 
     def _cancel_soon(self, task: asyncio.Task[Any]) -> None:
         with contextlib.suppress(RuntimeError):  # the loop is closed
@@ -353,7 +372,7 @@ _SCHEDULER: Final[ContextVar[Scheduler | None]] = ContextVar("durable scheduler"
 def running_object() -> object:
     """Returns the durable object whose code is running, or None."""
     scheduler = _SCHEDULER.get()
-    return None if scheduler is None else scheduler._actor
+    return None if scheduler is None else scheduler._actor()
 
 
 class _Scoped:

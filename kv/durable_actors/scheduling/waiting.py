@@ -104,6 +104,7 @@ class BackgroundThread:
                     return
                 job, future = self._jobs.pop(0)
             settle(job, future)
+            del job, future  # the traceback of the job's exception holds this frame
 
 
 def submit_once(job: Callable[[], Any]) -> Future[Any]:

@@ -286,7 +286,10 @@ class ObjectBuilder:
         future, ended = self._thread.submit(partial(self._retrying, job, waits=waits)), Latch()
         future.add_done_callback(lambda _: ended.open())
         await waiter.wait(ended)
-        result: T = future.result()
+        try:
+            result: T = future.result()
+        finally:
+            del future  # it may hold an exception, whose traceback holds this frame
         return result
 
     def _retrying(self, job: Callable[[], T], *, waits: bool) -> T:

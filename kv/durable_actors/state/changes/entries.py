@@ -34,6 +34,7 @@ import time
 import weakref
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import filterfalse, islice
 from typing import Any, Final
 
@@ -145,7 +146,8 @@ class TableEntries:
 
     def load(self, values: Mapping[str, Pieces]) -> None:
         """Fills the empty table from its stored values, by the last part of their paths."""
-        stored, unread = self._stored.read(values), UnreadEntry(self._read)
+        stored = self._stored.read(values)
+        unread = UnreadEntry(partial(_read, self._saved, self._codec, weakref.ref(self)))
         for number in sorted(stored):
             key_text, pieces = _split_off_key(stored[number])
             key = _with_tuples(json.loads(key_text.decode()))
@@ -180,29 +182,6 @@ class TableEntries:
             except Exception:  # a pickle runs its writer's code, which may raise anything
                 entries[key] = Encoded(data)
         return [entries[key] for key in self.table._order.numbers()] if self.is_list else entries
-
-    def _read(self, key: Any) -> Any:
-        """Decodes a loaded entry at its first use. Raises `ValueUnreadable`."""
-        saved = self._saved[key]
-        try:
-            value, is_outdated = self._codec.decode_entry(b"".join(saved.pieces))
-            # The loaded value may pickle to other bytes than the stored ones. If the class has changed, or the user's
-            # code has run during the load, the difference may be real, such as an id that `__setstate__` has assigned.
-            # Then keep the stored bytes, so that the next dirty check finds the difference and commits it. Otherwise
-            # only the form can differ, such as the order of a set. Then keep the new bytes, so that merely reading the
-            # entry causes no write.
-            pieces = self._codec.encode_pieces(value, saved.pieces, parts := list[Any]())
-            if not (is_outdated or any(map(is_built_by_user, set(map(type, parts))))):
-                saved.pieces = pieces
-        except PickleForbidden:
-            raise
-        except Exception as failure:  # a pickle runs its writer's code, which may raise anything
-            raise ValueUnreadable(
-                f"{self.describe(key)} cannot be loaded ({type(failure).__name__}: {failure!s:.200}): "
-                "make sure that the classes of its value are installed here, name a class that has moved in "
-                "types=[kv.TypeRule(cls, old_names=[...])], or delete the entry"
-            ) from failure
-        return value
 
     def collect_uses(self) -> bool:
         """Moves the keys that the table has noted into `_uses`, and gives the table an empty record. So if a thread
@@ -438,6 +417,33 @@ class TableEntries:
         if self.table._uses is self._new_uses:
             self.table._uses = None
         return -sum(saved.size_bytes for saved in self._saved.values())
+
+
+def _read(entries: dict[Any, _SavedEntry], codec: StateCodec, owner: weakref.ref[TableEntries], key: Any) -> Any:
+    """Decodes a loaded entry at its first use. Raises `ValueUnreadable`.
+
+    The table holds this function. A method of `TableEntries`, which holds the table, would make a reference cycle."""
+    saved = entries[key]
+    try:
+        value, is_outdated = codec.decode_entry(b"".join(saved.pieces))
+        # The loaded value may pickle to other bytes than the stored ones. If the class has changed, or the user's
+        # code has run during the load, the difference may be real, such as an id that `__setstate__` has assigned.
+        # Then keep the stored bytes, so that the next dirty check finds the difference and commits it. Otherwise
+        # only the form can differ, such as the order of a set. Then keep the new bytes, so that merely reading the
+        # entry causes no write.
+        pieces = codec.encode_pieces(value, saved.pieces, parts := list[Any]())
+        if not (is_outdated or any(map(is_built_by_user, set(map(type, parts))))):
+            saved.pieces = pieces
+    except PickleForbidden:
+        raise
+    except Exception as failure:  # a pickle runs its writer's code, which may raise anything
+        what = f"the entry {key!r:.80}" if (alive := owner()) is None else alive.describe(key)
+        raise ValueUnreadable(
+            f"{what} cannot be loaded ({type(failure).__name__}: {failure!s:.200}): "
+            "make sure that the classes of its value are installed here, name a class that has moved in "
+            "types=[kv.TypeRule(cls, old_names=[...])], or delete the entry"
+        ) from failure
+    return value
 
 
 def _split_off_key(stored: Pieces) -> tuple[bytes, Pieces]:

@@ -17,6 +17,7 @@ import contextlib
 import pickle
 import sys
 import traceback
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -127,13 +128,12 @@ class StateCodec:
     ) -> None:
         """`actor`: the user's object. `timeout_s`: limits the wait for an `ObjectRef`'s value from another node."""
         self.allow_pickle: Final = allow_pickle
-        self.actor: Final = actor
+        self._actor: Callable[[], object] = lambda: actor
         self.has_nested_tables = False
         """Whether the entry of a table has ever held another table."""
-        self.references: Final = SavedReferences(
-            None if actor is None else type(actor).__name__, timeout_s, self.encode
-        )
-        self._tasks = ended.TaskReducer(self.encode)
+        encode = partial(StateCodec.encode, weakref.proxy(self))  # `self.encode` would make a reference cycle
+        self.references: Final = SavedReferences(None if actor is None else type(actor).__name__, timeout_s, encode)
+        self._tasks = ended.TaskReducer(encode)
         self._not_copied: dict[int, Any] = {}
         """The objects of the open `sharing` block, by id."""
         self.primitives: Final = primitives or PrimitiveReducer()
@@ -143,6 +143,15 @@ class StateCodec:
         """The classes that have passed a trial, except those that need one after every change (`is_always_tried`)."""
         self._plain_classes: set[type] = set()
         """The loadable classes whose loading never runs the user's code."""
+
+    @property
+    def actor(self) -> object:
+        return self._actor()
+
+    def detach(self, actor: Callable[[], object]) -> None:
+        """Stops keeping the discarded object alive. `actor`: returns the object, without holding it."""
+        self._actor = actor
+        self.primitives.detach()
 
     @property
     def class_count(self) -> int:

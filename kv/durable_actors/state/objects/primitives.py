@@ -81,6 +81,10 @@ class PrimitiveReducer:
         self.has_met_held_lock = False
         """Whether this dirty check has met a `threading` lock or permit that an open call may hold."""
 
+    def detach(self) -> None:
+        """Drops the functions that refer to a discarded object, which has no further dirty check."""
+        self._coroutines, self._author, self._has_threads = tuple, lambda: None, bool
+
     def begin_dirty_check(self) -> None:
         self.has_met_held_lock = False
         self._in_blocks = None

@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import gc
+import logging
 import sys
 import threading
-from collections.abc import Callable, Iterator
+import weakref
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future
 from typing import Any
 
 import pytest
 
 from raft_actors import kv
+from raft_actors.kv.durable_actors.commit import committer, live
+from raft_actors.kv.durable_actors.commit.committer import Committer, StateCheckpoint
 from raft_actors.kv.durable_actors.entities import deactivation
+from raft_actors.kv.durable_actors.entities.in_memory import LocalStream
+from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues
+from raft_actors.kv.durable_actors.state.changes.diffs.tracking import ITEMS_MIN
+from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
+from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.testing import ManualClock
 from tests.support.kv.waiters import LONG_S, until
 
@@ -187,3 +197,265 @@ def test_the_finalizer_of_a_dropped_object_may_invoke_its_methods() -> None:
         get(sessions[user].add.remote())
     OBJECTS.clear()
     until(lambda: (gc.collect(), events_of("ann"))[-1] == ["init", "end"])
+
+
+# -- memory -----------------------------------------------------------------------------------------------------------
+
+WATCHED: list[weakref.ref[Any]] = []
+
+
+class Part:
+    def __init__(self) -> None:
+        WATCHED.append(weakref.ref(self))
+
+
+class Heavy:
+    def __init__(self, user: str) -> None:
+        self.cache, self.part, self.numbers = Part(), Part(), [0]
+        self.table = kv.Table[str, Any]({"unread": [1], "read": [Part()]})
+        self.items = kv.List[Any]([[1], [2]])
+        WATCHED.append(weakref.ref(self))
+        if "fail in __init__" in EVENTS:
+            raise KeyError(user)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        if "fail in __setstate__" in EVENTS:
+            raise KeyError(1)
+        vars(self).update(state)
+
+    def grow(self) -> None:
+        self.numbers += range(2 * ITEMS_MIN)  # so large that it is saved as diffs
+
+    def change(self) -> None:
+        self.table["read"].append(Part())
+        self.items.append([Part()])
+
+    def fail(self) -> None:
+        self.change()
+        raise KeyError([1])
+
+    def fail_plainly(self) -> None:
+        raise KeyError(1)
+
+    @kv.once(by="payment")
+    def pay(self, payment: str) -> None:
+        with kv.atomic(self):
+            self.fail_plainly()
+
+    def pay_inside(self) -> None:
+        self.pay("inner")
+
+    def send(self, name: str) -> None:
+        kv.send(getattr(self, name))
+        kv.send(self.change, delay_s=1000, timer="later")
+
+    def keep_unsaveable(self) -> None:
+        self.part = (each for each in "ab")  # type: ignore[assignment]
+
+    def send_unsaveable(self) -> None:
+        self.change()
+        kv.send(self.send, (each for each in "ab"))
+
+    @kv.resumable
+    def keep_unsaveable_in_block(self) -> None:
+        with kv.atomic(self):
+            self.keep_unsaveable()
+
+    def stream(self, name: str) -> Iterator[int]:
+        yield 1
+        getattr(self, name)()
+        yield 2
+
+    def nothing(self) -> None: ...
+
+
+class HeavyOnALoop(Heavy):
+    async def stream(self, name: str) -> AsyncIterator[int]:  # type: ignore[override]
+        for each in super().stream(name):
+            await asyncio.sleep(0)
+            yield each
+
+    async def use_tasks(self) -> None:
+        async def work() -> None:
+            async with kv.atomic(self), self.lock:
+                self.change()
+
+        self.lock, self.task = asyncio.Lock(), asyncio.create_task(work())
+        await asyncio.wait_for(self.task, LONG_S)
+
+    async def use_thread(self) -> None:
+        await asyncio.to_thread(self.change)
+
+    async def leave_context(self) -> None:
+        OBJECTS.append(contextvars.copy_context())  # as a connection of a shared client does
+
+    async def fail_later(self) -> None:
+        await asyncio.create_task(asyncio.sleep(0))
+        self.fail()
+
+    async def keep_unsaveable_in_task(self) -> None:
+        async def work() -> None:
+            async with kv.atomic(self):
+                self.keep_unsaveable()
+
+        await asyncio.create_task(work())
+
+    async def keep_unsaveable_beside_task(self) -> None:
+        async def work() -> None:
+            await asyncio.sleep(LONG_S)
+            self.change()
+
+        OBJECTS.append(asyncio.create_task(work()))
+        OBJECTS[-1].add_done_callback(OBJECTS.remove)
+        await asyncio.sleep(0)
+        self.keep_unsaveable()
+
+
+class HeavyWithHook(Heavy):
+    def __ray_shutdown__(self) -> None:
+        assert self.table["unread"] == [1]
+
+
+class HeavyWithAsyncHook(HeavyOnALoop):
+    async def __ray_shutdown__(self) -> None:
+        assert self.table["unread"] == [1]
+
+
+@pytest.fixture
+def without_collector(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(logging.getLogger("raft_actors.kv"), "disabled", True)  # pytest would keep logged tracebacks
+    monkeypatch.setattr(live, "AUTOSAVE_S", 0.01)
+    WATCHED.clear()
+    gc.disable()
+    gc.collect(0)
+    yield
+    gc.enable()
+
+
+def heavy_sessions(cls: type, **options: Any) -> kv.types.Entities:
+    return kv.entities(kv.durable(transient=["cache"], **options)(type("Session", (cls,), {})), "sessions", live_max=1)
+
+
+def outcome(answer: Any) -> str:
+    """Does not raise the error, because this frame would then form a cycle with it."""
+    return type(answer.future().exception(LONG_S)).__name__.removesuffix("NoneType")
+
+
+def assert_all_freed(sessions: kv.types.Entities) -> None:
+    """Has the entities evicted. Their objects must go, with their attributes and with all that holds their pickles."""
+    holders = (Committer, ChangeTracker, ChunkedValues, StateCodec)
+    watched = WATCHED + [weakref.ref(each) for each in gc.get_objects(0) if type(each) in holders]
+    assert WATCHED
+    EVENTS.clear()
+
+    def is_freed() -> bool:
+        get(sessions["other"].nothing.remote())  # an entity that was still busy is evicted by a later call
+        has_checkpoint = any(type(each) is StateCheckpoint and each.changes for each in gc.get_objects(0))
+        return not (has_checkpoint or any(each() for each in watched))
+
+    until(is_freed)
+
+
+USES = [
+    ("change", "", ()),
+    ("grow", "", ()),
+    ("fail", "KeyError", ()),
+    ("fail_plainly", "KeyError", ()),
+    ("pay", "KeyError", ("outer",)),
+    ("pay_inside", "KeyError", ()),
+    ("keep_unsaveable", "TypeMismatch", ()),
+    ("keep_unsaveable_in_block", "TypeMismatch", ()),
+    ("send_unsaveable", "TypeMismatch", ()),
+    *(("send", "", (name,)) for name in ("change", "fail", "fail_plainly", "keep_unsaveable", "send_unsaveable")),
+]
+ASYNC_USES = [
+    ("use_tasks", "", ()),
+    ("use_thread", "", ()),
+    ("leave_context", "", ()),
+    ("fail_later", "KeyError", ()),
+    ("keep_unsaveable_in_task", "TypeMismatch", ()),
+    ("keep_unsaveable_beside_task", "TypeMismatch", ()),
+    ("send", "", ("fail_later",)),
+]
+
+
+@pytest.mark.usefixtures("without_collector")
+@pytest.mark.parametrize(
+    ("cls", "name", "error", "args"),
+    [
+        *((cls, *use) for cls in (Heavy, HeavyOnALoop) for use in USES),
+        *((HeavyOnALoop, *use) for use in ASYNC_USES),
+        *((cls, *USES[0]) for cls in (HeavyWithHook, HeavyWithAsyncHook)),
+    ],
+)
+def test_a_dropped_object_is_freed_without_the_collector(cls: type, name: str, error: str, args: Any) -> None:
+    sessions = heavy_sessions(cls)
+    for user in ("ann", "bob"):
+        get(sessions[user].change.remote())
+    assert outcome(getattr(sessions["ann"], name).remote(*args)) == error
+    until(lambda: all(x.timer or x.attempts for x in kv.admin.list_messages(kv.connect(), ".entities/sessions/")))
+    assert_all_freed(sessions)
+
+
+@pytest.mark.usefixtures("without_collector")
+@pytest.mark.parametrize("cls", [Heavy, HeavyOnALoop])
+@pytest.mark.parametrize(("name", "error"), [("change", ""), ("fail", "KeyError"), ("keep_unsaveable", "Interrupted")])
+def test_an_object_is_freed_after_a_stream(cls: type, name: str, error: str) -> None:
+    sessions = heavy_sessions(cls)
+    assert [outcome(each) for each in sessions["ann"].stream.remote(name)] == ["", error]
+    assert_all_freed(sessions)
+
+
+@pytest.mark.usefixtures("without_collector")
+@pytest.mark.parametrize("cls", [Heavy, HeavyOnALoop])
+def test_an_object_is_freed_after_an_abandoned_stream(cls: type, monkeypatch: pytest.MonkeyPatch) -> None:
+    sessions = heavy_sessions(cls)
+    monkeypatch.setattr(LocalStream, "add", lambda *_: 1 / 0)  # the consumer leaves at the first item
+    assert [outcome(each) for each in sessions["ann"].stream.remote("change")] == ["ZeroDivisionError"]
+    assert_all_freed(sessions)
+
+
+@pytest.mark.usefixtures("without_collector")
+@pytest.mark.parametrize("cls", [Heavy, HeavyOnALoop])
+@pytest.mark.parametrize("step", ["__init__", "__setstate__", "migrate"])
+def test_an_object_is_freed_after_a_failed_load(cls: type, step: str) -> None:
+    get((sessions := heavy_sessions(cls))["ann"].change.remote())
+    sessions.stop()
+    EVENTS.append(f"fail in {step}")
+    sessions = heavy_sessions(cls, **({"version": 2, "migrate": lambda *_: 1 / 0} if step == "migrate" else {}))
+    assert outcome(sessions["ann"].change.remote()) == ("MigrationFailed" if step == "migrate" else "KeyError")
+    assert_all_freed(sessions)
+
+
+@pytest.mark.usefixtures("without_collector")
+@pytest.mark.parametrize("cls", [Heavy, HeavyOnALoop])
+@pytest.mark.parametrize("failure", [kv.errors.StoreFull, kv.errors.Conflict, RuntimeError])
+def test_an_object_is_freed_after_a_failed_commit(cls: type, failure: type, monkeypatch: pytest.MonkeyPatch) -> None:
+    def reject(*_: object, **__: object) -> None:
+        raise failure("rejected")
+
+    get((sessions := heavy_sessions(cls))["ann"].change.remote())
+    with monkeypatch.context() as patch:
+        patch.setattr(committer, "write_atomically", reject)
+        assert outcome(sessions["ann"].change.remote()) == failure.__name__
+    assert_all_freed(sessions)
+
+
+@pytest.mark.usefixtures("without_collector")
+def test_a_table_that_outlives_its_object_stays_readable() -> None:
+    class Lender(Heavy):
+        def link(self) -> None:
+            self.table["owner"] = [self]
+
+        def lend(self) -> None:
+            OBJECTS.append(self.table)
+
+    sessions = heavy_sessions(Lender)
+    for user, name in [("ann", "link"), ("bob", "nothing"), ("ann", "lend")]:
+        get(getattr(sessions[user], name).remote())
+    lender = next(each for each in reversed(WATCHED) if isinstance(each(), Lender))
+    get(sessions["bob"].nothing.remote())
+    until(lambda: lender() is None)
+    assert OBJECTS[0]["unread"] == [1]
+    with pytest.raises(AttributeError, match="object was deactivated"):
+        OBJECTS[0]["owner"][0].change()
