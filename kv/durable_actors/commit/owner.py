@@ -343,7 +343,10 @@ class CurrentInstance:
         """Raises the failure, unless the store is unavailable and giving up would lose calls that write-behind has
         answered. In that case, pauses before the caller's next attempt, and returns the `outage` to pass next time."""
         if not (isinstance(failure, ServiceUnavailable) and self.has_unsaved_answers()):
-            raise failure
+            try:
+                raise failure
+            finally:
+                del failure  # its traceback holds this frame, and such a cycle would keep the discarded object
         self.require_store()
         (outage := outage or OutageWait(self._settings.store)).pause(failure)
         return outage

@@ -16,9 +16,10 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.commit import committer, live
+from raft_actors.kv.durable_actors.commit import live
 from raft_actors.kv.durable_actors.commit.committer import Committer, StateCheckpoint
 from raft_actors.kv.durable_actors.entities import deactivation
+from raft_actors.kv.durable_actors.entities.group_commit import GroupCommitter
 from raft_actors.kv.durable_actors.entities.in_memory import LocalStream
 from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues
 from raft_actors.kv.durable_actors.state.changes.diffs.tracking import ITEMS_MIN
@@ -436,7 +437,7 @@ def test_an_object_is_freed_after_a_failed_commit(cls: type, failure: type, monk
 
     get((sessions := heavy_sessions(cls))["ann"].change.remote())
     with monkeypatch.context() as patch:
-        patch.setattr(committer, "write_atomically", reject)
+        patch.setattr(GroupCommitter, "commit", reject)
         assert outcome(sessions["ann"].change.remote()) == failure.__name__
     assert_all_freed(sessions)
 
