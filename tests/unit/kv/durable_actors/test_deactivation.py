@@ -334,7 +334,8 @@ def without_collector(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def heavy_sessions(cls: type, **options: Any) -> kv.types.Entities:
-    return kv.entities(kv.durable(transient=["cache"], **options)(type("Session", (cls,), {})), "sessions", live_max=1)
+    durable = kv.durable(transient=["cache"], **options)(type("Session", (cls,), {}))
+    return kv.entities(durable, "sessions", hosts=1, live_max=1)
 
 
 def outcome(answer: Any) -> str:
