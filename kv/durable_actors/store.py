@@ -8,7 +8,7 @@ change, only this file has to follow. A rule in tests/repository/rules.py keeps 
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -168,6 +168,11 @@ def read_page(
     """Returns one page of a scan, with the keys' versions, and whether more keys follow."""
     page = store._calls.wait(store._requests.page(prefix, after, limit), timeout_s)
     return page.items, page.more
+
+
+def read_ranges(store: Client, ranges: Iterable[Sequence[str]]) -> list[dict[str, Versioned[Encoded]] | None]:
+    """Reads all ranges at one moment. Each is a prefix, followed by further keys. None: the range is too large."""
+    return [None if page.more else page.items for page in store._calls.wait(store._requests.scan_many(ranges))]
 
 
 def read_expiries_ms(store: Client, prefix: str, after: str) -> dict[str, int]:

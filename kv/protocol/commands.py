@@ -12,7 +12,7 @@ Every member decodes every command, so single-key commands have a fixed header, 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import IntEnum
 from struct import Struct
 from struct import error as StructError
@@ -127,6 +127,8 @@ class Opcode(IntEnum):
     """Only a query. It has the fields of a scan, and returns the page's size instead of the page."""
     EXPIRIES = 80
     """Only a query. It has the fields of a scan, and returns each key's remaining time instead of its value."""
+    SCAN_MANY = 81
+    """Only a query. It reads several prefixes at one moment, each together with some single keys."""
 
 
 class ConditionKind(IntEnum):
@@ -386,6 +388,12 @@ def encode_measure(prefixes: Iterable[str], start_after: str | None, *, limits: 
     return bytes((Opcode.MEASURE,)) + pack_many((after, *bounds))
 
 
+def encode_scan_many(ranges: Iterable[Sequence[str]], *, limits: Limits) -> bytes:
+    """Each of the ranges is a prefix, followed by further keys to read with it. Raises `InvalidArgument`."""
+    packed = (pack_many(_encode_key_bound("prefix", text, limits) for text in each) for each in ranges)
+    return bytes((Opcode.SCAN_MANY,)) + pack_many(packed)
+
+
 def encode_expiries(prefix: str, start_after: str | None, *, limits: Limits) -> bytes:
     """The remaining times of one page of a scan. Raises `InvalidArgument`."""
     return bytes((Opcode.EXPIRIES,)) + encode_scan(prefix, start_after=start_after, limits=limits)[1:]
@@ -596,6 +604,16 @@ def decode_get_many(query: bytes) -> list[bytes]:
         raise COMMAND_MALFORMED.of()
     require_count(len(keys))
     return keys
+
+
+def decode_scan_many(query: bytes) -> list[list[bytes]]:
+    ranges, count = [], 0
+    for packed in fields_of(query):
+        ranges.append(fields := fields_of(query[:1] + packed, least=1) if type(packed) is bytes else [None])
+        require_count(count := count + len(fields))
+        if any(type(each) is not bytes for each in fields):
+            raise COMMAND_MALFORMED.of()
+    return ranges
 
 
 def decode_measure(query: bytes) -> tuple[list[bytes], bytes | None]:

@@ -272,6 +272,10 @@ class Requests:
         query = commands.encode_expiries(prefix, start_after, limits=self.limits)
         return StoreRequest("expiries", query, results.decode_expiries, "linearizable")
 
+    def scan_many(self, ranges: Iterable[Sequence[str]]) -> StoreRequest[list[Page]]:
+        query = commands.encode_scan_many(ranges, limits=self.limits)
+        return StoreRequest("scan_many", query, results.decode_pages, "linearizable")
+
     def contains(self, key: str, consistency: Consistency | None) -> StoreRequest[bool]:
         """Request to compare the key's version with 0, so that its value does not travel."""
         ask = self.commit_encoded([(ConditionKind.VERSION_IS, plain(key), 0)], {}, {}, {}, {})

@@ -417,6 +417,14 @@ def decode_page(result: bytes) -> Page:
             raise malformed()
 
 
+def decode_pages(result: bytes) -> list[Page]:
+    """Result of a scan_many: a page for each of its ranges."""
+    pages = fields_of(result)
+    if any(type(each) is not bytes for each in pages):
+        raise malformed()
+    return list(map(decode_page, pages))
+
+
 def fields_of(result: bytes) -> list[Any]:
     """Returns the fields of a variable-length result, or raises the rejection that it holds."""
     if result[:1] != _OK:

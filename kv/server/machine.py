@@ -84,6 +84,7 @@ ITEM_OVERHEAD_BYTES: Final = 32
 """Overhead of one key in an answer beyond key and value, rounded up; less than the space that Limits leaves for it."""
 DUE_WORK_MAX: Final = LEASE_KEYS_MAX + 1
 """Leases and keys that one entry ends or removes before its commands run. The largest lease just fits."""
+RANGE_SHARE: Final = 0.125
 _EMPTY_KEY_BYTES: Final = counted_bytes(0, 0)
 _EMPTY_EXPIRING_BYTES: Final = counted_bytes(0, 0, expires=True)
 
@@ -489,6 +490,26 @@ class KVMachine:
             page.append((key, stored))
         return results.encode_page(page, more)
 
+    def _scan_many(self, query: bytes) -> bytes:
+        """Answers each range whole, or with an empty page that has `more`. Together they cost no more than one scan,
+        and one range at most `RANGE_SHARE` of that, so that a large range leaves room for the others."""
+        pages, bytes_max = list[bytes](), self._limits.batch_bytes_max
+        left = 1.0  # the share of a scan's keys or bytes, whichever is more, that is still unused
+        for prefix, *singles in commands.decode_scan_many(query):
+            if any(each >= INTERNAL for each in (prefix, *singles)):
+                raise COMMAND_MALFORMED.of()
+            found, used, allowed = list[bytes](), 0.0, min(left, RANGE_SHARE)
+            for key in chain(singles, self._keys.walk(prefix, None)) if left > 0 else ():
+                if (stored := self._keys.get(key)) is not None:
+                    size_bytes = len(key) + stored.size_bytes + ITEM_OVERHEAD_BYTES
+                    if (used := used + max(size_bytes / bytes_max, 1 / commands.SCAN_LIMIT_MAX)) > allowed:
+                        break
+                    found.append(key)
+            is_cut, left = left <= 0 or used > allowed, left - min(used, allowed)
+            page: Any = [] if is_cut else [(key, self._keys.joined(key)) for key in found]
+            pages.append(results.encode_page(page, is_cut))
+        return results.encode_fields(pages)
+
     def _count(self, query: bytes) -> bytes:
         if prefix := query[1:]:
             self._limits.check_key(prefix)
@@ -849,6 +870,7 @@ _DISPATCH: Final[dict[Opcode, tuple[_Handler, _Handler]]] = {
     Opcode.COUNT: (_reject, KVMachine._count),
     Opcode.MEASURE: (_reject, KVMachine._measure),
     Opcode.EXPIRIES: (_reject, KVMachine._expiries),
+    Opcode.SCAN_MANY: (_reject, KVMachine._scan_many),
     Opcode.QUOTA: (KVMachine._set_quota, KVMachine._quota),
     Opcode.GET: (_reject, KVMachine._get),
     Opcode.GET_MANY: (_reject, KVMachine._get_many),

@@ -212,9 +212,7 @@ class ObjectLifecycle:
             if not isinstance(failure, RaftActorsError):
                 raise
             if may_have_run:
-                if MAY_BE_COMMITTED not in getattr(failure, "__notes__", ()):
-                    failure.add_note(MAY_BE_COMMITTED)
-                failure.outcome = "unknown"
+                note_unknown_outcome(failure)
             if not waits and isinstance(failure, OUTAGES):
                 self._outage = time.monotonic(), own_copy(failure)
             raise
@@ -287,6 +285,12 @@ class ObjectLifecycle:
         if old is not None and (old.committer.has_head_changed or has_gone_back):
             self._dependencies.succession.note_state_replaced(live.current.key)
         return live
+
+
+def note_unknown_outcome(failure: RaftActorsError) -> None:
+    if MAY_BE_COMMITTED not in getattr(failure, "__notes__", ()):
+        failure.add_note(MAY_BE_COMMITTED)
+    failure.outcome = "unknown"
 
 
 def _end_with_test(live: LiveObject) -> None:

@@ -11,7 +11,8 @@ without a commit, all later ones do too, and the committer is closed. The actor 
 again.
 
 One commit is in flight at a time. A lone caller makes the commit in its own thread (`wait`). Otherwise a background
-thread commits until the queue is empty, and before each commit waits briefly for further calls (gathering.py).
+thread commits until the queue is empty, and before each commit waits briefly for further calls (gathering.py). The
+objects of a `CommitGroup` share one such thread for their small commits.
 
 Each commit checks the *head*, the key that names the one process which may write the state (owner.py). If no checkpoint
 of a commit writes anything, that check is the whole commit. Under a lease, a read needs no check (lease.py).
@@ -22,10 +23,11 @@ then tracks the time of the oldest such answer (`answered_s`), and reports if su
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice, takewhile
 from typing import Final
@@ -38,13 +40,16 @@ from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atom
 from raft_actors.kv.durable_actors.layout import ActorManifest, Changes, RecordedEnding
 from raft_actors.kv.durable_actors.monitoring.measuring import CommitMeasurement, DirtyCheckCost, stored_bytes
 from raft_actors.kv.durable_actors.process.advice import log_error
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, open_all
-from raft_actors.kv.durable_actors.store import time_of_day_s
+from raft_actors.kv.durable_actors.store import EncodedCommit, time_of_day_s
 from raft_actors.kv.errors import StoreFull
 
 CALLS_AT_ONCE: Final = 1000
 """The most checkpoints that share a commit."""
+SMALL_BYTES_MAX: Final = 64 * 1024
+SMALL_KEYS_MAX: Final = 1000
+"""A larger commit is not sent by a `CommitGroup`."""
 
 
 @dataclass(slots=True, eq=False)
@@ -111,6 +116,31 @@ class StateCheckpoint:
                 call.failure = failure
 
 
+@dataclass(slots=True)
+class SmallCommit:
+    """The front of a queue, ready for a `CommitGroup` to send."""
+
+    checkpoints: list[StateCheckpoint]
+    update: RecordsUpdate
+    head: str | None
+    """The head's value in the commit. None: the commit only compares."""
+    encoded: EncodedCommit
+    began_s: float = field(default_factory=time.monotonic)
+    failure: BaseException | None = None
+    """Set if the group has met an outage, or has got no answer."""
+
+
+def _is_small(checkpoints: Sequence[StateCheckpoint]) -> bool:
+    size_bytes = key_count = 0
+    for each in checkpoints:
+        if each.delete_state or any(type(item) is not KeyChange for item in each.items):
+            return False
+        key_count += len(each.changes) + len(each.items)
+        size_bytes += stored_bytes(each.changes.values()) + sum(abs(item.size_bytes) for item in each.items)
+        size_bytes += sum(len(ending.data or b"") for ending in each.endings.values())
+    return size_bytes <= SMALL_BYTES_MAX and key_count <= SMALL_KEYS_MAX
+
+
 def _are_reads(checkpoints: Iterable[StateCheckpoint]) -> bool:
     return all(checkpoint.is_awaited_read for checkpoint in checkpoints)
 
@@ -148,7 +178,7 @@ class Committer:
         self._fields_prefix = current.keys.prefix(manifest.fields_generation)
         self._records_prefix = current.keys.prefix(manifest.records_generation)
         self._area = StagingArea(current.keys, manifest.fields_generation)
-        self._thread = thread
+        self._thread, self._group = thread, current.connection.group
         self._on_close: Callable[[], None] | None = on_close
         """None once closed, because the function refers to the object that holds this committer."""
         self._lock = threading.Lock()
@@ -225,7 +255,9 @@ class Committer:
 
         `is_stale`: the call needs no check of the head, as with `kv.stale`. Neither does any call under the lease. If
         neither this checkpoint nor a queued one has anything to save, the checkpoint then counts as committed at
-        once."""
+        once. But no answer leaves before the head is taken, which shuts out an earlier instance's delayed commit."""
+        if is_stale and not self.current.has_begun:
+            is_stale = checkpoint.call is not None and checkpoint.call.is_internal
         with self._lock:
             checkpoint.answered_s, self.answered_s = self.answered_s, None
             if self.is_closed:
@@ -272,7 +304,7 @@ class Committer:
         with self._lock:
             must_start_commit = bool(self._queue) and not self._is_committing
             self._is_committing |= must_start_commit
-        if must_start_commit and waiter.may_call_store and self._gathering.expected_count == 1:
+        if must_start_commit and waiter.may_call_store and self._gathering.expected_count == 1 and not self._group:
             try:
                 self._commit_next()
             finally:
@@ -282,23 +314,27 @@ class Committer:
         with self._lock:
             if checkpoint.is_committed is not None:
                 return checkpoint.is_committed
+        if self._group is not None:
+            self._group.note_call()
         await waiter.wait(checkpoint.decided)
         return bool(checkpoint.is_committed)
 
     # -- committing ---------------------------------------------------------------------------------------------------
 
     def commit_in_background(self) -> None:
-        """Has the queue committed although no call waits for it."""
+        """Has the queue committed although no call is in `wait`."""
         with self._lock:
             was_committing, self._is_committing = self._is_committing, True
         if not was_committing:
             self._hand_over()
+        if self._group is not None:
+            self._group.note_call()
 
     def _hand_over(self) -> None:
         """Passes the duty to commit to the background thread, or gives the duty up if the queue is empty."""
         while self._continue_committing():
             try:
-                self._thread.submit(self._commit_all)
+                self._thread.submit(self._commit_all) if self._group is None else self._group.submit(self)
                 return
             except RuntimeError as failure:  # the process can start no thread, and the calls would wait for ever
                 self._fail_all(failure)
@@ -315,7 +351,7 @@ class Committer:
             self._is_committing = bool(self._queue)
             return self._is_committing
 
-    def _commit_next(self) -> None:
+    def _commit_next(self, sent: SmallCommit | None = None) -> None:
         """Commits the front of the queue, and decides the outcome of at least the first checkpoint. The possible cases:
 
         - The commit succeeds, perhaps after halving. Its calls answer, and the other checkpoints stay in the queue.
@@ -325,13 +361,12 @@ class Committer:
         - Anything else interrupts the commit, which may have been applied. The queue is dropped.
 
         A call whose checkpoint was dropped without an error runs again on a new object, if it can
-        (calls/instance.py)."""
-        with self._lock:
-            checkpoints = list(islice(self._queue, CALLS_AT_ONCE))
+        (calls/instance.py). `sent`: the first try, if a `CommitGroup` has made it without success."""
+        checkpoints = self._front() if sent is None else sent.checkpoints
         began_s = time.monotonic()
         try:
-            while (rejection := self._try_commit(checkpoints)) is not None and len(checkpoints) > 1:
-                checkpoints = checkpoints[: len(checkpoints) // 2]
+            while (rejection := self._try_commit(checkpoints, sent)) is not None and len(checkpoints) > 1:
+                checkpoints, sent = checkpoints[: len(checkpoints) // 2], None
             if rejection is not None:
                 checkpoints[0].blame(rejection)
                 self._undo_all(rejection)
@@ -349,21 +384,32 @@ class Committer:
             if not isinstance(failure, Exception):
                 raise
 
-    def _try_commit(self, checkpoints: list[StateCheckpoint]) -> OperationError | None:
+    def _front(self) -> list[StateCheckpoint]:
+        with self._lock:
+            return list(islice(self._queue, CALLS_AT_ONCE))
+
+    def _try_commit(self, checkpoints: list[StateCheckpoint], sent: SmallCommit | None) -> OperationError | None:
         """Commits the checkpoints and wakes their calls, or returns the store's rejection of something in them."""
         update = RecordsUpdate()
         try:
-            if any(checkpoint.writes for checkpoint in checkpoints):
+            if sent is not None and self._was_applied(sent):
+                update = sent.update
+            elif any(checkpoint.writes for checkpoint in checkpoints):
                 update = self._write(checkpoints)
             else:
                 self.current.compare()
         except OUTAGES as outage:
-            # Nothing was applied: `compare` only reads, and `write` waits out an outage once its commit may be sent.
+            # No change was applied: `compare` makes none, and `write` waits out an outage once its commit may be sent.
             outage.outcome = "not_done"
             self.current.require_store()
             raise
         except OperationError as rejection:
             return rejection
+        open_all(self._note_committed(checkpoints, update))
+        return None
+
+    def _note_committed(self, checkpoints: list[StateCheckpoint], update: RecordsUpdate) -> list[Latch]:
+        """Takes the checkpoints out of the queue. Returns the latches for which their calls wait."""
         with self._lock:
             self._remembered.apply(update)
             if update.endings:
@@ -382,36 +428,19 @@ class Committer:
                         del self._queued_endings[call_id]
         for author in (x for checkpoint in checkpoints for x in checkpoint.authors if x.on_progress and x.is_open):
             author.on_progress(author)  # type: ignore[misc]
-        _wake(checkpoints)
-        return None
+        return [checkpoint.decided for checkpoint in checkpoints]
 
     def _write(self, checkpoints: Sequence[StateCheckpoint]) -> RecordsUpdate:
         """Writes the checkpoints' changes, items and records atomically. Returns what that has done to the records."""
-        changes = {self._fields_prefix + path: x for each in checkpoints for path, x in each.changes.items()}
-        items = [item for each in checkpoints for item in each.items]
-        endings = {call_id: ending for each in checkpoints for call_id, ending in each.endings.items()}
+        changes, items, endings = self._contents(checkpoints)
         if (delete_state := checkpoints[-1].delete_state) is not None:
             delete_state(items, endings)
             return RecordsUpdate()
 
         def write_with(update: RecordsUpdate, *, may_overdraw: bool = False) -> RecordsUpdate:
-            records = {self._records_prefix + path: value for path, value in update.changes.items()}
-            began_s = time.monotonic()
-            self.current.committed_s = time_of_day_s(self.current.store)
-            if any(each.counts_as_change for each in checkpoints):
-                self.current.changed_s = self.current.committed_s
-            write_atomically(self.current, self._area, changes | records, items, may_overdraw=may_overdraw)
-            if self.current.meter.observers:
-                self.current.meter.committed(
-                    CommitMeasurement(
-                        time.monotonic() - began_s,
-                        stored_bytes(changes.values()),
-                        stored_bytes([ending.data for ending in endings.values()]),
-                        (checkpoints[0].number, checkpoints[-1].number),
-                        [each.cost for each in checkpoints if each.cost is not None],
-                        self.current.last_op_id,
-                    )
-                )
+            began_s, writes = time.monotonic(), self._with_records(changes, update)
+            write_atomically(self.current, self._area, writes, items, may_overdraw=may_overdraw)
+            self._measure(checkpoints, update, began_s)
             return update
 
         try:
@@ -424,6 +453,90 @@ class Committer:
                 raise
             update = self._remembered.prepare_for_full_store(endings, time.monotonic())
             return write_with(update, may_overdraw=growth_bytes <= 0)
+
+    def _contents(
+        self, checkpoints: Sequence[StateCheckpoint]
+    ) -> tuple[Changes, list[Outgoing], dict[str, RecordedEnding]]:
+        """Returns the changes by key, the items and the endings of a commit that begins now, and notes its time."""
+        self.current.committed_s = time_of_day_s(self.current.store)
+        if any(each.counts_as_change for each in checkpoints):
+            self.current.changed_s = self.current.committed_s
+        changes = {self._fields_prefix + path: x for each in checkpoints for path, x in each.changes.items()}
+        endings = {call_id: ending for each in checkpoints for call_id, ending in each.endings.items()}
+        return changes, [item for each in checkpoints for item in each.items], endings
+
+    def _with_records(self, changes: Changes, update: RecordsUpdate) -> Changes:
+        return changes | {self._records_prefix + path: value for path, value in update.changes.items()}
+
+    def _measure(self, checkpoints: Sequence[StateCheckpoint], update: RecordsUpdate, began_s: float) -> None:
+        if self.current.meter.observers:
+            changes = {path: value for each in checkpoints for path, value in each.changes.items()}
+            self.current.meter.committed(
+                CommitMeasurement(
+                    time.monotonic() - began_s,
+                    stored_bytes(changes.values()),
+                    stored_bytes([ending.data for ending in update.endings.values()]),
+                    (checkpoints[0].number, checkpoints[-1].number),
+                    [each.cost for each in checkpoints if each.cost is not None],
+                    self.current.last_op_id,
+                )
+            )
+
+    # -- for a `CommitGroup` that has the duty to commit --------------------------------------------------------------
+
+    def prepare_small(self) -> SmallCommit | None:
+        """Returns None if the next commit has to be made alone. Changes nothing that such a commit would miss."""
+        with contextlib.suppress(Exception):  # a commit that is made alone meets the same error, and handles it
+            if not _is_small(checkpoints := self._front()):
+                return None
+            if not any(checkpoint.writes for checkpoint in checkpoints):
+                return SmallCommit(checkpoints, RecordsUpdate(), *self.current.prepare({}, ()))
+            changes, items, endings = self._contents(checkpoints)
+            update = self._remembered.prepare(endings, time.monotonic())
+            return SmallCommit(checkpoints, update, *self.current.prepare(self._with_records(changes, update), items))
+        return None
+
+    def finish_small(self, small: SmallCommit, versions: Mapping[str, int]) -> list[Latch]:
+        """Notes that the store has applied the commit. Returns the latches that the group has to open."""
+        try:
+            if small.head is not None:
+                self.current.note_committed(small.head, versions)
+            if not _are_reads(small.checkpoints):
+                self._measure(small.checkpoints, small.update, small.began_s)
+            latches = self._note_committed(small.checkpoints, small.update)
+        except Exception as failure:  # a bug here must not end the thread that commits for all objects
+            small.failure = failure
+            self.commit_alone(small)
+            return []
+        self._hand_over()
+        return latches
+
+    def commit_alone(self, sent: SmallCommit | None = None) -> None:
+        """Makes the next commit in this object's background thread. `sent`: a try that has a `failure`."""
+
+        def commit() -> None:
+            try:
+                self._commit_next(sent)
+            finally:
+                self._hand_over()
+
+        try:
+            self._thread.submit(commit)
+        except RuntimeError as failure:  # the process can start no thread. The next load finds out what was applied
+            self._undo_all(failure, in_doubt=() if sent is None else sent.checkpoints)
+            self._hand_over()
+
+    def _was_applied(self, sent: SmallCommit) -> bool:
+        """Goes on as `CurrentInstance.write` or `compare` would after the same failure."""
+        ending, sent.failure = BodyEnding(failure=sent.failure), None
+        is_unknown = isinstance(ending.failure, OperationError) and ending.failure.outcome == "unknown"
+        if sent.head is None or not is_unknown or _are_reads(sent.checkpoints):
+            ending.unwrap()
+        if is_applied := self.current.settle_unknown_commit(str(sent.head)):
+            self._measure(sent.checkpoints, sent.update, sent.began_s)
+        return is_applied
+
+    # -- failures -----------------------------------------------------------------------------------------------------
 
     def _fail_all(self, failure: Exception) -> None:
         """Fails every checkpoint in the queue, for a reason that none of them has caused."""

@@ -1,22 +1,34 @@
-"""Holds the clients through which a durable object reaches its store, and sends the object's commits.
+"""Holds the clients through which a durable object reaches its store.
 
-A durable actor has its own connection, and sends each commit to the store separately. The entities of one host use the
-subclass `SharedConnection` instead (entities/shared_parts.py), which joins their commits into one *group commit*.
+A durable actor has its own connection, and makes each request separately. The entities of one host use the subclass
+`SharedConnection` instead (entities/shared_parts.py), which joins their commits, and the reads of their states.
 `Dependencies.connect` chooses between the two (start/dependencies.py).
 """
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final, Protocol
 
 from raft_actors.kv import discovery
+from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.store import EncodedCommit
-from raft_actors.kv.protocol.results import Committed
+from raft_actors.kv.protocol.encoded import Encoded, Versioned
+
+
+class CommitGroup(Protocol):
+    """Sends the small commits of several objects together (entities/group_commit.py)."""
+
+    def submit(self, committer: Any) -> None:
+        """Takes over the duty to commit that `Committer`'s queue. Raises `RuntimeError` if no thread can start."""
+
+    def note_call(self) -> None:
+        """Notes that one more call waits for a commit."""
 
 
 class StoreConnection:
     """The connection of one durable actor. Objects that share a process use a subclass. Thread-safe."""
+
+    group: CommitGroup | None = None
 
     def __init__(self, settings: DurableSettings) -> None:
         """Raises what `kv.connect` does."""
@@ -25,10 +37,7 @@ class StoreConnection:
         """A second client, which only encodes the items of `kv.enqueue`. Unlike `store`, this client may use pickle, if
         the durable class's settings allow that."""
 
-    def commit(self, commit: EncodedCommit) -> Committed:
-        """Sends a commit that a subclass may join with the commits of other objects. The result may therefore also have
-        the versions of keys that those objects have written.
-
-        Some commits are never joined, so owner.py sends them without this method: those that take the head key, barrier
-        writes, and commits that have queue items or may use the overdraft."""
-        return commit.send(self.store)
+    def read_at_once(self, keys: ActorKeys) -> dict[str, Versioned[Encoded]] | None:
+        """Returns a state's head, manifest and data as of one moment, if a start may use them before it has taken the
+        head (start/loading.py). None: it may not, or the state is too large. Raises the errors of a read."""
+        return None

@@ -97,7 +97,9 @@ class OutsideWriter:
         """The version that each of these keys must have at the next commit; 0: the key must be missing."""
         # A busy instance changes the head with each commit, so the head is not compared. Each start and each mark
         # rewrites the manifest, so while that is unchanged, the head names the same instance. The exception is a state
-        # without a manifest: its first start writes only the head, so the head has to be compared.
+        # without a manifest: its first start writes only the head, so the head has to be compared. An entity may take
+        # the head without the manifest too. It has no lease, so it only matters that this writer's head differs from
+        # all that an instance writes, and not which instance it names.
         if self.manifest is None:
             self.versions[self.keys.head] = 0 if self.head is None else self.head.version
         self.mark_change: dict[str, Any] = {}

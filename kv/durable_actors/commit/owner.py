@@ -26,6 +26,9 @@ be a deletion, a copy or a restore. Then A would take the head again (`take`).
 
 So a new instance replaces the running one, but a running instance never replaces a later one.
 
+An entity may read its state first, and take the head with its first commit (`assume`). That commit requires the version
+that the read has found, so it applies only if the state is still the one that was read. It leaves the manifest alone.
+
 Each request that finds the head unchanged gives the instance a short lease, and each take waits for the lease of the
 previous holder (lease.py).
 
@@ -138,7 +141,7 @@ class CurrentInstance:
         self._settings = settings
         self.actor_id: Final = actor_id
         self._step_down = step_down
-        self._connection = connection
+        self.connection: Final = connection
         self.store: Final = connection.store
         """The client for all reads and writes. It never unpickles a stored value, so that the user's code does not run
         during a read of the store."""
@@ -190,7 +193,7 @@ class CurrentInstance:
 
     def encode_item(self, item: Any) -> Encoded:
         """Encodes an item for a queue. Any thread may call this."""
-        return self._connection.encoder.encode(item)
+        return self.connection.encoder.encode(item)
 
     def require_store(self) -> None:
         """Raises `UnknownStore` if the store is not merely down, but gone."""
@@ -286,8 +289,17 @@ class CurrentInstance:
             raise
         if manifest is not None or head_version:  # else no head existed, so all leases have ended (outside.py)
             self._earlier_leases_end_s = self._timing.now_s() + self._timing.wait_s
-        # The first successful take sets `began`, and later ones keep it.
-        self._last_sent = self._last_sent._replace(began=self._last_sent.began or self._last_applied.version)
+
+    def assume(self, head: Versioned[Any]) -> None:
+        """Lets the next write take this head, which was read at the same moment as the state. Until then an earlier
+        instance's delayed commit may still apply, so `compare` writes too. Only for a state without leases."""
+        self._last_applied = head
+
+    def _note_applied(self, head: Versioned[Any]) -> None:
+        """The first write that succeeds sets `began`, and later ones keep it."""
+        self._last_applied = head
+        if not self._last_sent.began:
+            self._last_sent = self._last_sent._replace(began=head.version)
 
     def outwait_earlier_leases(self) -> None:
         """Returns when no earlier holder of the head can answer a read under its lease. No change of this instance may
@@ -301,32 +313,25 @@ class CurrentInstance:
         return self._last_sent.encode()
 
     def _commit_if(
-        self,
-        versions: Mapping[str, int],
-        head: str,
-        changes: Mapping[str, Any],
-        *,
-        may_overdraw: bool = False,
-        may_share: bool = False,
+        self, versions: Mapping[str, int], head: str, changes: Mapping[str, Any], *, may_overdraw: bool = False
     ) -> None:
-        """Commits if the keys have these `versions`. `may_share`: whether the connection may join this commit with
-        those of other entities (connection.py). Raises `HeadChanged` if any version differs."""
+        """Commits if the keys have these `versions`. Raises `HeadChanged` if any version differs."""
         commit = EncodedCommit.of(self.store, versions, {self.keys.head: head, **changes})
         began_s = self._timing.now_s()
-        if may_share and not may_overdraw:
-            committed = self._connection.commit(commit)
-        else:
-            committed = commit.send(self.store, may_overdraw=may_overdraw)
+        committed = commit.send(self.store, may_overdraw=may_overdraw)
         if not committed.held:
             raise HeadChanged
-        self._last_applied = Versioned(head, committed.versions[self.keys.head])
+        self._note_applied(Versioned(head, committed.versions[self.keys.head]))
         self._lease_end_s = began_s + self._lease_s
 
     # -- holding the head ---------------------------------------------------------------------------------------------
 
     def compare(self) -> None:
         """Reads the head, and raises `HeadChanged` unless it is this instance's last write. Raises the errors of a
-        read."""
+        read. After `assume`, writes the head instead. A caller need not learn whether that write has applied."""
+        if not self.has_begun:
+            self._commit_if(self._if_head_unchanged(), self._next_head(), {})
+            return
         outage = None
         while True:
             began_s = self._timing.now_s()
@@ -362,7 +367,7 @@ class CurrentInstance:
         self.outwait_earlier_leases()
         items = [each for each in outgoing if isinstance(each, OutgoingItem)]
         changes, outage = {**changes, **_last_changes(outgoing)}, None
-        conditions = {x.key: x.if_version for x in outgoing if type(x) is KeyChange and x.if_version is not None}
+        conditions = _conditions(outgoing)
         while True:
             head = self._next_head()
             try:
@@ -370,7 +375,7 @@ class CurrentInstance:
                     self._transact(conditions, head, changes, items, may_overdraw=may_overdraw)
                 else:
                     versions = self._if_head_unchanged() | conditions
-                    self._commit_if(versions, head, changes, may_overdraw=may_overdraw, may_share=True)
+                    self._commit_if(versions, head, changes, may_overdraw=may_overdraw)
                 self.last_op_id = LAST_OP_ID.get()
             except HeadChanged:
                 if not conditions:
@@ -382,9 +387,23 @@ class CurrentInstance:
                 if failure.outcome == "not_done":
                     outage = self._pause_or_raise(failure, outage)
                     continue
-                if not self._settle_unknown_commit(head):
+                if not self.settle_unknown_commit(head):
                     continue
             return
+
+    def prepare(self, changes: Mapping[str, Any], outgoing: Sequence[Outgoing]) -> tuple[str | None, EncodedCommit]:
+        """Returns what `write` would send, or without any changes what `compare` would, for a caller that sends it
+        itself. The first element is the head's value in that commit, if any. `outgoing` has no queue items."""
+        if not (changes or outgoing) and self.has_begun:
+            return None, EncodedCommit(list(self._if_head_unchanged().items()))
+        versions, head = self._if_head_unchanged() | _conditions(outgoing), self._next_head()
+        changes = {self.keys.head: head, **changes, **_last_changes(outgoing)}
+        return head, EncodedCommit.of(self.store, versions, changes)
+
+    def note_committed(self, head: str, versions: Mapping[str, int]) -> None:
+        """Notes that the store has applied the result of `prepare`."""
+        self._note_applied(Versioned(head, versions[self.keys.head]))
+        self.last_op_id = LAST_OP_ID.get()
 
     def _if_head_unchanged(self) -> dict[str, int]:
         return {self.keys.head: self._last_applied.version}
@@ -412,10 +431,10 @@ class CurrentInstance:
                     transaction.enqueue(handle, value, key=item_key, delay_s=delay_s)
         except VersionMismatch:
             raise HeadChanged from None
-        self._last_applied = Versioned(head, transaction.versions[self.keys.head])
+        self._note_applied(Versioned(head, transaction.versions[self.keys.head]))
         self._lease_end_s = began_s + self._lease_s
 
-    def _settle_unknown_commit(self, sent: str) -> bool:
+    def settle_unknown_commit(self, sent: str) -> bool:
         """Returns whether a commit that got no answer was applied. `sent`: the head's value in that commit.
 
         This method sends a *barrier write*: the head alone, under the same condition as the commit. So at most one of
@@ -439,8 +458,12 @@ class CurrentInstance:
                 outage.pause(failure)
         if found is None or found.value not in (sent, barrier):
             raise HeadChanged(is_in_doubt=True)
-        self._last_applied = found
+        self._note_applied(found)
         return bool(found.value == sent)
+
+
+def _conditions(outgoing: Sequence[Outgoing]) -> dict[str, int]:
+    return {x.key: x.if_version for x in outgoing if type(x) is KeyChange and x.if_version is not None}
 
 
 def _last_changes(outgoing: Sequence[Outgoing]) -> dict[str, Any]:

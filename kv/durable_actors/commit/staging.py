@@ -40,6 +40,11 @@ COMMIT_KEYS_MAX: Final = CALL_KEYS_MAX - 100
 """The most keys and items in one commit, with a margin for the head and the marker."""
 LIST_KEYS_MAX: Final = 20_000
 """The most keys in one list of removals."""
+_STAGED: Final = "staged/"
+
+
+def is_staged(path: str) -> bool:
+    return path.startswith(_STAGED)
 
 
 class StagingArea:
@@ -47,7 +52,7 @@ class StagingArea:
 
     def __init__(self, keys: ActorKeys, generation: str) -> None:
         self._data = keys.data
-        self._prefix = keys.prefix(generation) + "staged/"
+        self._prefix = keys.prefix(generation) + _STAGED
         self.marker: Final = self._prefix + "marker"
         self._values = self._prefix + "values/"
         self._lists = self._prefix + "removals/"

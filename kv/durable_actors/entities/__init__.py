@@ -19,10 +19,10 @@ In a host:
 - host.py: follows the plan, and decides in which host a call runs. host_actor.py makes it a Ray actor.
 - activations.py: runs the calls of the entities in memory. `Activations.evict` decides the eviction order: the least
   recently used idle entity goes first.
-- activation.py: one entity in memory, with its three states.
+- activation.py: one entity in memory, with its three states. thread_jobs.py: runs a sync class's calls in threads.
 - shared_parts.py: the connection and the threads that a host's entities share, and each entity's `Dependencies`.
 - context.py: what each entity is told about its process.
-- group_commit.py: sends the commits of several entities as one store commit.
+- group_commit.py: sends the commits of several entities as one store commit. group_read.py: reads their states.
 - expiring_calls.py: remembers an entity's calls in records that expire.
 - suspects.py: bars an entity that keeps killing its host.
 - deactivation.py: how an object ends, with its `__ray_shutdown__`.

@@ -15,18 +15,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import contextvars
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from raft_actors.errors import OperationError
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls import nested
 from raft_actors.kv.durable_actors.calls.decision import RecordLoss
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
+from raft_actors.kv.durable_actors.calls.lifecycle import note_unknown_outcome
 from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import Outgoing
@@ -34,6 +35,7 @@ from raft_actors.kv.durable_actors.entities.context import NO_CALL, PRESENT_CALL
 from raft_actors.kv.durable_actors.entities.deactivation import Deactivations
 from raft_actors.kv.durable_actors.entities.deletion import delete_from_within
 from raft_actors.kv.durable_actors.entities.shared_parts import EntitySuccession, SharedParts
+from raft_actors.kv.durable_actors.entities.thread_jobs import Parking, ThreadJob, park
 from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter
@@ -139,8 +141,7 @@ class Activation(DurableInstance):
         self.open_calls: Final[dict[EntityCall, OpenCall]] = {}
         self.mutex: Final = asyncio.Lock()
         """Lets the calls of a sync class run one at a time, in the order in which they have arrived."""
-        self._jobs: set[asyncio.Future[BodyEnding]] = set()
-        """The endings of the jobs that run in threads."""
+        self._jobs: set[ThreadJob] = set()
         self._has_abandoned_jobs = False
 
     @property
@@ -165,36 +166,64 @@ class Activation(DurableInstance):
         if self._context.cause is None:
             self._context.end(cause)
             self._has_abandoned_jobs = True
-            for ending in self._jobs:
-                _resolve(ending, BodyEnding(failure=Deactivated(cause)))
+            for job in self._jobs:
+                job.wake()
         self.close()
 
     def raise_if_deactivating(self) -> None:
         if (cause := self._context.cause) is not None:
             raise Deactivated(cause, self._rejection)
 
-    async def in_thread(self, job: Callable[[], T]) -> T:
-        """Runs a step of a sync class. A cancellation cannot stop the thread, so the call keeps the mutex until the job
-        has ended, or is abandoned."""
-        ending = begin_in_thread(self._shared, job)
-        if self._has_abandoned_jobs:
-            self.raise_if_deactivating()
-        self._jobs.add(ending)
+    async def run_in_thread(self, steps: Coroutine[Any, Any, T], *, may_end_on_loop: bool = False) -> T:
+        """Runs a coroutine of a sync class, whose waiter blocks. A cancellation cannot stop the thread, so the call
+        keeps the mutex until the coroutine has ended, or is abandoned.
+
+        With a `Parking` waiter, the coroutine gives its thread back while it waits for its last commit.
+        `may_end_on_loop`: whether it needs no thread once that commit has succeeded."""
+        job = ThreadJob(steps)
+        self._jobs.add(job)
         try:
-            result: T = (await to_its_end(ending)).unwrap()
+            while not job.has_ended:
+                if may_end_on_loop and job.is_committed:
+                    job.step()
+                    continue
+                woken = job.begin(self._shared.method_pool)
+                if not self._has_abandoned_jobs:
+                    await job.wait(woken)
+                if self._has_abandoned_jobs and not job.has_ended:
+                    job.raise_if_cancelled()
+                    self.raise_if_deactivating()
         finally:
-            self._jobs.discard(ending)
-            del ending  # its exception refers to this frame
+            self._jobs.discard(job)
+        job.raise_if_cancelled()
+        result: T = job.ending.unwrap()
         return result
 
     # -- where an entity differs from a durable actor -----------------------------------------------------------------
 
     async def call(self, waiter: CallWaiter, method: Method, *args: Any, **kwargs: Any) -> BodyEnding:
         try:
-            return await super().call(waiter, method, *args, **kwargs)
-        except Exception:
+            ending = await super().call(waiter, method, *args, **kwargs)
+        except Exception as failure:
             self.raise_if_deactivating()
+            self._admit_doubt(failure)
             raise
+        self._admit_doubt(ending.failure)
+        return ending
+
+    def _admit_doubt(self, failure: BaseException | None) -> None:
+        """Until the head key is taken, a dead host's delayed commit of this very call may still apply."""
+        if isinstance(failure, OperationError) and self.live is not None and not self.live.current.has_begun:
+            note_unknown_outcome(failure)
+
+    async def _commit(self, waiter: CallWaiter, live: LiveObject, call: ActorCall, checkpoint: StateCheckpoint) -> bool:
+        if type(waiter) is Parking and checkpoint.is_committed is None:
+            call.measured.awaits_commit()
+            live.committer.commit_in_background()
+            await park(checkpoint)
+            if checkpoint.is_committed:
+                return True
+        return await super()._commit(waiter, live, call, checkpoint)
 
     async def _before_init(self, waiter: CallWaiter) -> None:
         self._succession.creator = PRESENT_CALL.get() or NO_CALL
@@ -213,34 +242,10 @@ class Activation(DurableInstance):
         assert present is not None
         # In this order, a method never runs after `deactivate` has let the host see that the call had not begun.
         present.has_begun = True
+        present.on_active()
         self.raise_if_deactivating()
         call.task_id = None if call.arguments is None else present.id
         return await super()._run_body(waiter, live, method, call, *rest)
-
-
-def begin_in_thread(shared: SharedParts, job: Callable[[], Any]) -> asyncio.Future[BodyEnding]:
-    """The future has the job's exception as a value. It would mistake some exceptions for its own state, such as
-    `StopIteration` and `CancelledError`."""
-    ending = asyncio.get_running_loop().create_future()
-    shared.method_pool.submit(partial(_run_job, ending, partial(contextvars.copy_context().run, job)))
-    return ending
-
-
-def _run_job(future: asyncio.Future[BodyEnding], job: Callable[[], Any]) -> None:
-    with contextlib.suppress(RuntimeError):  # the host has ended, and its loop is closed
-        future.get_loop().call_soon_threadsafe(_resolve, future, _ending_of(job))
-
-
-def _ending_of(job: Callable[[], Any]) -> BodyEnding:
-    try:
-        return BodyEnding(job())
-    except BaseException as failure:
-        return BodyEnding(failure=failure)
-
-
-def _resolve(future: asyncio.Future[BodyEnding], ending: BodyEnding) -> None:
-    if not future.done():
-        future.set_result(ending)
 
 
 async def to_its_end(awaitable: Any, on_cancel: Callable[[], object] = bool) -> Any:

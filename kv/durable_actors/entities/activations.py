@@ -15,37 +15,34 @@ import contextlib
 import sys
 import threading
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator
 from functools import partial
-from typing import Any, Final, Literal, TypeAlias, TypeVar
+from typing import Any, Final, Literal, TypeAlias
 
-from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls.generators import AsyncItems, SyncItems
 from raft_actors.kv.durable_actors.entities.activation import (
     Activation,
     ActivationState,
     Deactivated,
     OpenCall,
-    begin_in_thread,
 )
 from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, state_prefix
 from raft_actors.kv.durable_actors.entities.context import PRESENT_CALL, Cause, EntityCall
 from raft_actors.kv.durable_actors.entities.deactivation import Deactivations
 from raft_actors.kv.durable_actors.entities.shared_parts import SharedParts
 from raft_actors.kv.durable_actors.entities.suspects import EntitySuspects
+from raft_actors.kv.durable_actors.entities.thread_jobs import Parking, ThreadJob
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.messages.delivery import deliver
 from raft_actors.kv.durable_actors.messages.schedule import DueMessage
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.scheduling.actor_call import interrupted_stream
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
-from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Suspending
 from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS, methods_of
 from raft_actors.kv.errors import InvalidArgument
-
-T = TypeVar("T")
 
 Release: TypeAlias = Literal["moved", "send", "wait"]
 """What a replaced host answers when it is asked for an entity: the entity is not here, send the call here, or ask
@@ -98,7 +95,10 @@ class Activations:
         """Returns the method's result, or raises its exception."""
         method = self._method(call.method, is_stream=False)
         async with self._using(entity_id, call) as activation:
-            return (await self._run(activation, lambda waiter: activation.call(waiter, method, *arguments))).unwrap()
+            if self._plan.is_async:
+                return (await activation.call(Suspending(), method, *arguments)).unwrap()
+            steps = activation.call(Parking(), method, *arguments)
+            return (await activation.run_in_thread(steps, may_end_on_loop=True)).unwrap()
 
     async def stream(self, entity_id: str, call: EntityCall, arguments: Arguments) -> AsyncGenerator[Any, None]:
         """Yields the items of a generator method. Raises `Deactivated` after an item only if a second run yields the
@@ -118,11 +118,14 @@ class Activations:
                 raise
             raise interrupted_stream(f"{self._cls.__name__}.{method.name}", _LEFT_ITS_HOST) from None
 
-    async def deliver(self, entity_id: str, message: DueMessage) -> bool:
-        """Does what `deliver` of messages/delivery.py describes."""
-        async with self._using(entity_id, EntityCall(message.method, message=message)) as activation:
-            has_queue = bool if self._plan.is_async else partial(_has_several, activation.open_calls)
-            return await self._run(activation, lambda waiter: deliver(activation, waiter, message, has_queue))
+    async def deliver(self, entity_id: str, message: DueMessage, on_active: Callable[[], object]) -> bool:
+        """Does what `deliver` of messages/delivery.py describes. `on_active`: as in `EntityCall`."""
+        call = EntityCall(message.method, message=message, on_active=on_active)
+        async with self._using(entity_id, call) as activation:
+            if self._plan.is_async:
+                return await deliver(activation, Suspending(), message)
+            has_queue = partial(_has_several, activation.open_calls)
+            return await activation.run_in_thread(deliver(activation, Parking(), message, has_queue))
 
     def _method(self, name: str, *, is_stream: bool) -> Method:
         """The caller has checked the name, but perhaps against the plan of an earlier class."""
@@ -180,11 +183,6 @@ class Activations:
         )
         activation = self._activations[entity_id] = Activation(entity_id, construction, self.shared, self.deactivations)
         return activation
-
-    async def _run(self, activation: Activation, steps: Callable[[CallWaiter], Coroutine[Any, Any, T]]) -> T:
-        if self._plan.is_async:
-            return await steps(Suspending())
-        return await activation.in_thread(lambda: run(steps(Blocking())))
 
     def hanging_calls(self) -> list[tuple[str, str]]:
         """Returns the ids and methods of a few entities with a call that makes no progress. Any thread may ask. A call
@@ -259,8 +257,12 @@ def _has_several(open_calls: dict[EntityCall, OpenCall]) -> bool:
     return len(open_calls) > 1
 
 
-async def _in_thread(shared: SharedParts, job: Callable[[], Any]) -> Any:
-    return (await begin_in_thread(shared, job)).unwrap()
+async def _in_thread(shared: SharedParts, hook: Callable[[], Any]) -> Any:
+    async def steps() -> Any:
+        return hook()
+
+    await asyncio.shield((job := ThreadJob(steps())).begin(shared.method_pool))
+    return job.ending.unwrap()
 
 
 async def _items_from_threads(
@@ -269,17 +271,17 @@ async def _items_from_threads(
     def blocking_items() -> Generator[Any, None, None]:
         yield from SyncItems(activation.stream(Blocking(), method, *arguments))
 
-    def in_turn(step: Callable[[], Any]) -> Any:
+    async def in_turn(step: Callable[[], Any]) -> Any:
         with turn:  # an abandoned step may still be running
             return step()
 
     items, turn = blocking_items(), threading.Lock()
     try:
-        while (item := await activation.in_thread(partial(in_turn, partial(next, items, _END)))) is not _END:
+        while (item := await activation.run_in_thread(in_turn(partial(next, items, _END)))) is not _END:
             yield item
     finally:
         with contextlib.suppress(Deactivated):
-            await activation.in_thread(partial(in_turn, items.close))
+            await activation.run_in_thread(in_turn(items.close))
 
 
 async def _items_on_the_loop(activation: Activation, method: Method, arguments: Arguments) -> AsyncGenerator[Any, None]:

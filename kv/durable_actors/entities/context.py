@@ -10,6 +10,7 @@ reads them from there.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -30,6 +31,8 @@ class EntityCall:
     """When the caller has sent the call, in seconds since 1970. An entity's records expire, and this time shows whether
     the call's record may have expired (expiring_calls.py). None: the call has certainly not been tried before."""
     message: DueMessage | None = None
+    on_active: Callable[[], object] = bool
+    """Called, in any thread, when the entity is active and the call is about to run."""
     has_begun: bool = False
     """Whether the user's method has begun."""
 

@@ -59,6 +59,10 @@ PLAN_TIMEOUT_S: Final = 2.0
 RELEASE_S: Final = 1.0
 """The most seconds for which a host keeps a request for an entity open, before it answers "wait"."""
 POLL_S: Final = 0.01
+ACTIVATIONS_BY_MESSAGES: Final = 8
+"""The most entities that messages activate at a time."""
+SLOT_S: Final = 0.25
+"""Seconds after which such an activation no longer counts."""
 FORWARD_S: Final = 60.0
 """Seconds without an open call after which a replaced host ends."""
 UNNAMED_S: Final = 600.0
@@ -140,6 +144,7 @@ class Host(ABC):
         """Whether the last plan that was read names this host."""
         self._plan_since_s = clock()
         """When this host has first seen that it is named, or that it is replaced."""
+        self._loop, self._slots = asyncio.get_running_loop(), asyncio.Semaphore(ACTIVATIONS_BY_MESSAGES)
         self._read_count, self._reading = 0, asyncio.Lock()
         self._emptied: set[HostId] = set()
         """The earlier hosts that need not be asked any more."""
@@ -351,18 +356,30 @@ class Host(ABC):
         entity_id = target_of_message(message.key).removeprefix(state_prefix(self._name))
         with self._counting():
             while self._is_named and not self._activations.is_closed:
-                # A message that is gone must not activate its entity, or force a move.
-                if self._activations.find(entity_id) is None:
-                    shared = self._activations.shared
-                    waits = shared.pool.submit(partial(is_waiting, shared.connection().store, message))
-                    if not await asyncio.wrap_future(waits):
-                        return True
                 try:
-                    if await self._destination(entity_id, None, False) is None:
-                        return await self._activations.deliver(entity_id, message)
+                    with contextlib.ExitStack() as slot:
+                        if self._activations.find(entity_id) is None:
+                            await self._take_slot(slot)
+                            # A message that is gone must not activate its entity, or force a move.
+                            shared = self._activations.shared
+                            waits = shared.pool.submit(partial(is_waiting, shared.connection().store, message))
+                            if not await asyncio.wrap_future(waits):
+                                return True
+                        if await self._destination(entity_id, None, False) is None:
+                            on_active = partial(self._loop.call_soon_threadsafe, slot.close)
+                            return await self._activations.deliver(entity_id, message, on_active)
                 except Deactivated as ended:
                     await self._look_for_successor(ended.cause, ended.rejection)
         return False
+
+    async def _take_slot(self, slot: contextlib.ExitStack) -> None:
+        """Waits until a message may activate its entity. Closing `slot` lets the next message do so.
+
+        Hundreds of overdue timers would otherwise activate their entities at once, and every call would wait behind
+        that work. Calls take no slot. An activation that is slow mostly waits, as for a move, and gives its slot up."""
+        await self._slots.acquire()
+        slot.callback(self._slots.release)
+        slot.callback(self._loop.call_later(SLOT_S, slot.close).cancel)
 
     @contextlib.contextmanager
     def _failing_the_stream(self) -> Iterator[None]:
@@ -437,12 +454,12 @@ class Host(ABC):
             self._activations.suspects.begin_countdown()
 
     def _start_dispatcher(self) -> Dispatcher:
-        loop, prefix = asyncio.get_running_loop(), state_prefix(self._name)
+        prefix = state_prefix(self._name)
         return Dispatcher(
             self._activations.shared.connection().store,
             messages_prefix(prefix),
             self._cls,
-            lambda message: asyncio.run_coroutine_threadsafe(self._deliver(message), loop),
+            lambda message: asyncio.run_coroutine_threadsafe(self._deliver(message), self._loop),
             lambda key: self._own_plan.host_of(key.removeprefix(prefix)) == self.id.index,
         )
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import inspect
 import time
 from typing import Any, ClassVar, Final, NamedTuple
@@ -20,6 +21,8 @@ from raft_actors.network.actors import runtime_context
 
 NAMESPACE: Final = "raft-actors-entities"
 """One namespace for all hosts, so that a handle works in every job."""
+GC_THRESHOLD: Final = 20_000
+"""The growth in objects after which Python's cycle collector runs in a host's process. Python's default is 700."""
 
 
 def host_name(store: str, name: str, host: HostId) -> str:
@@ -54,6 +57,11 @@ class HostActor(Host):
         PRESENT_CALL.set(NO_CALL)  # the class's module may call `kv.entities`, which must not start further hosts
         _, name, plan, pickled_class = self.setup
         Host.__init__(self, cloudpickle.loads(pickled_class), name, plan, index, RayProcess(), time.monotonic)
+        # The collector would walk through Ray's and the user's modules at each full collection. No entity exists yet,
+        # so none is frozen with them.
+        gc.collect()
+        gc.freeze()
+        gc.set_threshold(max(GC_THRESHOLD, gc.get_threshold()[0]))
         self._for_ever = contextlib.ExitStack()
         """Holds a context that is entered for the life of the process, and never left."""
         if not plan.is_async:  # Ray would warn of a `ray.get` in a sync method, which blocks no event loop

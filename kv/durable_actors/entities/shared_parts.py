@@ -8,7 +8,8 @@ An entity runs the same code as an ordinary durable actor, with these difference
 - An entity takes no lease for its reads. Otherwise each load of the entity would have to wait until the lease of the
   previous load had expired (commit/lease.py).
 - An entity commits together with the host's other entities, so that 50 calls of 50 entities do not cost 50 store
-  commits (group_commit.py).
+  commits (group_commit.py). It also reads its state together with them (group_read.py), and takes its head key only
+  with its first commit.
 - The records of an entity's calls expire, because an entity that is not in memory cannot remove them
   (expiring_calls.py).
 - An entity's state belongs to no particular Ray actor. Any host may take the state over, and the previous host is not
@@ -29,8 +30,9 @@ from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, Outgoing
 from raft_actors.kv.durable_actors.entities.context import NO_CALL, Cause, EntityContext
 from raft_actors.kv.durable_actors.entities.expiring_calls import ExpiringCalls
 from raft_actors.kv.durable_actors.entities.group_commit import GroupCommitter
+from raft_actors.kv.durable_actors.entities.group_read import GroupReader
 from raft_actors.kv.durable_actors.errors import ActorReplaced, Interrupted, KeyChanged, StateRejected
-from raft_actors.kv.durable_actors.layout import ActorHead, ActorManifest
+from raft_actors.kv.durable_actors.layout import ActorHead, ActorKeys, ActorManifest
 from raft_actors.kv.durable_actors.messages.dispatcher import is_waiting
 from raft_actors.kv.durable_actors.messages.init_messages import prepare_messages
 from raft_actors.kv.durable_actors.monitoring.measuring import RUN, ActorMeter, ActorObserver, CallMeasurement
@@ -43,21 +45,22 @@ from raft_actors.kv.durable_actors.start.dependencies import Dependencies
 from raft_actors.kv.durable_actors.start.loading import StoredState
 from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.durable_actors.start.succession import StateSuccession
-from raft_actors.kv.durable_actors.store import EncodedCommit, time_of_day_ms
+from raft_actors.kv.durable_actors.store import time_of_day_ms
 from raft_actors.kv.protocol.conditions import MISSING
-from raft_actors.kv.protocol.results import Committed
+from raft_actors.kv.protocol.encoded import Encoded, Versioned
 from raft_actors.recording.schema import ACTIVATION
 
 
 class SharedConnection(StoreConnection):
-    """The connection of all entities of one host. It sends their commits through one `GroupCommitter`."""
+    """The connection of all entities of one host. It joins their commits, and the reads of their states."""
 
-    def __init__(self, settings: DurableSettings) -> None:
+    def __init__(self, settings: DurableSettings, pool: WorkerPool) -> None:
         super().__init__(settings)
-        self.group_committer: Final = GroupCommitter(self.store)
+        self.group = GroupCommitter(self.store, pool)
+        self._reader = GroupReader(self.store)
 
-    def commit(self, commit: EncodedCommit) -> Committed:
-        return self.group_committer.commit(commit)
+    def read_at_once(self, keys: ActorKeys) -> dict[str, Versioned[Encoded]] | None:
+        return self._reader.read(keys)
 
 
 class EntityRecording(ActorRecording):
@@ -158,7 +161,7 @@ class SharedParts:
         # There is no lock here. In an outage, threads that connected one after another would each wait for a whole
         # timeout in turn. So several threads may connect at once, and all use the connection that was appended first.
         if not self._connections:
-            self._connections.append(SharedConnection(self.settings))
+            self._connections.append(SharedConnection(self.settings, self.pool))
         return self._connections[0]
 
     def time_of_day_s(self) -> float:

@@ -153,6 +153,11 @@ class ActorCall:
         return self.commit.has_part or self.commit.is_in_doubt or self.earlier_runs.may_have_part
 
     @property
+    def is_internal(self) -> bool:
+        """Whether no caller gets this call's answer."""
+        return self.method is not None and self.method.is_internal
+
+    @property
     def is_resumable(self) -> bool:
         return self.method is not None and self.method.is_resumable
 

@@ -14,6 +14,8 @@ The *head* names the one process which may write the state. `Loader.load` takes 
 4. Read all keys, and complete or remove what an interrupted commit has left (`_read`).
 
 Each step is safe to repeat, and every write compares the head. So after any failure the whole load begins again.
+
+An entity is loaded far more often, so its first load may be one read, without any write (`Loader.load_at_once`).
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from typing import Any
 from raft_actors.errors import GenerationChanged
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, HeadChanged
 from raft_actors.kv.durable_actors.commit.reading import read_generation
-from raft_actors.kv.durable_actors.commit.staging import StagingArea, apply_changes, in_steps
+from raft_actors.kv.durable_actors.commit.staging import StagingArea, apply_changes, in_steps, is_staged
 from raft_actors.kv.durable_actors.errors import MigrationFailed
 from raft_actors.kv.durable_actors.layout import (
     DELETED,
@@ -43,6 +45,7 @@ from raft_actors.kv.durable_actors.start.versions import require_compatible
 from raft_actors.kv.durable_actors.store import time_of_day_s
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Versioned
+from raft_actors.kv.protocol.values import decode_listed
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,6 +141,26 @@ class Loader:
             except (HeadChanged, GenerationChanged):
                 continue
 
+    def load_at_once(self) -> StoredState | None:
+        """Returns the state without taking the head, which the first commit then does. None: `load` is needed, because
+        the connection offers no such read, or the state needs more than reading: it is missing or has another version,
+        or a deletion, a copy or a staged change has left its traces. Raises what `admit` does."""
+        keys = self.current.keys
+        found = self.current.connection.read_at_once(keys)
+        if found is None or keys.head not in found or keys.manifest not in found:
+            return None
+        stored = {key: decode_listed(each.value, False) for key, each in found.items()}
+        head = Versioned(stored.pop(keys.head), found[keys.head].version)
+        manifest, owner = ActorManifest.decode(stored.pop(keys.manifest)), ActorHead.decode(head)
+        state = StoredState(manifest, True, False, {}, {}, False)
+        is_plain = not (is_from_outside(head) or self._sort(stored, state) or any(map(is_staged, state.attributes)))
+        if not is_plain or (manifest.class_name, manifest.version) != (self.class_name, self.settings.version):
+            return None
+        require_compatible(manifest, self.settings, self.class_name, self.current.key, bool)
+        self.current.committed_s, self.current.changed_s = owner.committed_s, owner.changed_s
+        self.current.assume(head)
+        return state
+
     def _take(self, trial: Callable[[ActorManifest, dict[str, Any]], object]) -> StoredState:
         """Steps 1 to 3. Returns the state without its keys, which `_read` fills in."""
         admission = self.admit()
@@ -171,7 +194,15 @@ class Loader:
         for step in StagingArea(keys, manifest.fields_generation).remaining_steps(stored):
             self.current.write(step)
             apply_changes(stored, step)
-        leftovers = []
+        # The leftovers may belong to a copy that is still being written. Removing the copier's guard key with them
+        # makes that copy fail, instead of completing with keys missing (admin/copying.py).
+        for step in in_steps((key, MISSING) for key in self._sort(stored, state)):
+            self.current.write(step | {keys.guard: MISSING})
+        return state
+
+    def _sort(self, stored: dict[str, Any], state: StoredState) -> list[str]:
+        """Puts the keys of the state's data into its attributes and its records. Returns the leftover keys."""
+        keys, manifest, leftovers = self.current.keys, state.manifest, []
         for key, value in stored.items():
             generation, _, path = key.removeprefix(keys.data).partition("/")
             if generation == manifest.fields_generation:
@@ -182,9 +213,5 @@ class Loader:
                 state.records[DELETED + path] = value
             # Any other key is removed, except for notes that this Ray actor has written and that are not empty.
             elif key != keys.notes or not any(ActorNotes.of_actor(self.current.actor_id, value)):
-                leftovers.append((key, MISSING))
-        # The leftovers may belong to a copy that is still being written. Removing the copier's guard key with them
-        # makes that copy fail, instead of completing with keys missing (admin/copying.py).
-        for step in in_steps(leftovers):
-            self.current.write(step | {keys.guard: MISSING})
-        return state
+                leftovers.append(key)
+        return leftovers

@@ -118,6 +118,7 @@ class ObjectBuilder:
         self.has_left_resources = False
         """Whether a failed build has left resources behind: threads, tasks or child actors that `__init__` had started.
         `__init__` must then not run again in this process."""
+        self._has_loaded = False
         self._has_reported = False
         """Whether a build of this process has come as far as `_report`, which logs only once."""
         self.is_closed = False
@@ -180,7 +181,7 @@ class ObjectBuilder:
         created, sent = installer.created, tuple(live.unsent.items)
         with live.scheduler.hold():  # steps 2 to 4
             trial = partial(self._try_state, live, installer)
-            stored = await self._in_store(waiter, lambda: self._loader().load(trial), waits=waits)
+            stored = await self._in_store(waiter, partial(self._load, trial), waits=waits)
             # If this actor may have run calls before, a deletion or a copy has removed their records with the old
             # state.
             live.current.may_lack_records |= stored.is_replaced and (self._process.is_restarted() or not is_first)
@@ -312,8 +313,16 @@ class ObjectBuilder:
 
         The load makes the same check again. So the first build of an entity, which is loaded often, skips this first
         check and its read."""
-        if (loader := self._loader()).succession.belongs_to_an_actor or loader.current.has_begun:
+        if (loader := self._loader()).succession.belongs_to_an_actor or self._has_loaded:
             loader.admit()
+
+    def _load(self, trial: Callable[[ActorManifest, dict[str, Any]], object]) -> StoredState:
+        """Only the first load may leave the head to its first commit. Otherwise a busy rival could change the head
+        during every run of a call."""
+        loader = self._loader()
+        stored = None if self._has_loaded else loader.load_at_once()
+        self._has_loaded = True
+        return stored or loader.load(trial)
 
     def _loader(self) -> Loader:
         self.current = self.current or self._connect()

@@ -6,6 +6,7 @@ An entity's id is a path. The entity notes its events in that file, and its slow
 from __future__ import annotations
 
 import asyncio
+import gc
 import itertools
 import time
 import uuid
@@ -59,6 +60,9 @@ def session_class(name: str, *, is_async: bool, release: str) -> type:
         def later(self, method: str, *args: Any, delay_s: float = 0.01) -> None:
             self.cache = "warm"
             kv.send(getattr(self, method), *args, delay_s=delay_s)
+
+        def gc_settings(self) -> tuple[int, bool]:
+            return gc.get_threshold()[0], any(each is self for each in gc.get_objects())
 
         def note_cache(self) -> None:
             self._note(self.cache)
@@ -153,7 +157,7 @@ class Service:
     def __init__(self, store: kv.Client, clock: ManualClock | None, folder: Path) -> None:
         self.store, self._clock, self._folder = store, clock, folder
         self.ann_id, self.bob_id = str(folder / "ann"), str(folder / "bob")
-        self.owns_hosts = False
+        self.owns_hosts, self.is_in_memory = False, clock is not None
 
     def attach(self, *, is_async: bool) -> None:
         """Uses hosts that outlast the test on Ray, where a start takes seconds."""
@@ -177,7 +181,7 @@ class Service:
         (time.sleep if self._clock is None else self._clock.advance)(seconds)
 
     def cancel(self, answer: Any) -> None:
-        ray.cancel(answer) if self._clock is None else answer.future().cancel()
+        answer.future().cancel() if self.is_in_memory else ray.cancel(answer)
 
     def open_gate(self) -> None:
         (self._folder / "gate").touch()
@@ -241,6 +245,12 @@ def test_a_timer_finds_no_transient_attribute_of_an_entity_that_has_slept(servic
     service.wait_for("end", 1)
     service.wait_for("cold")
     assert service.events()[:4] == ["init", "end", "init", "cold"]
+
+
+def test_only_a_hosts_own_process_tunes_the_collector_and_no_entity_is_frozen(service: Service) -> None:
+    threshold = gc.get_threshold()[0] if service.is_in_memory else 20_000
+    service.attach(is_async=False)
+    assert get(service.ann.gc_settings.remote()) == (threshold, True)
 
 
 # -- deletions --------------------------------------------------------------------------------------------------------

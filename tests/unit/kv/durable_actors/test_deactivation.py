@@ -19,12 +19,12 @@ from raft_actors import kv
 from raft_actors.kv.durable_actors.commit import live
 from raft_actors.kv.durable_actors.commit.committer import Committer, StateCheckpoint
 from raft_actors.kv.durable_actors.entities import deactivation
-from raft_actors.kv.durable_actors.entities.group_commit import GroupCommitter
 from raft_actors.kv.durable_actors.entities.in_memory import LocalStream
 from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues
 from raft_actors.kv.durable_actors.state.changes.diffs.tracking import ITEMS_MIN
 from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.kv.durable_actors.store import EncodedCommit
 from raft_actors.kv.testing import ManualClock
 from tests.support.kv.waiters import LONG_S, until
 
@@ -438,7 +438,7 @@ def test_an_object_is_freed_after_a_failed_commit(cls: type, failure: type, monk
 
     get((sessions := heavy_sessions(cls))["ann"].change.remote())
     with monkeypatch.context() as patch:
-        patch.setattr(GroupCommitter, "commit", reject)
+        patch.setattr(EncodedCommit, "send", reject)
         assert outcome(sessions["ann"].change.remote()) == failure.__name__
     assert_all_freed(sessions)
 

@@ -26,6 +26,7 @@ from raft_actors.kv.durable_actors.commit import live as live_objects
 from raft_actors.kv.durable_actors.commit import staging
 from raft_actors.kv.durable_actors.entities import deletion, deployment, host, in_memory, routes
 from raft_actors.kv.durable_actors.entities.expiring_calls import RECORD_TTL_S
+from raft_actors.kv.durable_actors.entities.group_read import GroupReader
 from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.durable_actors.messages import backlog
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage, failed_message_key, new_message_key, timer_key
@@ -249,6 +250,36 @@ def test_a_message_and_a_timer_wake_their_entities(cls: type, clock: ManualClock
     kv.entities(cls, "bank")
     clock.advance(0)
     assert get(bank["ann"].read.remote()) == -8
+
+
+@both_kinds
+def test_a_herd_of_timers_activates_few_entities_at_a_time_and_delays_no_call(
+    cls: Any, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def read_slowly(reader: GroupReader, keys: ActorKeys) -> Any:
+        if not keys.head.endswith(called):
+            activating.append(keys.head.rpartition("/")[2])
+            may_activate.wait(LONG_S)
+        return read(reader, keys)
+
+    def add_later(self: Any) -> None:
+        kv.send(self.add_after_gate, delay_s=600)
+
+    monkeypatch.setattr(host, "SLOT_S", LONG_S)
+    bank, ids = kv.entities(type("Herd", (cls,), {"add_later": add_later}), "bank", hosts=1), list("abcdefghijkl")
+    for each in ids:
+        get(bank[each].add_later.remote())
+    read, activating, may_activate, called = GroupReader.read, list[str](), threading.Event(), "none"
+    monkeypatch.setattr(GroupReader, "read", read_slowly)
+    (advancing := threading.Thread(target=clock.advance, args=(600,))).start()
+    until(lambda: len(activating) == host.ACTIVATIONS_BY_MESSAGES)
+    called = min(set(ids) - set(activating))
+    assert (get(bank[called].read.remote()), len(activating)) == (0, host.ACTIVATIONS_BY_MESSAGES)
+    may_activate.set()
+    until(lambda: len(activating) == len(ids) - 1)  # although no method has ended
+    GATE.set()
+    advancing.join()
+    assert [get(bank[each].read.remote()) for each in ids] == [1] * len(ids)
 
 
 @pytest.mark.long

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.commit import staging
+from raft_actors.kv.durable_actors.commit import committer, staging
 from raft_actors.kv.durable_actors.commit.outside import OutsideWriter
 from raft_actors.kv.durable_actors.entities import deletion, handles
 from raft_actors.kv.durable_actors.entities.expiring_calls import RECORD_TTL_S
@@ -189,6 +189,7 @@ def test_the_id_in_a_half_written_staged_change_is_kept(store: kv.Client, monkey
     get(sessions["ann"].read.remote())
     attempt = repeatable(sessions, "pay_once")
     with monkeypatch.context() as patch:
+        patch.setattr(committer, "SMALL_KEYS_MAX", 0)
         patch.setattr(staging, "COMMIT_KEYS_MAX", 1)
         patch.setattr(staging.StagingArea, "remaining_steps", lambda *_: iter([delete_instead() or {}]))  # type: ignore[func-returns-value]
         with pytest.raises(kv.Interrupted, match="was deleted during"):

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import re
 import threading
 import time
 from collections.abc import Iterator
-from concurrent.futures import Future
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -21,23 +21,42 @@ from ray.util.metrics import Metric
 from raft_actors import analysis, kv
 from raft_actors.kv.durable_actors.calls import lifecycle, watchdog
 from raft_actors.kv.durable_actors.commit import committer, staging
-from raft_actors.kv.durable_actors.commit.gathering import Gathering
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
-from raft_actors.kv.durable_actors.entities import host_actor, order, reporting, shared_parts, suspects
+from raft_actors.kv.durable_actors.entities import (
+    group_commit,
+    group_read,
+    host_actor,
+    order,
+    reporting,
+    shared_parts,
+    suspects,
+)
 from raft_actors.kv.durable_actors.entities.activation import Deactivated
 from raft_actors.kv.durable_actors.entities.activations import Activations
 from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, STATUSES
 from raft_actors.kv.durable_actors.entities.context import Cause, EntityCall
 from raft_actors.kv.durable_actors.entities.deployment import _new_plan
-from raft_actors.kv.durable_actors.entities.group_commit import GroupCommitter
 from raft_actors.kv.durable_actors.entities.host import Host
+from raft_actors.kv.durable_actors.messages.schedule import DueMessage
+from raft_actors.kv.durable_actors.messages.stored import timer_key
 from raft_actors.kv.durable_actors.monitoring.metrics import COLLECTION_METRICS
 from raft_actors.kv.durable_actors.process.interface import LocalProcess
 from raft_actors.kv.durable_actors.scheduling import pool
 from raft_actors.kv.durable_actors.start import loading, starting
-from raft_actors.kv.durable_actors.store import EncodedCommit
 from raft_actors.recording.writer import RunFacts, RunWriter
-from tests.support.kv.durable import DurableRig, Exited, Gate, answer_lost, die, down, full, on_a_loop, passes, settle
+from tests.support.kv.durable import (
+    DurableRig,
+    Exited,
+    Fault,
+    Gate,
+    answer_lost,
+    down,
+    full,
+    on_a_loop,
+    passes,
+    request_lost,
+    settle,
+)
 from tests.support.kv.recorded import recording_into
 from tests.support.kv.waiters import LONG_S, until
 
@@ -57,6 +76,19 @@ class Tally:
 
     def read(self) -> int:
         return self.count
+
+    @kv.stale
+    def read_stale(self) -> int:
+        return self.count
+
+    @kv.resumable
+    def counts(self) -> Iterator[int]:
+        yield self.count
+
+    def add_unless(self, raises: bool) -> int:
+        if raises:
+            raise KeyError("no change")
+        return self.add()
 
     def add_and_raise(self) -> None:
         raise KeyError(self.add())
@@ -85,6 +117,13 @@ class Tally:
     def grow(self, value: Any) -> int:
         self.value = value
         return self.add()
+
+
+class AsyncTally(Tally):
+    async def unused(self) -> None: ...
+
+
+both_kinds = pytest.mark.parametrize("cls", [Tally, AsyncTally])
 
 
 class World:
@@ -120,6 +159,19 @@ class World:
 
         return loop.run_until_complete(make())
 
+    def crash_of(self, host: Activations) -> Fault:
+        """Returns a fault that ends the host in place of a request. Its open calls raise `Deactivated`."""
+
+        async def close() -> None:
+            host.close()
+
+        def crash(_: object) -> None:
+            asyncio.run_coroutine_threadsafe(close(), loop).result(LONG_S)
+            raise kv.NoQuorum("the host is dead")
+
+        loop = asyncio.get_running_loop()
+        return crash
+
     def identity(self, call_id: str, method: str = "") -> EntityCall:
         """A repeat has the time of the first attempt."""
         return EntityCall(method, call_id, self._sent_s.setdefault(call_id, self.time()))
@@ -149,14 +201,6 @@ def loop() -> Iterator[asyncio.AbstractEventLoop]:
 
 
 # -- retries ----------------------------------------------------------------------------------------------------------
-
-
-@on_a_loop
-async def test_an_activating_call_takes_three_reads_and_two_commits(world: World, rig: DurableRig) -> None:
-    await world.call(world.host(), "a", "add")
-    rig.sent.clear()
-    await world.call(world.host(), "b", "add")
-    assert (len(rig.sent), rig.write_count) == (5, 2)
 
 
 @on_a_loop
@@ -201,8 +245,8 @@ async def test_an_old_call_runs_until_the_live_entity_drops_a_later_record(world
 @on_a_loop
 async def test_a_resumable_call_resumes_after_hours_but_never_after_its_end(world: World, rig: DurableRig) -> None:
     await world.call(host := world.host(), "start", "read")
-    rig.writes.extend([passes, die])
-    with pytest.raises(Exited):
+    rig.writes.extend([passes, world.crash_of(host)])
+    with pytest.raises(Deactivated):
         await world.call(host, "a", "count_to", 3)
     world.pass_time(10_000)
     assert await world.call(world.host(), "a", "count_to", 3) == 3
@@ -217,10 +261,18 @@ async def test_a_staged_change_and_its_record_take_effect_together(
     writes_before_crash: int, world: World, rig: DurableRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await world.call(host := world.host(), "start", "read")
+    monkeypatch.setattr(committer, "SMALL_KEYS_MAX", 0)
     monkeypatch.setattr(staging, "COMMIT_KEYS_MAX", 1)
     monkeypatch.setattr(staging, "KEYS_AT_ONCE", 1)
-    rig.writes.extend([*[passes] * writes_before_crash, die])
-    with pytest.raises(Exited):
+
+    def dies(send: Any) -> None:
+        with contextlib.suppress(kv.NoQuorum):
+            crash(send)
+        raise Exited  # the later steps of a staged change would wait through an outage
+
+    crash = world.crash_of(host)
+    rig.writes.extend([*[passes] * writes_before_crash, dies])
+    with pytest.raises(Deactivated):
         await world.call(host, "a", "grow", "large")
     host = world.host()
     assert [await world.call(host, "a", "grow", "large"), await world.call(host, "b", "read")] == [1, 1]
@@ -232,7 +284,7 @@ async def test_a_full_store_keeps_expiring_records_without_results(
 ) -> None:
     await world.call(host := world.host(), "start", "read")
     keys = list(await store.aio.scan())
-    rig.writes.append(full)
+    rig.writes.extend([full, full])  # the group commit, and then the entity's own
     assert await world.call(host, "a", "add") == 1
     with pytest.raises(kv.Interrupted, match="its result is not stored"):
         await world.call(world.host(), "a", "add")
@@ -240,11 +292,7 @@ async def test_a_full_store_keeps_expiring_records_without_results(
     assert list(await store.aio.scan()) == keys
 
 
-class AsyncTally(Tally):
-    async def unused(self) -> None: ...
-
-
-@pytest.mark.parametrize("cls", [Tally, AsyncTally])
+@both_kinds
 @on_a_loop
 async def test_the_retry_of_a_stream_is_interrupted_before_and_after_its_record_expires(
     cls: type, world: World, store: kv.Client
@@ -265,7 +313,7 @@ async def test_the_retry_of_a_stream_is_interrupted_before_and_after_its_record_
     assert list(await store.aio.scan()) == keys
 
 
-@pytest.mark.parametrize("cls", [Tally, AsyncTally])
+@both_kinds
 @on_a_loop
 async def test_an_activating_call_fails_in_an_outage_but_never_as_not_done(
     cls: type, world: World, rig: DurableRig
@@ -313,21 +361,24 @@ async def test_a_displaced_call_is_answered_once_by_the_other_host(world: World)
         await anext(new.stream("ann", world.identity("d", "items"), ((), {})))
 
 
+@pytest.mark.parametrize("is_read_first", [False, True])
 @on_a_loop
 async def test_a_start_never_puts_an_older_time_of_the_last_commit_back(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    is_read_first: bool, world: World, rig: DurableRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await world.call(old := world.host(), "start", "add")
     world.pass_time(1000)
-    take, loop = CurrentInstance.take, asyncio.get_running_loop()
-
-    def take_after_a_rivals_commit(*args: Any) -> None:
-        monkeypatch.setattr(CurrentInstance, "take", take)
-        asyncio.run_coroutine_threadsafe(world.call(old, "a", "add"), loop).result(LONG_S)
-        take(*args)
-
-    monkeypatch.setattr(CurrentInstance, "take", take_after_a_rivals_commit)
-    assert await world.call(world.host(), "b", "read") == 2
+    gate, take = Gate(), CurrentInstance.take
+    if is_read_first:
+        rig.writes.append(gate)
+    else:
+        monkeypatch.setattr(loading.Loader, "load_at_once", lambda _: None)
+        monkeypatch.setattr(CurrentInstance, "take", lambda *args: gate(lambda: take(*args)))
+    reading = asyncio.create_task(world.call(world.host(), "b", "read"))
+    await gate.reached()
+    assert await world.call(old, "a", "add") == 2
+    gate.open()
+    assert await reading == 2
     world.pass_time(1000)
     with pytest.raises(kv.Interrupted, match="may have expired"):
         await world.call(world.host(), "a", "add")
@@ -350,7 +401,7 @@ async def test_a_cancelled_call_keeps_the_mutex_until_its_thread_has_ended(world
     assert first.cancelled()
 
 
-@pytest.mark.parametrize("cls", [Tally, AsyncTally])
+@both_kinds
 @pytest.mark.parametrize("step", ["reads", "writes"])
 @on_a_loop
 async def test_cancelling_the_activating_call_fails_no_other(
@@ -396,14 +447,14 @@ async def test_a_shared_task_outlives_the_entity_that_has_started_it(world: Worl
         async def unused(self) -> None: ...
 
     await world.call(host := world.host(WithClient), "start", "read")
-    rig.writes.extend([full, full])
+    rig.writes.extend([full] * 3)
     with pytest.raises(kv.StoreFull):
         await world.call(host, "a", "add")
     await settle()
     assert not tasks[0].done()
 
 
-@pytest.mark.parametrize("cls", [Tally, AsyncTally])
+@both_kinds
 @on_a_loop
 async def test_exit_actor_raises_in_a_host_even_if_it_was_imported_earlier(
     cls: Any, world: World, monkeypatch: pytest.MonkeyPatch
@@ -457,105 +508,191 @@ def test_a_cancelled_waiter_does_not_end_a_thread_of_the_pool() -> None:
     assert job.result(LONG_S)
 
 
+# -- activations ------------------------------------------------------------------------------------------------------
+
+
+@both_kinds
+@pytest.mark.parametrize("method", ["add", "read", "read_stale"])
+@on_a_loop
+async def test_an_activating_call_takes_one_read_and_one_commit(
+    cls: type, method: str, world: World, rig: DurableRig
+) -> None:
+    await world.call(world.host(cls), "a", "add")
+    rig.sent.clear()
+    await world.call(host := world.host(cls), "b", method)
+    assert [request.op for request in rig.sent] == ["scan_many", "commit"]
+    await world.call(host, "c", "read_stale")
+    assert len(rig.sent) == 2
+
+
+@both_kinds
+@pytest.mark.parametrize("first_answer", ["a retry that raises", "a stale read", "a replay", "an item"])
+@on_a_loop
+async def test_a_dead_hosts_delayed_commit_does_not_apply_after_an_answer(
+    cls: type, first_answer: str, world: World, rig: DurableRig
+) -> None:
+    await world.call(dead := world.host(cls), "earlier", "add")
+    rig.writes.append(gate := Gate())
+    lost = asyncio.create_task(world.call(dead, "a", "add_unless", False))
+    await gate.reached()
+    dead.close()
+    host = world.host(cls)
+    if first_answer == "a retry that raises":
+        with pytest.raises(KeyError):
+            await world.call(host, "a", "add_unless", True)
+    elif first_answer == "an item":
+        async with contextlib.aclosing(host.stream("ann", world.identity("b", "counts"), ((), {}))) as items:
+            assert await anext(items) == 1
+    else:
+        assert await world.call(host, *(("earlier", "add") if first_answer == "a replay" else ("b", "read_stale"))) == 1
+    gate.open()
+    await asyncio.gather(lost, return_exceptions=True)
+    await asyncio.to_thread(until, lambda: not dead.shared.connection().group._is_sending)  # type: ignore[union-attr]
+    assert await world.call(world.host(cls), "c", "read") == 1
+
+
+@both_kinds
+@pytest.mark.parametrize("fault", ["outage", "outage of a read", "lost request of a read", "full store", "unsaveable"])
+@on_a_loop
+async def test_an_error_before_the_head_key_is_taken_has_an_unknown_outcome(
+    cls: type, fault: str, world: World, rig: DurableRig
+) -> None:
+    async def outcome() -> str:
+        rig.writes.extend(faults.get(fault, [down]))
+        method = ["grow", (each for each in "ab")] if fault == "unsaveable" else ["read" if "read" in fault else "add"]
+        with pytest.raises(kv.OperationError) as raised:
+            await world.call(host, "b", *method)  # type: ignore[arg-type]
+        return raised.value.outcome
+
+    faults: Any = {"full store": [full] * 3, "unsaveable": [], "lost request of a read": [request_lost]}
+    await world.call(world.host(cls), "a", "add")
+    host = world.host(cls)
+    assert await outcome() == "unknown"
+    assert await world.call(host, "c", "read") == 1
+    if "read" not in fault:
+        assert await outcome() == "not_done"
+
+
+@on_a_loop
+async def test_a_delivery_that_finds_no_message_takes_nothing(world: World, rig: DurableRig) -> None:
+    await world.call(world.host(), "a", "add")
+    rig.sent.clear()
+    assert await world.host().deliver("ann", DueMessage(timer_key(".entities/c/ann", "gone"), 1, "add"), bool)
+    assert rig.write_count == 0
+
+
+@both_kinds
+@on_a_loop
+async def test_simultaneous_activations_share_a_read_and_a_large_state_is_read_apart(
+    cls: type, world: World, rig: DurableRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(group_read, "WAIT_S_MAX", LONG_S)
+    for entity_id in "abcd":
+        await world.call(
+            world.host(cls), "a", "grow", os.urandom(2**21 if entity_id == "c" else 1), entity_id=entity_id
+        )
+    rig.sent.clear()
+    rig.reads.append(gate := Gate())
+    host = world.host(cls)
+    reader = host.shared.connection()._reader
+    calls = [asyncio.create_task(world.call(host, "b", "add", entity_id="a"))]
+    await gate.reached()
+    calls += [asyncio.create_task(world.call(host, "b", "add", entity_id=entity_id)) for entity_id in "bcd"]
+    await asyncio.to_thread(until, lambda: reader._next is not None and len(reader._next.states) == 3)
+    gate.open()
+    assert await asyncio.gather(*calls) == [2] * 4
+    assert [request.op for request in rig.sent if request.op.startswith("scan")] == ["scan_many"] * 2 + ["scan"]
+
+
 # -- group commits ----------------------------------------------------------------------------------------------------
 
 
-def in_one_round(rig: DurableRig, versions: dict[str, int], *faults: Any) -> list[Future[Any]]:
-    """Commits one key for each of `versions`, behind a commit that is in flight."""
-    client, threads = kv.connect(allow_pickle=False), pool.WorkerPool()
-    committer, commits = GroupCommitter(client), list[Future[Any]]()
-    threads.stop_lingering()
+async def in_one_group(world: World, rig: DurableRig, host: Activations, *faults: Fault) -> list[Any]:
+    """Returns how `add` ends in three entities, whose commits wait behind one that is in flight."""
+    rig.sent.clear()
     rig.writes.extend([gate := Gate(), *faults])
-    for key, version in {"first": 0, **versions}.items():
-        commit = EncodedCommit.of(client, {key: version}, {key: "written"})
-        commits.append(threads.submit(lambda commit=commit: committer.commit(commit)))  # type: ignore[misc]
-        until(lambda: len(committer._waiters) == len(commits) and rig.write_count == 1)
+    first = asyncio.create_task(world.call(host, "x", "add", entity_id="first"))
+    await gate.reached()
+    calls = asyncio.gather(*(world.call(host, "x", "add", entity_id=each) for each in "abc"), return_exceptions=True)
+    await asyncio.to_thread(until, lambda: len(host.shared.connection().group._waiting) == 3)  # type: ignore[union-attr]
+    if not host._plan.is_async:
+        pool = host.shared.method_pool
+        await asyncio.to_thread(until, lambda: pool._idle_count == pool._thread_count)  # no waiting call has a thread
     gate.open()
-    until(lambda: all(each.done() for each in commits))
-    return commits[1:]
+    await first
+    return await calls
 
 
-def test_waiting_commits_share_one_round(rig: DurableRig, store: kv.Client) -> None:
-    commits = in_one_round(rig, dict.fromkeys("abc", 0))
-    assert rig.write_count == 2
-    for key, commit in zip("abc", commits, strict=True):
-        assert store.get_versioned(key) == kv.types.Versioned("written", commit.result().versions[key])
+async def host_of_four(world: World, cls: type = Tally) -> Activations:
+    host = world.host(cls)
+    for entity_id in ("first", *"abc"):
+        await world.call(host, "start", "read", entity_id=entity_id)
+    return host
 
 
-def test_a_round_waits_for_the_callers_of_the_last_round(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Gathering, "note_duration", lambda self, _: setattr(self, "_gap_s", LONG_S))
-    client, threads = kv.connect(allow_pickle=False), pool.WorkerPool()
-    committer = GroupCommitter(client)
-    threads.stop_lingering()
-
-    def commit(key: str) -> Future[Any]:
-        return threads.submit(lambda: committer.commit(EncodedCommit.of(client, {}, {key: "written"})))
-
-    assert commit("lone").result(LONG_S / 2).held
-    rig.writes.append(gate := Gate())
-    quickest = commit("a")
-    until(lambda: rig.write_count == 2)
-    other = commit("b")
-    until(lambda: len(committer._waiters) == 2)
-    gate.open()
-    quickest.result(LONG_S)
-    assert commit("a").result(LONG_S) is other.result(LONG_S)
-    assert rig.write_count == 3
+@both_kinds
+@pytest.mark.parametrize(("fault", "write_count"), [(passes, 2), (full, 5), (answer_lost, 5), (request_lost, 8)])
+@on_a_loop
+async def test_waiting_commits_share_one_commit_or_else_each_is_settled_alone(
+    cls: type, fault: Fault, write_count: int, world: World, rig: DurableRig
+) -> None:
+    assert await in_one_group(world, rig, await host_of_four(world, cls), fault) == [1, 1, 1]
+    assert rig.write_count == write_count
+    assert [await world.call(world.host(cls), "y", "read", entity_id=entity_id) for entity_id in "abc"] == [1, 1, 1]
 
 
-@pytest.mark.long
-def test_a_commit_waits_for_its_round_no_longer_than_the_timeout(rig: DurableRig, store: kv.Client) -> None:
-    """In an outage each group commit takes a whole timeout, and many of them may be ahead of a commit."""
-    client, threads = kv.connect(allow_pickle=False, timeout_s=1), pool.WorkerPool()
-    committer = GroupCommitter(client)
-    threads.stop_lingering()
-
-    def commit(key: str) -> Future[Any]:
-        return threads.submit(lambda: committer.commit(EncodedCommit.of(client, {}, {key: "written"})))
-
-    rig.writes.extend([first := Gate(), second := Gate()])
-    commits = [commit("a")]
-    until(lambda: rig.write_count == 1)
-    commits += [commit("b"), commit("c")]
-    until(lambda: len(committer._waiters) == 3)
-    first.open()
-    until(lambda: rig.write_count == 2)
-    error: Any = commit("late").exception(LONG_S / 2)
-    assert (type(error), error.outcome) == (kv.Timeout, "not_done")
-    second.open()
-    assert all(each.result(LONG_S).held for each in commits), "a commit that has left waits for its outcome"
-    assert list(store.scan()) == ["a", "b", "c"]
-    assert commit("late").result(LONG_S).held
+@on_a_loop
+async def test_only_the_commit_at_fault_fails(world: World, rig: DurableRig) -> None:
+    host = await host_of_four(world)
+    await world.call(world.host(), "rival", "add", entity_id="b")
+    first, displaced, last = await in_one_group(world, rig, host)
+    assert (first, type(displaced), last) == (1, Deactivated, 1)
 
 
-def test_only_the_commit_at_fault_fails(rig: DurableRig, store: kv.Client) -> None:
-    assert [each.result().held for each in in_one_round(rig, {"a": 0, "b": 1, "c": 0})] == [True, False, True]
-    assert list(store.scan()) == ["a", "c", "first"]
-
-
-def test_after_a_rejected_round_each_commit_is_sent_alone(rig: DurableRig) -> None:
-    assert all(each.result().held for each in in_one_round(rig, dict.fromkeys("ab", 0), full))
-
-
-@pytest.mark.parametrize(("fault", "outcome"), [(answer_lost, "unknown"), (down, "not_done")])
-def test_each_commit_of_an_unanswered_round_gets_its_own_error(fault: Any, outcome: str, rig: DurableRig) -> None:
-    errors: Any = [each.exception() for each in in_one_round(rig, dict.fromkeys("ab", 0), fault)]
-    assert [error.outcome for error in errors] == [outcome, outcome]
-    assert errors[0] is not errors[1]
+@on_a_loop
+async def test_each_call_of_a_group_commit_gets_its_own_error_in_an_outage(world: World, rig: DurableRig) -> None:
+    errors = await in_one_group(world, rig, await host_of_four(world), down)
+    assert ([error.outcome for error in errors], len(set(map(id, errors)))) == (["not_done"] * 3, 3)
     assert rig.write_count == 2
 
 
 @on_a_loop
-async def test_entities_settle_a_round_whose_answer_is_lost(world: World, rig: DurableRig) -> None:
-    host = world.host()
-    for entity_id in "abc":
-        await world.call(host, "start", "read", entity_id=entity_id)
-    rig.writes.extend([gate := Gate(), answer_lost])
-    calls = asyncio.gather(*(world.call(host, "x", "add", entity_id=entity_id) for entity_id in "abc"))
-    await asyncio.to_thread(until, lambda: len(host.shared.connection().group_committer._waiters) == 3)
+async def test_the_commits_behind_an_outage_do_not_wait_for_each_other(
+    world: World, rig: DurableRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each group commit would take a whole timeout."""
+    monkeypatch.setattr(group_commit, "GROUP_BYTES_MAX", 1)
+    together = threading.Barrier(2, timeout=LONG_S)
+    faults = [down, *[lambda send: (together.wait(), send())[1]] * 2]
+    assert sorted(map(str, await in_one_group(world, rig, await host_of_four(world), *faults)))[:2] == ["1", "1"]
+
+
+@on_a_loop
+async def test_a_group_commit_waits_for_the_callers_of_the_last_one(
+    world: World, rig: DurableRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = await host_of_four(world)
+    await in_one_group(world, rig, host)
+    group: Any = host.shared.connection().group
+    await asyncio.to_thread(until, lambda: not group._is_sending)
+    assert group._gathering.expected_count == 3
+    group._gathering._gap_s = LONG_S
+    rig.sent.clear()
+    calls = [asyncio.create_task(world.call(host, "y", "add", entity_id="a"))]
+    await asyncio.to_thread(until, lambda: group._calls)
+    calls += [asyncio.create_task(world.call(host, "y", "add", entity_id=entity_id)) for entity_id in "bc"]
+    assert (await asyncio.gather(*calls), rig.write_count) == ([2, 2, 2], 1)
+
+
+@on_a_loop
+async def test_a_large_commit_delays_no_small_one(world: World, rig: DurableRig) -> None:
+    host = await host_of_four(world)
+    rig.writes.append(gate := Gate())
+    large = asyncio.create_task(world.call(host, "x", "grow", os.urandom(100_000), entity_id="a"))
+    await gate.reached()
+    assert await world.call(host, "x", "add", entity_id="b") == 1
     gate.open()
-    assert await calls == [1, 1, 1]
-    assert [await world.call(world.host(), "y", "read", entity_id=entity_id) for entity_id in "abc"] == [1, 1, 1]
+    assert await large == 1
 
 
 # -- what an operator sees --------------------------------------------------------------------------------------------

@@ -118,6 +118,8 @@ class Traffic:
                 return commands.encode_measure([key[0], key], pick((None, key)), limits=limits)
             case Opcode.EXPIRIES:
                 return commands.encode_expiries(key[0], pick((None, key)), limits=limits)
+            case Opcode.SCAN_MANY:
+                return commands.encode_scan_many([(key[0], *values), (key,)], limits=limits)
             case Opcode.QUOTA:
                 return commands.encode_quota(pick((1, self._machine.size_bytes + 500, 10**6, 10**6)))
             case Opcode.GET:

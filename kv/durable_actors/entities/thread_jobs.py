@@ -1,0 +1,108 @@
+"""Runs the calls of a sync entity in pool threads, and lets the host's event loop wait for them.
+
+The path of a call is a coroutine (calls/instance.py). For a sync method it never suspends, but blocks its thread. So 64
+calls that wait for one commit would keep 64 threads, and each thread would wake up only to wake the event loop.
+
+Instead the coroutine *parks* once the method has ended: it suspends, and its thread takes other work. The commit wakes
+the event loop, once for all its calls, and the loop lets each coroutine return. If the commit has failed, the coroutine
+may have to load the state and run the method again, so it continues in a thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import types
+from collections.abc import Coroutine, Generator
+from contextvars import copy_context
+from functools import partial
+from typing import Any
+
+from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
+from raft_actors.kv.durable_actors.scheduling.actor_call import BodyEnding
+from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking
+
+
+class Parking(Blocking):
+    """The waiter of a call that a `ThreadJob` runs, and that may therefore `park`."""
+
+    def __init__(self) -> None:
+        self.may_call_store = True
+
+
+@types.coroutine
+def park(checkpoint: StateCheckpoint) -> Generator[StateCheckpoint, None, None]:
+    """Suspends the running `ThreadJob` until the checkpoint is decided."""
+    yield checkpoint
+
+
+class _Uncancellable(asyncio.Future[None]):
+    """A task that is cancelled while it awaits this future gets the cancellation only when the future is done."""
+
+    def cancel(self, msg: Any = None) -> bool:
+        return False
+
+
+class ThreadJob:
+    """A coroutine that suspends only in `park`, with a context of its own. The event loop uses the public members."""
+
+    ending: BodyEnding
+    """Set when the job `has_ended`. A future would mistake some exceptions for its own state, as `CancelledError`."""
+
+    def __init__(self, steps: Coroutine[Any, Any, Any]) -> None:
+        self._steps, self._context = steps, copy_context()
+        self.has_ended = self._is_cancelled = False
+        self._parked_at: StateCheckpoint | None = None
+        self._woken: asyncio.Future[None] | None = None
+
+    @property
+    def is_committed(self) -> bool:
+        """Whether the job is parked, and its checkpoint is committed."""
+        return self._parked_at is not None and self._parked_at.is_committed is True
+
+    def step(self) -> None:
+        """Runs the coroutine in this thread, until it parks or ends."""
+        self._parked_at = None
+        try:
+            self._parked_at = self._context.run(self._steps.send, None)
+        except StopIteration as end:
+            self.ending, self.has_ended = BodyEnding(end.value), True
+        except BaseException as failure:
+            self.ending, self.has_ended = BodyEnding(failure=failure), True
+
+    def begin(self, pool: WorkerPool) -> asyncio.Future[None]:
+        """Takes a `step` in a thread. Returns a future that is done when the job has ended, or can go on."""
+        self._parked_at, self._woken = None, _Uncancellable()
+        pool.submit(partial(self._step_in_thread, self._woken))
+        return self._woken
+
+    def _step_in_thread(self, woken: asyncio.Future[None]) -> None:
+        self.step()
+        if (checkpoint := self._parked_at) is not None:
+            checkpoint.decided.waiters.append(woken)
+            if not checkpoint.decided.is_open:
+                return
+        with contextlib.suppress(RuntimeError):  # the host has ended, and its loop is closed
+            woken.get_loop().call_soon_threadsafe(_resolve, woken)
+
+    async def wait(self, woken: asyncio.Future[None]) -> None:
+        """Notes a cancellation for `raise_if_cancelled`."""
+        try:
+            await woken
+        except asyncio.CancelledError:
+            self._is_cancelled = True
+
+    def wake(self) -> None:
+        """Ends `wait` now."""
+        if self._woken is not None:
+            _resolve(self._woken)
+
+    def raise_if_cancelled(self) -> None:
+        if self._is_cancelled:
+            raise asyncio.CancelledError
+
+
+def _resolve(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
