@@ -497,6 +497,12 @@ _STORE: Final = (
         commands.encode_measure(["k", "l"], "key 3", limits=_LIMITS),
     ),
     _request_decoder(
+        "scan_many",
+        commands.decode_scan_many,
+        lambda *ranges: commands.encode_scan_many([list(map(bytes.decode, each)) for each in ranges], limits=_LIMITS),
+        commands.encode_scan_many([["k", "l"], ["key 3"]], limits=_LIMITS),
+    ),
+    _request_decoder(
         "scan",
         commands.decode_scan,
         lambda prefix, after, limit: commands.encode_scan(
@@ -622,6 +628,7 @@ _STORE: Final = (
     _result_decoder("quota", results.decode_quota),
     _result_decoder("page size", results.decode_page_size),
     _result_decoder("expiries", results.decode_expiries),
+    _result_decoder("pages", results.decode_pages),
     _result_decoder("prefix deleted", results.decode_prefix_deleted),
     _result_decoder("committed", lambda data: results.decode_committed(data, ["k", "l"], ["m"])),
     _result_decoder("point read", transactions.decode_point_read),

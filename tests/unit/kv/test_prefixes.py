@@ -15,8 +15,9 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
+from raft_actors.kv.durable_actors.store import read_ranges
 from raft_actors.kv.protocol import results
-from raft_actors.kv.protocol.commands import Opcode
+from raft_actors.kv.protocol.commands import SCAN_LIMIT_MAX, Opcode
 from raft_actors.kv.protocol.encoded import ITEM, pack_many
 from raft_actors.kv.protocol.requests import Requests
 from raft_actors.kv.server import keyspace
@@ -130,3 +131,14 @@ def test_a_key_is_in_the_store_whatever_its_value(store: kv.Client) -> None:
     assert (asyncio.run(store.aio.contains("none")), store.submit_contains("other").result()) == (True, False)
     with error_cases.KEY_INVALID.raises():
         store.contains(7)  # type: ignore[arg-type]
+
+
+def test_one_query_reads_many_ranges_whole_and_costs_no_more_than_a_scan(store: kv.Client) -> None:
+    store.put_many({"small/a": 1, "single": 2})
+    store.put_many({f"medium/{number}": 0 for number in range(SCAN_LIMIT_MAX // 10)})
+    store.put_many({f"large/{number}": 0 for number in range(SCAN_LIMIT_MAX // 4)})
+    small, large, none, *others = read_ranges(
+        store, [("small/", "single", "no"), ("large/",), ("no",), *[("medium/",)] * 10]
+    )
+    assert (list(small or ()), large, none) == (["single", "small/a"], None, {})
+    assert [each and len(each) for each in others] == [SCAN_LIMIT_MAX // 10] * 8 + [None] * 2
