@@ -37,7 +37,7 @@ from tests.benchmarks.durable.comparison import (
     running_sides,
 )
 from tests.benchmarks.durable.rivals.comparison import COUNTER_SHAPES, counter_rows, run_counters
-from tests.benchmarks.entities.comparison import PARTS, entity_figures, run_entities
+from tests.benchmarks.entities.comparison import PARTS, bases_of_parts, entity_figures, factor_rows, run_entities
 from tests.benchmarks.failover import run_failover
 from tests.benchmarks.figures import MARKDOWN_HEAD, Figure, busy_cores, machine, markdown_row, table
 from tests.benchmarks.idle import run_idle
@@ -149,16 +149,23 @@ def durable_rivals(shapes: Sequence[str], **size: Any) -> None:
 
 
 @main.command(cls=Question)
-@click.option("--base", default="85a771dd", show_default=True, metavar="COMMIT", help="The targets refer to this one.")
+@click.option("--base", default="85a771dd", show_default=True, metavar="COMMIT", help="Of the durable actors.")
+@click.option("--speed-base", default="260d569c", show_default=True, metavar="COMMIT", help="Of the factors.")
+@click.option("--lone-base", show_default="--speed-base", metavar="COMMIT", help="Of the lone caller's factor.")
 @_turn_options(PARTS)
-@click.option("--sleeping", default=100_000, show_default=True, type=click.IntRange(1), help="Entities with a timer.")
-def entities(base: str, shapes: Sequence[str], turns: int, seconds: float, sleeping: int) -> None:
+@click.option(
+    "--sleeping", "keys", default=100_000, show_default=True, type=click.IntRange(1), help="Entities with a timer."
+)
+def entities(base: str, speed_base: str, lone_base: str | None, shapes: Sequence[str], **size: Any) -> None:
     """The memory, speed, quota and start of entities, beside durable actors, in turns; about 3 minutes."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
     chosen = [part for part in PARTS if part in (shapes or PARTS)]
-    run = run_entities(base, chosen, Size(turns=turns, seconds=seconds, keys=sleeping), _say)
-    if figures := entity_figures(run.results, sleeping):
-        click.echo(f"\n{table(figures)}\n\n{run.conditions}")
+    run = run_entities(bases_of_parts(base, speed_base, lone_base or speed_base), chosen, Size(**size), _say)
+    if figures := entity_figures(run.results, size["keys"]):
+        click.echo(f"\n{table(figures)}")
+    if rows := factor_rows(run.results):
+        click.echo(f"\nHow many times as good the present files are:\n\n{_text(rows)}")
+    click.echo(f"\n{run.conditions}")
     _keep("entities", run, chosen)
 
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
+from itertools import groupby
 from statistics import median
 from typing import Final, NamedTuple
 
@@ -18,12 +19,13 @@ from tests.benchmarks.entities.workloads import (
     INACTIVE,
     LARGE,
     LIVE,
+    WAKING_LIVE_MAX,
     Activating,
     Calls,
     Sizes,
     Starts,
 )
-from tests.benchmarks.figures import Figure, median_ratio
+from tests.benchmarks.figures import Figure, median_ratio, short
 from tests.benchmarks.shapes.side import Turn
 from tests.benchmarks.shapes.turns import (
     REPOSITORY,
@@ -39,7 +41,18 @@ from tests.benchmarks.shapes.turns import (
 )
 
 BASE: Final = "durable actor of the base"
-PARTS: Final = ("sizes", "calls", "activation", "starts")
+HERE: Final = "here"
+OTHER: Final = "other"
+"""In a part of `_FACTORS`, the contender that the present files are compared with."""
+_ON_BOTH_SIDES: Final = {
+    "live": partial(Calls, name="live"),
+    "waking": partial(Calls, name="waking", live_max=WAKING_LIVE_MAX),
+    "lone": partial(Calls, name="lone", count=1, open_max=1),
+}
+"""The parts in which the present files and an earlier commit run the same workload."""
+PARTS: Final = ("sizes", "calls", "activation", "starts", *_ON_BOTH_SIDES)
+LONG_TURN: Final = 2.0
+"""A turn's first and last calls have few others in flight, so a factor's turn lasts this many times as long."""
 WARM_UP_S: Final = 0.5
 STARTS_MAX: Final = 3
 
@@ -67,20 +80,52 @@ _RATIOS: Final = (
 )
 
 
-def run_entities(base: str, parts: Sequence[str], size: Size, say: Callable[[str], object]) -> Run:
-    """`base`: a commit, or a folder with a checkout. The large collection has `size.keys` entities."""
-    results, sentence = {}, f"{conditions(size)}; the base is {base}"
-    with running_side("here", REPOSITORY, size.cpus) as here, ExitStack() as stack, until_a_failure(say):
-        there = stack.enter_context(running_side("base", stack.enter_context(checkout(REPOSITORY, base)), size.cpus))
-        for number, part in enumerate(parts, start=1):
-            if part in ("activation", "starts"):
-                stack.close()  # idle processes take CPU time too
-            results[part] = _measure(part, here, there, size)
-            say(f"{number} of {len(parts)}: {part}")
-    return Run(results, f"{sentence}; the large collection has {size.keys:,} entities, and one host.")
+class _Factor(NamedTuple):
+    """A target: how many times as good as `OTHER` the present files must be in one measure, and should be."""
+
+    title: str
+    part: str
+    measure: str
+    must: float
+    aim: float | None
 
 
-def _measure(part: str, here: SideProcess, there: SideProcess, size: Size) -> dict[str, list[Turn]]:
+_FACTORS: Final = (
+    _Factor("CPU time of a live call, ms", "live", "cpu_ms", 1.3, 1.6),
+    _Factor("CPU time of a call that activates its entity, ms", "waking", "cpu_ms", 1.6, 2.2),
+    _Factor("a lone caller of an entity, calls a second", "lone", "per_s", 0.9, None),
+)
+
+
+def bases_of_parts(durable: str, speed: str, lone: str) -> dict[str, str]:
+    """Returns the commit, or the folder with a checkout, for each part that needs one."""
+    return {"sizes": durable, "calls": durable} | dict.fromkeys(_ON_BOTH_SIDES, speed) | {"lone": lone}
+
+
+def run_entities(bases: Mapping[str, str], parts: Sequence[str], size: Size, say: Callable[[str], object]) -> Run:
+    """`bases`: from `bases_of_parts`. The large collection has `size.keys` entities."""
+    results, facts = {}, [conditions(size)]
+    with until_a_failure(say):
+        # Each base gets a new side `here` too, so that both stores have the same history.
+        for base, group in groupby(parts, bases.get):
+            with ExitStack() as stack:
+                sides = [stack.enter_context(running_side("here", REPOSITORY, size.cpus))]
+                if base is not None:
+                    tree = stack.enter_context(checkout(REPOSITORY, base))
+                    sides.append(stack.enter_context(running_side("base", tree, size.cpus)))
+                for part in (measured := list(group)):
+                    results[part] = _measure(part, sides, size)
+                    say(f"{len(results)} of {len(parts)}: {part}")
+                if base is not None:
+                    facts.append(f"the base of {', '.join(measured)} is {base}")
+    if "starts" in results:
+        facts.append(f"the large collection has {size.keys:,} entities, and one host")
+    return Run(results, "; ".join(facts) + ".")
+
+
+def _measure(part: str, sides: Sequence[SideProcess], size: Size) -> dict[str, list[Turn]]:
+    """`sides`: that of the present files, and then that of the part's base, if the part has one."""
+    here, there = sides[0], sides[-1]
     if part == "starts":
         here.call("prepare_workload", partial(Starts, count=size.keys))
         return alternate({name: Contender(here, name) for name in (EMPTY, LARGE)}, min(size.turns, STARTS_MAX), 0)
@@ -89,8 +134,14 @@ def _measure(part: str, here: SideProcess, there: SideProcess, size: Size) -> di
             side.call("prepare_workload", Sizes)
         contenders = {ENTITY: Contender(here, ENTITY), ACTOR: Contender(here, ACTOR), BASE: Contender(there, ACTOR)}
         return alternate(contenders, 1, 0)
-    if part == "calls":
-        here.call("prepare_workload", Calls)
+    if part in _ON_BOTH_SIDES:
+        for side in sides:
+            side.send("prepare_workload", _ON_BOTH_SIDES[part])
+        for side in sides:
+            side.receive()
+        contenders = {HERE: Contender(here, ENTITY, LONG_TURN), OTHER: Contender(there, ENTITY, LONG_TURN)}
+    elif part == "calls":
+        here.call("prepare_workload", partial(Calls, name="calls"))
         there.call("prepare_durable", DURABLE_SHAPES["count-16"])
         contenders = {ENTITY: Contender(here, ENTITY), BASE: Contender(there, DURABLE)}
     else:
@@ -99,6 +150,26 @@ def _measure(part: str, here: SideProcess, there: SideProcess, size: Size) -> di
     for contender in contenders.values():
         contender.turn(WARM_UP_S)
     return alternate(contenders, size.turns, size.seconds)
+
+
+def factor_rows(results: Results) -> list[dict[str, str]]:
+    """For each factor the medians of both contenders, and the median of the factors within each turn."""
+    rows = []
+    for title, part, measure, must, aim in (each for each in _FACTORS if each.part in results):
+        here, other = ([turn[measure] for turn in results[part][name]] for name in (HERE, OTHER))
+        factor = median_ratio(here, other) if measure == "per_s" else median_ratio(other, here)
+        rows.append(
+            {
+                "measure": title,
+                HERE: short(median(here)),
+                OTHER: short(median(other)),
+                "factor": short(factor),
+                "must": f"{must:g}",
+                "aim": "" if aim is None else f"{aim:g}",
+                "reached": "MISSED" if factor < must else "must" if aim is None or factor < aim else "aim",
+            }
+        )
+    return rows
 
 
 def entity_figures(results: Results, timer_count: int) -> list[Figure]:

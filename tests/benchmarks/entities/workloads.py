@@ -10,7 +10,7 @@ import os
 import signal
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 import psutil
@@ -32,6 +32,8 @@ ENTITY_COUNT: Final = 1000
 OPEN_CALLS: Final = 64
 LIVE_MAX: Final = 10
 """So few entities fit into a host of `Activating`."""
+WAKING_LIVE_MAX: Final = 100
+"""A fifth of a host's entities, so that each is deactivated before its next call. All open calls still fit."""
 QUOTA_COUNT: Final = 100
 DAY_S: Final = 86_400
 POLL_S: Final = 0.05
@@ -68,6 +70,15 @@ def _during(seconds: float, ids: Iterator[int]) -> Iterator[int]:
     until_s = time.monotonic() + seconds
     while time.monotonic() < until_s:
         yield next(ids)
+
+
+def _timed(make_calls: Callable[[], int]) -> Turn:
+    """`make_calls` returns the number of its calls. The CPU time is that of all processes of this side."""
+    pids = dict.fromkeys(each.pid for each in (psutil.Process(), *psutil.Process().children(recursive=True)))
+    before_s, began_s = cpu_s(pids), time.monotonic()
+    count = make_calls()
+    took_s, used_s = time.monotonic() - began_s, sum(x - before_s[pid] for pid, x in cpu_s(pids).items())
+    return {"per_s": count / took_s, "wall_ms": 1000 * took_s / count, "cpu_ms": 1000 * used_s / count}
 
 
 def _own_bytes(pids: Iterable[int]) -> int:
@@ -118,15 +129,17 @@ class Sizes:
 
 
 class Calls:
-    """Many open calls of many live entities."""
+    """Calls `count` entities in turn, with `open_max` calls in flight. `settings` are those of `kv.entities`."""
 
-    def __init__(self, store: str) -> None:
-        self._sessions, self._ids = _sessions(store, "calls"), itertools.cycle(range(ENTITY_COUNT))
-        _call_each(self._sessions, range(ENTITY_COUNT))
+    def __init__(
+        self, store: str, name: str, count: int = ENTITY_COUNT, open_max: int = OPEN_CALLS, **settings: Any
+    ) -> None:
+        self._sessions, self._ids = _sessions(store, name, **settings), itertools.cycle(range(count))
+        self._open_max = open_max
+        _call_each(self._sessions, range(count))
 
     def turn(self, candidate: str, seconds: float) -> Turn:
-        began_s = time.monotonic()
-        return {"per_s": _call_each(self._sessions, _during(seconds, self._ids)) / (time.monotonic() - began_s)}
+        return _timed(lambda: _call_each(self._sessions, _during(seconds, self._ids), self._open_max))
 
     def close(self) -> None:
         self._sessions.stop()
@@ -144,11 +157,7 @@ class Activating:
     def turn(self, candidate: str, seconds: float) -> Turn:
         """The CPU time is that of all processes, and includes putting another entity to sleep."""
         _call_each(self._sessions, range(LIVE_MAX))
-        pids = dict.fromkeys(each.pid for each in (psutil.Process(), *psutil.Process().children(recursive=True)))
-        before_s, began_s = cpu_s(pids), time.monotonic()
-        count = _call_each(self._sessions, _during(seconds, self._ids[candidate]), open_max=1)
-        took_s, used_s = time.monotonic() - began_s, sum(x - before_s[pid] for pid, x in cpu_s(pids).items())
-        return {"wall_ms": 1000 * took_s / count, "cpu_ms": 1000 * used_s / count}
+        return _timed(lambda: _call_each(self._sessions, _during(seconds, self._ids[candidate]), open_max=1))
 
     def close(self) -> None:
         self._sessions.stop()
