@@ -15,9 +15,9 @@ import contextlib
 import sys
 import threading
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Container, Generator
 from functools import partial
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from raft_actors.kv.durable_actors.calls.generators import AsyncItems, SyncItems
 from raft_actors.kv.durable_actors.entities.activation import (
@@ -55,6 +55,17 @@ HANGS_AFTER_S: Final = 60.0
 HANGING_MAX: Final = 3
 _END: Final = object()
 """Follows the last item of a stream."""
+
+
+class ReleaseRequest(NamedTuple):
+    """Describes the call or message for which a host asks for an entity."""
+
+    entity_id: str
+    method: str | None = None
+    """None: for a message."""
+    is_stream: bool = False
+    callers: tuple[str, ...] = ()
+    """The value of `EntityCall.callers`."""
 
 
 class Activations:
@@ -219,19 +230,28 @@ class Activations:
         self._activations[entity_id].used_s = self._clock()
         self._activations.move_to_end(entity_id)
 
-    def release(self, entity_id: str, method: str | None, *, is_stream: bool, is_forced: bool) -> Release:
-        """Lets a later deployment's host have the entity, for a call of this method, or with None for a message.
+    def release(self, request: ReleaseRequest, *, is_forced: bool) -> Release:
+        """Lets a later deployment's host have the entity.
 
         An open call of an async entity may wait for a later call, as for an `asyncio.Event`. So later calls run here
         for as long as a call from before the deployment is open. They do not prolong that time, or an entity with
-        overlapping calls would never move."""
+        overlapping calls would never move. But a call that an open call has caused always runs here."""
+        entity_id = request.entity_id
         if (activation := self.find(entity_id)) is not None:
             if activation.open_calls and not is_forced:
-                found = self._methods.get(method or "")
-                can_run = self._plan.is_async and found is not None and found.is_generator == is_stream
-                return "send" if can_run and any(x.holds_move for x in activation.open_calls.values()) else "wait"
+                method = self._methods.get(request.method or "")
+                can_run = self._plan.is_async and method is not None and method.is_generator == request.is_stream
+                calls = activation.open_calls.items()
+                is_awaited = any(each.holds_move or call.id in request.callers for call, each in calls)
+                return "send" if can_run and is_awaited else "wait"
             self._deactivate(entity_id, Cause.MOVED)
         return "wait" if entity_id in self.deactivations else "moved"
+
+    def force_moves(self, awaited_ids: Container[str]) -> None:
+        """Moves each sync entity for which a call waits: at its mutex, or before it if the id is in `awaited_ids`."""
+        for entity_id, activation in [] if self._plan.is_async else list(self._activations.items()):
+            if entity_id in awaited_ids or _has_several(activation.open_calls):
+                self._deactivate(entity_id, Cause.MOVED)
 
     def note_deletion(self, entity_id: str, version: int) -> None:
         """`version`: the store's version at the deletion; 0: there was no state. An activation that has written the

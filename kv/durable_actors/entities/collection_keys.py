@@ -23,6 +23,9 @@ from raft_actors.kv.durable_actors.layout import ENTITIES, ActorNotes, damaged
 PLANS: Final = ".durable/collections/"
 STATUSES: Final = ".durable/hosts/"
 
+PROTOCOL: Final = 1
+"""Hosts and callers understand each other only if they have the same number. Release 2.0.0 has 0."""
+
 MethodKind: TypeAlias = Literal["call", "stream", "resumable"]
 
 
@@ -64,6 +67,8 @@ class CollectionPlan:
     """Seconds for which an open call may keep its entity in a host of an earlier generation."""
     earlier: tuple[tuple[str, int], ...] = ()
     """The earlier generations that had running hosts at this deployment, each with its number of hosts."""
+    protocol: int = 0
+    """The `PROTOCOL` of the hosts."""
 
     @property
     def generations(self) -> tuple[tuple[str, int], ...]:

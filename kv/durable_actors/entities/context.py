@@ -10,6 +10,7 @@ reads them from there.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -30,6 +31,8 @@ class EntityCall:
     sent_s: float | None = None
     """When the caller has sent the call, in seconds since 1970. An entity's records expire, and this time shows whether
     the call's record may have expired (expiring_calls.py). None: the call has certainly not been tried before."""
+    callers: tuple[str, ...] = ()
+    """The ids of the entities' calls that have led to this call, the nearest last."""
     message: DueMessage | None = None
     on_active: Callable[[], object] = bool
     """Called, in any thread, when the entity is active and the call is about to run."""
@@ -41,6 +44,19 @@ NO_CALL: Final = EntityCall("")
 """For a host's code that belongs to no call, such as a `__ray_shutdown__`."""
 PRESENT_CALL: Final[ContextVar[EntityCall | None]] = ContextVar("entity call", default=None)
 """None: the running code is no part of a host."""
+IS_HOST_PROCESS: Final = threading.Event()
+CALLERS_MAX: Final = 16
+
+
+def present_callers() -> tuple[str, ...]:
+    """Returns the `callers` of a call that the running code makes."""
+    call = PRESENT_CALL.get()
+    return () if call is None or call.id is None else (*call.callers, call.id)[-CALLERS_MAX:]
+
+
+def is_in_a_host() -> bool:
+    """A thread that an entity has started may lack the context, so a host's own process says so too."""
+    return IS_HOST_PROCESS.is_set() or PRESENT_CALL.get() is not None
 
 
 class Cause(Enum):

@@ -13,10 +13,16 @@ from dataclasses import replace as with_fields
 from types import CodeType
 from typing import Any
 
-from raft_actors.errors import ConfigError, HeadUnreachable
+from raft_actors.errors import ConfigError, HeadUnreachable, IncompatibleVersion
 from raft_actors.kv import stand_ins
-from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, MethodKind, hosts_in, state_prefix
-from raft_actors.kv.durable_actors.entities.context import PRESENT_CALL
+from raft_actors.kv.durable_actors.entities.collection_keys import (
+    PROTOCOL,
+    CollectionPlan,
+    MethodKind,
+    hosts_in,
+    state_prefix,
+)
+from raft_actors.kv.durable_actors.entities.context import is_in_a_host
 from raft_actors.kv.durable_actors.entities.handles import ID_BYTES_MAX, Entities, blocking, is_valid_id, route_to
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
 from raft_actors.kv.durable_actors.errors import DurableActorError
@@ -62,6 +68,7 @@ def entities(
             `across_jobs=` or `write_behind_s=`.
         DurableActorError: The new hosts could not start, or the class has a lower version than both the deployed one
             and a stored entity.
+        IncompatibleVersion: Hosts of a release that cannot work with this one are running.
 
     Example:
         @kv.durable
@@ -78,7 +85,7 @@ def entities(
     """
     settings = _checked_settings(durable_class)
     _require_valid(name, hosts, idle_s, live_max, graceful_shutdown_timeout_s)
-    if PRESENT_CALL.get() is None:
+    if not is_in_a_host():
         stand_ins.reject_in_crash_test("kv.entities")
         plan = _new_plan(durable_class, hosts, idle_s, live_max, graceful_shutdown_timeout_s)
         blocking(lambda: _deploy(route_to(settings.store, name), durable_class, plan, replaces=replace))
@@ -98,12 +105,18 @@ def _new_plan(cls: Any, hosts: int, idle_s: float, live_max: int, graceful_s: fl
         idle_s=idle_s,
         live_max=live_max,
         graceful_shutdown_timeout_s=graceful_s,
+        protocol=PROTOCOL,
     )
 
 
 def _deploy(route: CollectionRoute, cls: type, plan: CollectionPlan, *, replaces: bool) -> None:
     while True:
         old, version = route.read_plan()
+        if old is not None and old.protocol != PROTOCOL and any(map(route.has_hosts, old.generations)):
+            raise IncompatibleVersion(
+                f"the hosts of the entities {route.name!r} run another release of raft-actors, so nothing was done: "
+                f"end them with kv.types.Entities({route.store.group!r}, {route.name!r}).stop(), and try again"
+            )
         if old is not None and not replaces and route.has_hosts((old.generation, old.hosts)):
             _attach(route, cls, plan, old)
             return
@@ -152,7 +165,8 @@ def _attach(route: CollectionRoute, cls: type, wanted: CollectionPlan, running: 
             "them: pass replace=True to deploy yours",
             route.name,
         )
-    is_alike = all(getattr(wanted, each) == getattr(running, each) for each in ("class_name", "version", "is_async"))
+    # A lost host must not come back with other code than its neighbours have.
+    is_alike = all(getattr(wanted, x) == getattr(running, x) for x in ("class_name", "version", "is_async", "code"))
     if is_alike and route.start_hosts(running, cls):
         _announce(route, running)
 

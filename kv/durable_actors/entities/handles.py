@@ -259,7 +259,13 @@ class Entities:
         """Ends the hosts of all deployments, so that open calls fail. States and messages wait for `kv.entities`.
 
         Each entity in memory first gets its `__ray_shutdown__`. This call waits for those hooks, and for a host that
-        does not answer, for at most the store's default timeout."""
+        does not answer, for at most the store's default timeout.
+
+        Raises:
+            InvalidArgument: The caller is on the event loop of one of these hosts, which could then run no hook.
+        """
+        if (own := host_of_this_thread()) is not None and own.name == self.name:
+            raise InvalidArgument("stop() would block the event loop of its own host: pass it to asyncio.to_thread")
         blocking(self._route.stop)
 
     @property

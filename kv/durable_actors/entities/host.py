@@ -12,6 +12,7 @@ the earlier generations, so the new host asks the old one for Ann before it acti
     Ann in the old host                                     the call that has made the new host ask
     has no open call                                        runs in the new host, after her `__ray_shutdown__`
     is async, and has a call from before the deployment     runs in the old host, if the old class has the method
+    is async, and has the call that has caused this one     the same
     has any other open call                                 waits
     has one after `graceful_shutdown_timeout_s`             runs in the new host, and so do her open calls, again
 
@@ -30,6 +31,7 @@ import logging
 import threading
 import time
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple
@@ -37,7 +39,7 @@ from typing import Any, Final, Literal, NamedTuple
 from raft_actors.client.timeouts import finite_s
 from raft_actors.errors import HeadUnreachable, RaftActorsError
 from raft_actors.kv.durable_actors.entities.activation import Deactivated, to_its_end
-from raft_actors.kv.durable_actors.entities.activations import Activations, Release
+from raft_actors.kv.durable_actors.entities.activations import Activations, Release, ReleaseRequest
 from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, CollectionPlan, HostId, state_prefix
 from raft_actors.kv.durable_actors.entities.context import Cause, EntityCall
 from raft_actors.kv.durable_actors.entities.order import EarlierCalls
@@ -89,6 +91,8 @@ class CallEnvelope(NamedTuple):
     """This caller's other unfinished calls of this entity, which have to end first (order.py)."""
     call_id: str | None = None
     """Set if the call is forwarded. Otherwise the id is that of Ray's task."""
+    callers: tuple[str, ...] = ()
+    """The value of `EntityCall.callers`."""
 
     def send(self, host: Any, arguments: Arguments, *, is_stream: bool) -> Any:
         return (host.stream if is_stream else host.call).remote(self, *arguments[0], **arguments[1])
@@ -98,7 +102,8 @@ class _Arrival:
     """A call that has reached this host, with what its tries here have shown."""
 
     def __init__(self, envelope: CallEnvelope, arguments: Arguments, *, is_stream: bool, may_be_retry: bool) -> None:
-        self.envelope, self.arguments, self.is_stream = envelope, arguments, is_stream
+        self.envelope, self.arguments = envelope, arguments
+        self.request = ReleaseRequest(envelope.entity_id, envelope.method, is_stream, envelope.callers)
         self._may_be_retry = may_be_retry
         self.ended: tuple[Cause, Exception | None] | None = None
         """The attributes of the last try's `Deactivated`."""
@@ -107,8 +112,8 @@ class _Arrival:
     def trying(self) -> Iterator[EntityCall]:
         """Wraps one try. If the entity is deactivated meanwhile, the block ends without an exception, unless the call
         must not be tried again."""
-        entity_id, method, sent_s, _, call_id = self.envelope
-        call = EntityCall(method, call_id, sent_s if self._may_be_retry else None)
+        entity_id, method, sent_s, _, call_id, callers = self.envelope
+        call = EntityCall(method, call_id, sent_s if self._may_be_retry else None, callers)
         spare = copy_arguments(self.arguments, may_pickle=True)  # the method may change the originals
         try:
             yield call
@@ -134,7 +139,7 @@ class Host(ABC):
         """`plan`: that of this host's own deployment. `clock`: a monotonic clock, in seconds."""
         _THREAD.host = self
         self.id: Final = HostId(plan.generation, index)
-        self._cls, self._name, self._own_plan, self._process, self._clock = cls, name, plan, process, clock
+        self._cls, self.name, self._own_plan, self._process, self._clock = cls, name, plan, process, clock
         self._activations = Activations(cls, name, plan, process, clock)
         self._reporter = HostReporter(self._activations, name, plan, index, process)
         self._dispatcher: Dispatcher | None = None
@@ -148,10 +153,12 @@ class Host(ABC):
         self._read_count, self._reading = 0, asyncio.Lock()
         self._emptied: set[HostId] = set()
         """The earlier hosts that need not be asked any more."""
-        self._requests: dict[tuple[Any, ...], asyncio.Task[tuple[Release, Any]]] = {}
+        self._requests: dict[tuple[HostId, ReleaseRequest], asyncio.Task[tuple[Release, Any]]] = {}
         """The open requests to earlier hosts. All calls that wait for one entity and method share a request."""
         self._was_deployed = False
         """Whether any plan has named this host."""
+        self._queued = Counter[str]()
+        """By entity: the calls that wait for their caller's earlier calls."""
         self._open_count = 0
         self._needed_s = clock()
         """When this host was last known to be named, or had an open call."""
@@ -214,11 +221,11 @@ class Host(ABC):
         with self._counting():
             await earlier.wait()
 
-    async def release(self, entity_id: str, method: str | None, is_stream: bool) -> Release | Literal["empty"]:
+    async def release(self, request: ReleaseRequest) -> Release | Literal["empty"]:
         """Answers a later deployment's host, as `Activations.release` does. "empty": this host has no entity left."""
         if not self._activations.is_replaced:
             await self._read_plan()
-        answer = await self._release(entity_id, method, is_stream)
+        answer = await self._release(request)
         is_empty = self._activations.is_replaced and not (self._activations or self._activations.deactivations)
         return "empty" if is_empty else answer
 
@@ -248,13 +255,19 @@ class Host(ABC):
         if any(envelope.earlier):
             # An earlier call may hang in a replaced host. It ends only if this call forces the move.
             await self._destination_of(arrival)
-            await envelope.earlier.wait()
+            self._queued[envelope.entity_id] += 1
+            try:
+                await envelope.earlier.wait()
+            finally:
+                self._queued[envelope.entity_id] -= 1
+                if not self._queued[envelope.entity_id]:
+                    del self._queued[envelope.entity_id]
         return arrival
 
     async def _destination_of(self, arrival: _Arrival) -> Any:
         if arrival.ended is not None:
             await self._look_for_successor(*arrival.ended)
-        return await self._destination(arrival.envelope.entity_id, arrival.envelope.method, arrival.is_stream)
+        return await self._destination(arrival.request)
 
     async def _look_for_successor(self, cause: Cause, rejection: Exception | None) -> None:
         """Runs between two tries. If another host has taken the entity, the plan has probably changed."""
@@ -263,7 +276,7 @@ class Host(ABC):
             if rejection is not None and self._plan == self._own_plan:
                 raise rejection
 
-    async def _destination(self, entity_id: str, method: str | None, is_stream: bool) -> Any:
+    async def _destination(self, request: ReleaseRequest) -> Any:
         """Returns the handle of the host in which a call has to run, by the table at the top of this file. None: this
         host, provided that the caller begins the call before it suspends."""
         while not self._activations.is_closed:
@@ -271,11 +284,11 @@ class Host(ABC):
                 await self._read_plan()
             if (plan := self._plan) is None or not plan.hosts:
                 break
-            *earlier, present = plan.hosts_of(entity_id)
-            if present == self.id and (not earlier or self._activations.find(entity_id) is not None):
+            *earlier, present = plan.hosts_of(request.entity_id)
+            if present == self.id and (not earlier or self._activations.find(request.entity_id) is not None):
                 return None
             for host in (each for each in earlier if each not in self._emptied):
-                answer, handle = await self._ask(host, entity_id, method, is_stream)
+                answer, handle = await self._ask(host, request)
                 if answer == "send":
                     return handle
                 if answer == "wait":
@@ -292,48 +305,48 @@ class Host(ABC):
                         return handle
                 break
         raise DurableActorError(
-            f"the hosts of the entities {self._name!r} were stopped during this call, or Ray's head node is down: "
+            f"the hosts of the entities {self.name!r} were stopped during this call, or Ray's head node is down: "
             "start them with kv.entities, and read the entity's state before you call again",
             outcome="unknown",
         )
 
-    async def _ask(self, host: HostId, *question: Any) -> tuple[Release, Any]:
+    async def _ask(self, host: HostId, request: ReleaseRequest) -> tuple[Release, Any]:
         """Asks an earlier host for an entity. Returns the answer and that host's handle; None for this host."""
         if host == self.id:
-            return await self._release(*question), None
-        if (request := self._requests.get(key := (host, *question))) is None or request.done():
-            request = self._requests[key] = asyncio.create_task(self._request(host, question))
-            request.add_done_callback(lambda _: self._requests.get(key) is request and self._requests.pop(key))
-        return await asyncio.shield(request)
+            return await self._release(request), None
+        if (asking := self._requests.get(key := (host, request))) is None or asking.done():
+            asking = self._requests[key] = asyncio.create_task(self._request(host, request))
+            asking.add_done_callback(lambda _: self._requests.get(key) is asking and self._requests.pop(key))
+        return await asyncio.shield(asking)
 
-    async def _request(self, host: HostId, question: tuple[Any, ...]) -> tuple[Release, Any]:
+    async def _request(self, host: HostId, request: ReleaseRequest) -> tuple[Release, Any]:
         try:
             handle = await self._find(host)
-            if (answer := await self._answer_of(handle, question)) != "empty":
+            if (answer := await self._answer_of(handle, request)) != "empty":
                 return answer, handle
         except Exception:  # that host has ended, cannot be reached, or runs release 2.0.0. The head key protects anyway
             LOG.debug("a host of entities could not ask an earlier host", exc_info=True)
         self._emptied.add(host)
         return "moved", None
 
-    async def _answer_of(self, handle: Any, question: tuple[Any, ...]) -> Any:
+    async def _answer_of(self, handle: Any, request: ReleaseRequest) -> Any:
         """A host whose event loop is blocked can neither answer nor end its calls. So a forced move restarts it."""
-        answer = asyncio.ensure_future(handle.release.remote(*question))
+        answer = asyncio.ensure_future(handle.release.remote(request))
         silent_s = finite_s(self._activations.shared.settings.timeout_s) + PLAN_TIMEOUT_S + RELEASE_S
         until_s = time.monotonic() + silent_s
         while not (await asyncio.wait([answer], timeout=RELEASE_S))[0]:
             if self._is_overdue() and time.monotonic() > until_s:
-                log_error("a replaced host of %r has not answered for %g s, and is restarted", self._name, silent_s)
+                log_error("a replaced host of %r has not answered for %g s, and is restarted", self.name, silent_s)
                 answer.cancel()
                 self._kill(handle, restarts=True)
                 return "empty"
         return answer.result()
 
-    async def _release(self, entity_id: str, method: str | None, is_stream: bool) -> Release:
+    async def _release(self, request: ReleaseRequest) -> Release:
         until_s = time.monotonic() + RELEASE_S
         while True:
             is_forced = self._activations.is_replaced and self._is_overdue()
-            answer = self._activations.release(entity_id, method, is_stream=is_stream, is_forced=is_forced)
+            answer = self._activations.release(request, is_forced=is_forced)
             if answer != "wait" or time.monotonic() > until_s:
                 return answer
             await asyncio.sleep(POLL_S)
@@ -353,7 +366,7 @@ class Host(ABC):
 
     async def _deliver(self, message: DueMessage) -> bool:
         """Returns what `Activations.deliver` does, or False if this host has been replaced."""
-        entity_id = target_of_message(message.key).removeprefix(state_prefix(self._name))
+        entity_id = target_of_message(message.key).removeprefix(state_prefix(self.name))
         with self._counting():
             while self._is_named and not self._activations.is_closed:
                 try:
@@ -365,7 +378,7 @@ class Host(ABC):
                             waits = shared.pool.submit(partial(is_waiting, shared.connection().store, message))
                             if not await asyncio.wrap_future(waits):
                                 return True
-                        if await self._destination(entity_id, None, False) is None:
+                        if await self._destination(ReleaseRequest(entity_id)) is None:
                             on_active = partial(self._loop.call_soon_threadsafe, slot.close)
                             return await self._activations.deliver(entity_id, message, on_active)
                 except Deactivated as ended:
@@ -430,7 +443,7 @@ class Host(ABC):
             return True
 
     def _read_plan_blocking(self) -> CollectionPlan | None:
-        value = self._activations.shared.connection().store.get(PLANS + self._name, None, timeout_s=PLAN_TIMEOUT_S)
+        value = self._activations.shared.connection().store.get(PLANS + self.name, None, timeout_s=PLAN_TIMEOUT_S)
         return None if value is None else CollectionPlan.decode(value)
 
     def _adopt(self, plan: CollectionPlan | None) -> None:
@@ -454,7 +467,7 @@ class Host(ABC):
             self._activations.suspects.begin_countdown()
 
     def _start_dispatcher(self) -> Dispatcher:
-        prefix = state_prefix(self._name)
+        prefix = state_prefix(self.name)
         return Dispatcher(
             self._activations.shared.connection().store,
             messages_prefix(prefix),
@@ -480,11 +493,16 @@ class Host(ABC):
                 LOG.debug("a host of entities could not follow its plan", exc_info=True)
             await asyncio.sleep(TICK_S)
 
+    def _tick(self) -> None:
+        self._activations.evict()
+        if self._activations.is_replaced and self._is_overdue():  # a call that was queued before is a next call too
+            self._activations.force_moves(self._queued)
+
     async def _evict_and_watch_loop(self) -> None:
         """Deactivates idle entities every second. Also warns if its own sleep ends over a second late, which shows that
         something has blocked the event loop."""
         while True:
-            self._activations.evict()
+            self._tick()
             due_s = time.monotonic() + TICK_S
             await asyncio.sleep(TICK_S)
             if self._own_plan.is_async and time.monotonic() > due_s + TICK_S:

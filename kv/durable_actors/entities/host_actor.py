@@ -13,7 +13,7 @@ import ray
 from ray import cloudpickle
 
 from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId
-from raft_actors.kv.durable_actors.entities.context import NO_CALL, PRESENT_CALL
+from raft_actors.kv.durable_actors.entities.context import IS_HOST_PROCESS
 from raft_actors.kv.durable_actors.entities.host import Host
 from raft_actors.kv.durable_actors.process.ray_process import RayProcess, find_actor
 from raft_actors.network import ray_internals
@@ -54,7 +54,7 @@ class HostActor(Host):
 
     async def __init__(self, index: int) -> None:  # type: ignore[misc]  # Ray runs it on the event loop
         forbid_exit_actor()
-        PRESENT_CALL.set(NO_CALL)  # the class's module may call `kv.entities`, which must not start further hosts
+        IS_HOST_PROCESS.set()  # the class's module may call `kv.entities`, which must not start further hosts
         _, name, plan, pickled_class = self.setup
         Host.__init__(self, cloudpickle.loads(pickled_class), name, plan, index, RayProcess(), time.monotonic)
         # The collector would walk through Ray's and the user's modules at each full collection. No entity exists yet,

@@ -118,7 +118,7 @@ class MemoryHost(Host):
             self.loop.call_soon_threadsafe(self._ended.set)
 
     async def evict(self) -> None:
-        self._activations.evict()
+        self._tick()
         await self._activations.deactivations.wait_for_all()
 
     def _present_task(self) -> tuple[str, bool]:

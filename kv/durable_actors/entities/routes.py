@@ -37,6 +37,7 @@ from raft_actors.kv.durable_actors.entities.collection_keys import (
     hosts_in,
     status_prefix,
 )
+from raft_actors.kv.durable_actors.entities.context import present_callers
 from raft_actors.kv.durable_actors.entities.host import CallEnvelope
 from raft_actors.kv.durable_actors.entities.order import OpenCalls
 from raft_actors.kv.durable_actors.errors import DurableActorError
@@ -150,7 +151,7 @@ class CollectionRoute(ABC):
     def submit(self, plan: CollectionPlan, entity_id: str, method: str, arguments: Arguments) -> Any:
         """Begins a call, and returns what `.remote()` returns. Raises `DurableActorError` if its host is gone."""
         host, is_stream = self._host_of(plan, entity_id), plan.methods[method] == "stream"
-        envelope = CallEnvelope(entity_id, method, time_of_day_ms(self.store) / 1000)
+        envelope = CallEnvelope(entity_id, method, time_of_day_ms(self.store) / 1000, callers=present_callers())
         if plan.is_async:
             return envelope.send(host, arguments, is_stream=is_stream)
         # A sync class runs one caller's calls in order, but a host is an async actor, for which Ray keeps no order. So

@@ -9,6 +9,7 @@ import signal
 import time
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,7 @@ import ray
 from ray.exceptions import RayTaskError, TaskCancelledError
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.entities.collection_keys import HostId, HostStatus, status_prefix
+from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, HostId, HostStatus, status_prefix
 from raft_actors.kv.durable_actors.entities.handles import route_to
 from raft_actors.kv.durable_actors.entities.host_actor import NAMESPACE, host_name
 from raft_actors.kv.durable_actors.layout import MESSAGES
@@ -78,6 +79,10 @@ def journal_class(*, is_async: bool = False, version: int = 1, store: str = STOR
             """As a message, this method runs again until the gate exists."""
             gate.stat()
             self.add(line)
+
+        def open_in_thread(self, name: str) -> None:
+            with ThreadPoolExecutor(1) as thread:
+                thread.submit(kv.entities, type(self), name).result()
 
         def die(self) -> None:
             os._exit(1)
@@ -187,6 +192,11 @@ def test_a_cancelled_fold_lets_no_call_overtake(journals: Any, tmp_path: Path) -
     lines = journal.read.remote()
     gate.touch()
     assert get(lines) == [0, 1, 2, 3]
+
+
+def test_no_thread_of_a_host_starts_hosts(journals: Any, store: kv.Client) -> None:
+    get(journals["threads"].open_in_thread.remote("another"))
+    assert PLANS + "another" not in store
 
 
 def test_exit_actor_fails_only_its_own_call(journals: Any) -> None:

@@ -130,6 +130,13 @@ def session_class(name: str, *, is_async: bool, release: str) -> type:
             await self.approval.wait()
             return self.read()
 
+        async def call_back_later(self, via: str) -> Any:
+            await self.slow_tool(via)
+            return await kv.entities(type(self), name)[via].ask.remote(self.user)
+
+        async def ask(self, user: str) -> Any:
+            return await kv.entities(type(self), name)[user].read.remote()
+
         def approve(self) -> Any:
             self.approval.set()
             return self.read()
@@ -376,12 +383,12 @@ def test_a_call_after_two_deployments_ends_a_wait_from_before_them(service: Serv
     assert get(service.ann.read.remote()) == ("new", 10)
 
 
-def test_only_a_call_from_before_the_deployment_keeps_later_calls_on_the_old_host(service: Service) -> None:
+def test_a_later_call_on_the_old_host_attracts_only_its_own_callbacks(service: Service) -> None:
     service.deploy("old", is_async=True)
     waiting = service.ann.wait_for_approval.remote()
     service.wait_for("waiting")
     service.deploy("new", is_async=True)
-    tool = service.ann.slow_tool.remote(service.bob_id)
+    tool = service.ann.call_back_later.remote(service.bob_id)
     service.wait_for("tool")
     get(service.ann.approve.remote())
     get(waiting)
@@ -412,6 +419,17 @@ def test_the_next_call_after_the_timeout_forces_the_move(is_async: bool, service
     assert service.events() == ["init", "tool", "end", "init", "tool"]
     service.sessions.wait_until_delivered(timeout_s=PATIENCE_S)
     assert get(service.sessions[service.ann_id + "r"].read.remote()) == ("new", 10)
+
+
+def test_a_call_that_was_queued_before_the_deployment_forces_the_move_too(service: Service) -> None:
+    service.deploy("old", is_async=False)
+    tool, queued = service.ann.slow_tool.remote(service.bob_id), service.ann.read.remote()
+    service.wait_for("tool")
+    service.deploy("new", is_async=False, graceful_shutdown_timeout_s=0.1)
+    service.pass_time(0.1)
+    service.wait_for("tool", 2)
+    service.open_gate()
+    assert [get(tool), get(queued)] == [("new", -10)] * 2
 
 
 @pytest.mark.long

@@ -25,6 +25,7 @@ from raft_actors.kv.durable_actors.calls import watchdog
 from raft_actors.kv.durable_actors.commit import live as live_objects
 from raft_actors.kv.durable_actors.commit import staging
 from raft_actors.kv.durable_actors.entities import deletion, deployment, host, in_memory, routes
+from raft_actors.kv.durable_actors.entities.collection_keys import PLANS
 from raft_actors.kv.durable_actors.entities.expiring_calls import RECORD_TTL_S
 from raft_actors.kv.durable_actors.entities.group_read import GroupReader
 from raft_actors.kv.durable_actors.layout import ActorKeys
@@ -700,6 +701,40 @@ def test_the_doctor_names_a_call_that_hangs_and_its_advice_ends_the_call(
         get(bank["ann"].read.remote())
         assert get(call) == 1
     assert not doctor_of(bank)
+
+
+def test_a_lost_host_comes_back_only_with_the_running_code_or_a_deployment(caplog: pytest.LogCaptureFixture) -> None:
+    changed = type("Account", (Account,), {"read": lambda _: 7})
+    route: Any = kv.entities(Account, "bank")._route
+    for cls, replace, count in (changed, False, 1), (Account, False, 2), (changed, True, 3):
+        next(iter(route.actors.values())).kill() if len(route.actors) == 2 else None
+        kv.entities(cls, "bank", replace=replace)
+        assert len(route.actors) == count
+    assert "pass replace=True" in caplog.text
+
+
+def test_stop_on_the_event_loop_of_its_own_host_raises_and_its_advice_works() -> None:
+    class Stopping(AsyncAccount):
+        async def stop(self, *, blocks: bool) -> None:
+            stop = kv.entities(Stopping, "bank").stop
+            stop() if blocks else await asyncio.to_thread(stop)
+
+    bank: Any = kv.entities(Stopping, "bank")
+    with pytest.raises(kv.InvalidArgument, match=r"asyncio\.to_thread"):
+        get(bank["ann"].stop.remote(blocks=True))
+    bank["ann"].stop.remote(blocks=False)
+    until(lambda: not bank._route.actors)
+
+
+@pytest.mark.parametrize("replace", [False, True])
+def test_hosts_of_release_2_0_have_to_be_stopped_first(replace: bool, store: kv.Client) -> None:
+    get(kv.entities(Account, "bank")["ann"].add.remote())
+    plan, newer = store.get(PLANS + "bank"), ("protocol", "earlier", "graceful_shutdown_timeout_s")
+    store.put(PLANS + "bank", {name: value for name, value in plan.items() if name not in newer})
+    with pytest.raises(kv.errors.IncompatibleVersion, match=r"kv\.types\.Entities\('default', 'bank'\)\.stop\(\)"):
+        kv.entities(Account, "bank", replace=replace)
+    kv.types.Entities("default", "bank").stop()
+    assert get(kv.entities(Account, "bank")["ann"].add.remote()) == 2
 
 
 def test_a_second_stop_completes_an_interrupted_one(monkeypatch: pytest.MonkeyPatch) -> None:
