@@ -38,7 +38,7 @@ from raft_actors.kv.durable_actors.entities.shared_parts import EntitySuccession
 from raft_actors.kv.durable_actors.entities.thread_jobs import Parking, ThreadJob, park
 from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
-from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Latch
 from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.errors import InvalidArgument
@@ -78,14 +78,20 @@ class EntityObject(LiveObject):
     def __init__(self, entity_id: str, context: EntityContext, ends: Deactivations, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._entity_id, self._context, self._deactivations = entity_id, context, ends
-        self._discarding = threading.RLock()
+        self._discarding, self._ended = threading.RLock(), Latch()
         self._deleters: set[ActorCall] = set()
         """The calls that have asked to delete the entity."""
 
     def discard(self) -> None:
         with self._discarding:
             if not self.is_discarded:
-                self._deactivations.begin(self._entity_id, self, super().discard)
+                self._deactivations.begin(self._entity_id, self, self._ended, super().discard)
+
+    def announce_end(self) -> None:
+        """For an object that is still being built, and so is discarded only when its build notices the deactivation."""
+        with self._discarding:
+            if not self.is_discarded:
+                self._deactivations.expect(self._entity_id, self._ended)
 
     def delete_at_end_of_call(self, *, if_unchanged: bool) -> bool:
         """Makes the last commit of the running call delete the entity. Returns False, and does nothing, if
@@ -124,6 +130,28 @@ class EntityObject(LiveObject):
         self.timers.close()
 
 
+class _EntityObjects:
+    """Creates the objects of one activation. Each object either precedes `close`, or is never created. Thread-safe."""
+
+    def __init__(self, entity_id: str, context: EntityContext, deactivations: Deactivations) -> None:
+        self._new = partial(EntityObject, entity_id, context, deactivations)
+        self._context, self._lock = context, threading.Lock()
+        self._latest: EntityObject | None = None
+
+    def create(self, *args: Any, **kwargs: Any) -> EntityObject:
+        with self._lock:
+            if (cause := self._context.cause) is not None:
+                raise Deactivated(cause)
+            self._latest = self._new(*args, **kwargs)
+            return self._latest
+
+    def close(self) -> None:
+        """Call this once the activation has its `Cause`."""
+        with self._lock:
+            if self._latest is not None:
+                self._latest.announce_end()
+
+
 class Activation(DurableInstance):
     """Only the host's event loop uses the members that this class adds."""
 
@@ -134,8 +162,8 @@ class Activation(DurableInstance):
         self._context = context = EntityContext()
         self._succession = EntitySuccession(context, shared)
         dependencies = shared.dependencies(context, self._succession, construction, entity_id)
-        new_object = partial(EntityObject, entity_id, context, deactivations)
-        super().__init__(construction, shared.settings, replace(dependencies, new_object=new_object))
+        self._objects = _EntityObjects(entity_id, context, deactivations)
+        super().__init__(construction, shared.settings, replace(dependencies, new_object=self._objects.create))
         self.used_s = 0.0
         """When the last call has ended, by the host's clock."""
         self.open_calls: Final[dict[EntityCall, OpenCall]] = {}
@@ -169,6 +197,7 @@ class Activation(DurableInstance):
             for job in self._jobs:
                 job.wake()
         self.close()
+        self._objects.close()
 
     def raise_if_deactivating(self) -> None:
         if (cause := self._context.cause) is not None:
@@ -228,7 +257,6 @@ class Activation(DurableInstance):
     async def _before_init(self, waiter: CallWaiter) -> None:
         self._succession.creator = PRESENT_CALL.get() or NO_CALL
         await self._deactivations.wait(self._entity_id, waiter)
-        self.raise_if_deactivating()
 
     def _record_loss(self, live: LiveObject, method: Method) -> RecordLoss:
         call = PRESENT_CALL.get() or NO_CALL

@@ -58,10 +58,16 @@ class Deactivations:
     def __len__(self) -> int:
         return len(self._ended)
 
-    def begin(self, entity_id: str, live: LiveObject, discard: Callable[[], None]) -> None:
-        """`discard`: takes step 1."""
-        ended, has_hook = Latch(), self.has_hook
-        if has_hook:  # before step 1, which lets another thread build the next object
+    def expect(self, entity_id: str, ended: Latch) -> None:
+        """Lets the waits include an object whose `begin` is still to come. Only the event loop may call this."""
+        if self.has_hook:
+            with self._lock:
+                self._ended[entity_id] = ended
+            self._loop.call_later(self._timeout_s, self._stop_waiting, entity_id, ended, context=Context())
+
+    def begin(self, entity_id: str, live: LiveObject, ended: Latch, discard: Callable[[], None]) -> None:
+        """`ended`: the object's latch. `discard`: takes step 1."""
+        if has_hook := self.has_hook:  # before step 1, which lets another thread build the next object
             with self._lock:
                 self._ended[entity_id] = ended
         discard()

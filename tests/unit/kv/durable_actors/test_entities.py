@@ -909,3 +909,42 @@ def test_a_bad_id_is_rejected(entity_id: Any) -> None:
 def test_an_actor_cannot_take_the_key_of_an_entity() -> None:
     with pytest.raises(kv.errors.DurableActorError, match="does not begin with"):
         with_options(key=".entities/bank/ann")("ann").read()
+
+
+# -- what the campaign of the life cycle has found --------------------------------------------------------------------
+
+SANDBOXES: list[str] = []
+"""The beginnings and ends of `Sandboxed` objects."""
+
+
+@kv.durable
+class Sandboxed:
+    def __init__(self, _: str) -> None:
+        SANDBOXES.append("began")
+        GATE.wait(LONG_S)
+
+    def read(self) -> None:
+        pass
+
+    def __ray_shutdown__(self) -> None:
+        SANDBOXES.append("ended")
+
+
+@pytest.mark.parametrize("way_out", ["stop", "deployment"])
+def test_an_object_that_is_still_loading_gets_its_hook_before_a_stop_returns_or_a_successor_begins(
+    way_out: str,
+) -> None:
+    SANDBOXES.clear()
+    sessions = kv.entities(Sandboxed, "chat")
+    sessions["ann"].read.remote()
+    until(lambda: bool(SANDBOXES))
+    opener = threading.Timer(0.1, GATE.set)
+    opener.start()
+    if way_out == "stop":
+        sessions.stop()
+        assert SANDBOXES == ["began", "ended"]
+    else:
+        kv.entities(Sandboxed, "chat", replace=True, graceful_shutdown_timeout_s=0)
+        sessions["ann"].read.remote().result(LONG_S)
+        assert SANDBOXES == ["began", "ended", "began"]
+    opener.join()
