@@ -203,6 +203,8 @@ campaign.archive-accidents = $(RUN) tests.campaigns.archive_accidents
 campaign.durable-actors = $(RUN) tests.campaigns.durable_actors
 ## Kill the hosts of 1,000 accounts and the leader, and check that each transfer and timer applies once.
 campaign.entities = $(RUN) tests.campaigns.entities
+## Overlap calls, deletions, deployments and faults of entities in memory, and compare with a plain model.
+campaign.life-cycle = $(RUN) tests.campaigns.life_cycle --workers $(CORES)
 ## Partition the network between hosts (needs root, iproute2, nftables).
 campaign.netns-chaos = $(RUN) tests.campaigns.netns chaos
 ## Kill, freeze and disconnect Ray's head node (needs root, iproute2, nftables).
