@@ -138,7 +138,7 @@ def _deploy(route: CollectionRoute, cls: type, plan: CollectionPlan, *, replaces
 def _announce(route: CollectionRoute, plan: CollectionPlan) -> None:
     """Lets the hosts follow the plan from now on. Otherwise each would notice it within a second."""
     with contextlib.suppress(HeadUnreachable):
-        route.tell(hosts_in(*plan.generations), "refresh")
+        route.notify(hosts_in(*plan.generations), "refresh")
 
 
 def _require_no_newer_state(route: CollectionRoute, plan: CollectionPlan, old: CollectionPlan | None) -> None:

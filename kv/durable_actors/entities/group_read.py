@@ -1,7 +1,7 @@
 """Reads the states of the entities that one host activates at the same time, in one query.
 
 Suppose that Bob and Eve are activated while the query for Ann is in flight. Bob's thread waits for that query's end,
-and then sends one query for himself and Eve. A lone activation never waits.
+and then sends one query for Bob and Eve. A lone activation never waits.
 """
 
 from __future__ import annotations

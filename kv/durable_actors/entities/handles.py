@@ -98,17 +98,17 @@ def delete_entity(store: Client, name: str, entity_id: str, *, unchanged_s: floa
     version = blocking(lambda: delete_from_outside(store, key, unchanged_s=unchanged_s))
     if version or unchanged_s is None:  # even an entity without a state may be barred
         with contextlib.suppress(RaftActorsError):  # a host that is not told finds out at the entity's next commit
-            _tell_of_deletion(route_to(store.group, name), entity_id, version)
+            _notify_of_deletion(route_to(store.group, name), entity_id, version)
     return bool(version)
 
 
-def _tell_of_deletion(route: CollectionRoute, entity_id: str, version: int) -> None:
+def _notify_of_deletion(route: CollectionRoute, entity_id: str, version: int) -> None:
     plan, _ = blocking(route.read_plan)
     hosts = [] if plan is None else plan.hosts_of(entity_id)
     if (own := host_of_this_thread()) is not None and own.id in hosts:
         hosts.remove(own.id)
         run(own.note_deletion(entity_id, version))
-    blocking(lambda: route.tell(hosts, "note_deletion", entity_id, version))
+    blocking(lambda: route.notify(hosts, "note_deletion", entity_id, version))
 
 
 def is_valid_id(text: object) -> bool:

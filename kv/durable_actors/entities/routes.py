@@ -211,11 +211,11 @@ class CollectionRoute(ABC):
         for handle in self._running(hosts_in((plan.generation, plan.hosts))):
             self._kill(handle)
 
-    def tell(self, hosts: Iterable[HostId], method: str, *args: Any) -> None:
+    def notify(self, hosts: Iterable[HostId], method: str, *args: Any) -> None:
         """Invokes a method of each of these hosts that is running, and waits for at most the store's default timeout.
         Ignores their errors, and the hosts of a release without that method. Raises `HeadUnreachable`."""
-        methods = filter(None, [getattr(handle, method, None) for handle in self._running(hosts)])
-        self._unfinished([each.remote(*args) for each in methods], finite_s(timeout_of(self.store)))
+        calls = [getattr(handle, method).remote(*args) for handle in self._running(hosts) if hasattr(handle, method)]
+        self._unfinished(calls, finite_s(timeout_of(self.store)))
 
     def stop(self) -> None:
         """Writes a plan without hosts, and then ends the hosts of all generations. That plan lists them, so a second
@@ -228,7 +228,7 @@ class CollectionRoute(ABC):
             if not plan.hosts or self.write_plan(stopped, version):
                 break
         hosts = hosts_in(*plan.generations)
-        self.tell(hosts, "close")  # a host that hangs or restarts is killed without its hooks
+        self.notify(hosts, "close")  # a host that hangs or restarts is killed without its hooks
         for handle in self._running(hosts):
             self._kill(handle)
 

@@ -272,7 +272,7 @@ def test_a_herd_of_timers_activates_few_entities_at_a_time_and_delays_no_call(
         get(bank[each].add_later.remote())
     read, activating, may_activate, called = GroupReader.read, list[str](), threading.Event(), "none"
     monkeypatch.setattr(GroupReader, "read", read_slowly)
-    (advancing := threading.Thread(target=clock.advance, args=(600,))).start()
+    (advancing := threading.Thread(target=clock.advance, args=(600,), daemon=True)).start()
     until(lambda: len(activating) == host.ACTIVATIONS_BY_MESSAGES)
     called = min(set(ids) - set(activating))
     assert (get(bank[called].read.remote()), len(activating)) == (0, host.ACTIVATIONS_BY_MESSAGES)
@@ -740,7 +740,7 @@ def test_hosts_of_release_2_0_have_to_be_stopped_first(replace: bool, store: kv.
 def test_a_second_stop_completes_an_interrupted_one(monkeypatch: pytest.MonkeyPatch) -> None:
     route: Any = kv.entities(Account, "bank")._route
     with monkeypatch.context() as patch:
-        patch.setattr(route, "tell", lambda *_: sys.exit())
+        patch.setattr(route, "notify", lambda *_: sys.exit())
         with pytest.raises(SystemExit):
             route.stop()
     assert len(route.actors) == 2

@@ -181,7 +181,7 @@ def test_the_id_in_a_half_written_staged_change_is_kept(store: kv.Client, monkey
             self.pay()
 
     def delete_instead(*_: object) -> None:
-        deleter = threading.Thread(target=sessions.delete, args=("ann",))
+        deleter = threading.Thread(target=sessions.delete, args=("ann",), daemon=True)
         deleter.start()
         deleter.join()
 
@@ -222,7 +222,7 @@ def test_no_call_commits_between_the_reading_of_the_ids_and_the_deletion(
 def test_a_host_that_is_not_told_interrupts_the_call_that_finds_out(cls: type, monkeypatch: pytest.MonkeyPatch) -> None:
     sessions = sessions_of(cls)
     get(sessions["ann"].add.remote())
-    monkeypatch.setattr(handles, "_tell_of_deletion", lambda *_: None)
+    monkeypatch.setattr(handles, "_notify_of_deletion", lambda *_: None)
     sessions.delete("ann")
     with pytest.raises(kv.Interrupted, match="was deleted during"):
         get(sessions["ann"].pay.remote())
@@ -230,9 +230,9 @@ def test_a_host_that_is_not_told_interrupts_the_call_that_finds_out(cls: type, m
 
 
 def test_late_news_of_a_deletion_spares_the_new_state(monkeypatch: pytest.MonkeyPatch) -> None:
-    sessions, tell, news = sessions_of(Session), handles._tell_of_deletion, list[Any]()
+    sessions, tell, news = sessions_of(Session), handles._notify_of_deletion, list[Any]()
     get(sessions["ann"].add.remote())
-    monkeypatch.setattr(handles, "_tell_of_deletion", lambda *args: news.extend(args))
+    monkeypatch.setattr(handles, "_notify_of_deletion", lambda *args: news.extend(args))
     sessions.delete("ann")
     sessions["ann"].read.remote().future().exception(LONG_S)
     call = sessions["ann"].log_out_after_gate.remote()
