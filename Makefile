@@ -219,7 +219,7 @@ campaign.full-disks = $(RUN) tests.campaigns.full_disks
 ##@ Benchmarks
 
 bench: NAME = rivals
-bench: $(STAMP) $(if $(filter serve,$(NAME)),build/libraries/.celery) $(if $(RIVALS),build/rivals/.installed) ## Run the benchmark NAME with the options ARGS.
+bench: $(STAMP) $(if $(filter serve,$(NAME)),build/libraries/.celery) $(if $(filter entities,$(NAME)),build/restate/.installed) $(if $(RIVALS),build/rivals/.installed) ## Run the benchmark NAME with the options ARGS.
 	$(call command,bench) $(ARGS)
 
 ## Compare the store with a plain Ray actor, etcd, redis and PySyncObj (the default).
@@ -235,8 +235,9 @@ bench.durable-actors = $(if $(RIVALS),$(WITH_RIVALS) $(RUN) tests.benchmarks dur
 ## Judge kv.List, a lone writer, a lone reader and a restart by their goals.
 bench.durable-goals = $(RUN) tests.benchmarks durable-actors --base=56dd9560 --bases-only \
 	$(addprefix --shape=,history history-growth buffer-sample history-read-all count get count-restart)
-## Compare entities with durable actors, and time a host's start among 100,000 sleeping entities.
-bench.entities = $(RUN) tests.benchmarks entities $(if $(BASE),--base $(BASE))
+## Compare entities with durable actors, an earlier commit and Restate, and time a host's start among 100,000 entities.
+bench.entities = PATH="$$PWD/build/restate/bin:$$PATH" PYTHONPATH="$$PWD/build/restate/python" \
+	$(RUN) tests.benchmarks entities $(if $(BASE),--base $(BASE))
 ## Compare Serve task throughput with Ray's Celery adapter on redis.
 bench.serve = build/libraries/bin/python -m tests.benchmarks.serve_tasks
 ## Measure the time from killing the leader to the next acknowledged write.
@@ -261,6 +262,14 @@ build/rivals/.installed: tests/benchmarks/durable/rivals/requirements.txt constr
 	micromamba create --yes --quiet --prefix "$$PWD/$(@D)/servers" --channel conda-forge redis-server=8.8.0 nodejs=22
 	$(WITH_RIVALS) npm install --silent --ignore-scripts --prefix "$$PWD/$(@D)" @restatedev/restate-server@1.8.1
 	cd $(@D)/servers/bin && ln -s ../../node_modules/@restatedev/restate-server-*/bin/restate-server .
+	$(PIP) install --target $(@D)/python --constraint constraints.txt --requirement $<
+	touch $@
+
+# Needs npm. Restate is installed as for build/rivals, but without the other rivals.
+build/restate/.installed: tests/benchmarks/entities/requirements.txt constraints.txt | $(STAMP)
+	rm -rf $(@D) && mkdir -p $(@D)/bin
+	npm install --silent --ignore-scripts --prefix "$$PWD/$(@D)" @restatedev/restate-server@1.8.1
+	cd $(@D)/bin && ln -s ../node_modules/@restatedev/restate-server-*/bin/restate-server .
 	$(PIP) install --target $(@D)/python --constraint constraints.txt --requirement $<
 	touch $@
 

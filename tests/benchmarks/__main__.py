@@ -157,7 +157,10 @@ def durable_rivals(shapes: Sequence[str], **size: Any) -> None:
     "--sleeping", "keys", default=100_000, show_default=True, type=click.IntRange(1), help="Entities with a timer."
 )
 def entities(base: str, speed_base: str, lone_base: str | None, shapes: Sequence[str], **size: Any) -> None:
-    """The memory, speed, quota and start of entities, beside durable actors, in turns; about 3 minutes."""
+    """The memory, speed, quota and start of entities, beside durable actors, an earlier commit and Restate, in turns.
+
+    `make bench NAME=entities` installs Restate, and runs this command.
+    """
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
     chosen = [part for part in PARTS if part in (shapes or PARTS)]
     run = run_entities(bases_of_parts(base, speed_base, lone_base or speed_base), chosen, Size(**size), _say)

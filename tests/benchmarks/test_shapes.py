@@ -18,6 +18,7 @@ from tests.benchmarks import publish
 from tests.benchmarks.durable.actors import DURABLE
 from tests.benchmarks.durable.rivals.comparison import CONTENDERS, COUNTER_SHAPES
 from tests.benchmarks.durable.table import DURABLE_SHAPES, NOT_SAVED
+from tests.benchmarks.entities.comparison import HERE, OTHER, factor_rows
 from tests.benchmarks.rivals.figure import draw
 from tests.benchmarks.shapes import far
 from tests.benchmarks.shapes.callers import awaited_loop
@@ -50,6 +51,21 @@ def test_contenders_take_turns_forwards_and_backwards_and_a_warm_up_does_not_cou
     measured = measure("far-put", {name: Contender(side, name) for name in "ab"}, Size(turns=3), print)
     assert "".join(side.candidates) == "ab" + "ab" + "ba" + "ab"
     assert [turn["number"] for turn in measured["a"]] == [3, 6, 7]
+
+
+@pytest.mark.parametrize(
+    ("part", "unit", "here", "other", "expected"),
+    [
+        ("live", "cpu_ms", (1, 2, 9), (2, 1, 18), ("2", "aim")),  # the ratio of the medians would be 1
+        ("waking", "cpu_ms", (1,), (2,), ("2", "must")),
+        ("lone", "per_s", (100,), (200,), ("0.5", "MISSED")),
+    ],
+)
+def test_a_factor_of_entities_is_the_median_of_the_turns_and_higher_is_better(
+    part: str, unit: str, here: tuple[float, ...], other: tuple[float, ...], expected: tuple[str, str]
+) -> None:
+    (row,) = factor_rows({part: {HERE: [{unit: x} for x in here], OTHER: [{unit: x} for x in other]}})
+    assert (row["factor"], row["reached"]) == expected
 
 
 def test_the_kinds_of_processes_share_an_operations_cpu_time() -> None:

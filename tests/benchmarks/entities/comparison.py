@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from itertools import groupby
 from statistics import median
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tests.benchmarks.against import checkout
 from tests.benchmarks.durable.actors import DURABLE
@@ -22,6 +23,8 @@ from tests.benchmarks.entities.workloads import (
     WAKING_LIVE_MAX,
     Activating,
     Calls,
+    Herd,
+    Quotas,
     Sizes,
     Starts,
 )
@@ -44,13 +47,18 @@ BASE: Final = "durable actor of the base"
 HERE: Final = "here"
 OTHER: Final = "other"
 """In a part of `_FACTORS`, the contender that the present files are compared with."""
-_ON_BOTH_SIDES: Final = {
+_ON_BOTH_SIDES: Final[dict[str, Callable[[str], object]]] = {
+    "lone": partial(Calls, name="lone", count=1, open_max=1),
     "live": partial(Calls, name="live"),
     "waking": partial(Calls, name="waking", live_max=WAKING_LIVE_MAX),
-    "lone": partial(Calls, name="lone", count=1, open_max=1),
+    "herd": Herd,
+    "calls-quota": Quotas,
+    "results-quota": Quotas,
 }
 """The parts in which the present files and an earlier commit run the same workload."""
-PARTS: Final = ("sizes", "calls", "activation", "starts", *_ON_BOTH_SIDES)
+PARTS: Final = ("sizes", "calls", "activation", "starts", *_ON_BOTH_SIDES, "restate")
+_QUOTA_FUNCTIONS: Final = {"calls-quota": "calls_quota_bytes", "results-quota": "results_quota_bytes"}
+RESTATE_SIDE: Final = ("unshare", "--map-root-user", "--net", sys.executable, "-m", f"{__package__}.restate_side")
 LONG_TURN: Final = 2.0
 """A turn's first and last calls have few others in flight, so a factor's turn lasts this many times as long."""
 WARM_UP_S: Final = 0.5
@@ -93,6 +101,11 @@ class _Factor(NamedTuple):
 _FACTORS: Final = (
     _Factor("CPU time of a live call, ms", "live", "cpu_ms", 1.3, 1.6),
     _Factor("CPU time of a call that activates its entity, ms", "waking", "cpu_ms", 1.6, 2.2),
+    _Factor("calls a second with one host, against Restate", "restate", "per_s", 1.1, 2),
+    _Factor("quota for 100 calls of one entity, bytes", "calls-quota", "quota_bytes", 3, 6),
+    _Factor("quota for ten minutes of results of 40 kB, bytes", "results-quota", "quota_bytes", 8, 10),
+    _Factor("longest call beside 600 overdue timers, s", "herd", "longest_s", 4, 15),
+    _Factor("time until those timers have all run, s", "herd", "timers_s", 0.8, 1.5),
     _Factor("a lone caller of an entity, calls a second", "lone", "per_s", 0.9, None),
 )
 
@@ -114,6 +127,9 @@ def run_entities(bases: Mapping[str, str], parts: Sequence[str], size: Size, say
                     tree = stack.enter_context(checkout(REPOSITORY, base))
                     sides.append(stack.enter_context(running_side("base", tree, size.cpus)))
                 for part in (measured := list(group)):
+                    if part == "restate":
+                        sides.append(stack.enter_context(running_side("Restate", REPOSITORY, size.cpus, RESTATE_SIDE)))
+                        facts.append(sides[-1].call("versions"))
                     results[part] = _measure(part, sides, size)
                     say(f"{len(results)} of {len(parts)}: {part}")
                 if base is not None:
@@ -124,7 +140,7 @@ def run_entities(bases: Mapping[str, str], parts: Sequence[str], size: Size, say
 
 
 def _measure(part: str, sides: Sequence[SideProcess], size: Size) -> dict[str, list[Turn]]:
-    """`sides`: that of the present files, and then that of the part's base, if the part has one."""
+    """`sides`: that of the present files, and then that of the part's base or of Restate, if any."""
     here, there = sides[0], sides[-1]
     if part == "starts":
         here.call("prepare_workload", partial(Starts, count=size.keys))
@@ -134,12 +150,16 @@ def _measure(part: str, sides: Sequence[SideProcess], size: Size) -> dict[str, l
             side.call("prepare_workload", Sizes)
         contenders = {ENTITY: Contender(here, ENTITY), ACTOR: Contender(here, ACTOR), BASE: Contender(there, ACTOR)}
         return alternate(contenders, 1, 0)
+    contenders = {HERE: Contender(here, ENTITY, LONG_TURN), OTHER: Contender(there, ENTITY, LONG_TURN)}
     if part in _ON_BOTH_SIDES:
-        for side in sides:
-            side.send("prepare_workload", _ON_BOTH_SIDES[part])
-        for side in sides:
-            side.receive()
-        contenders = {HERE: Contender(here, ENTITY, LONG_TURN), OTHER: Contender(there, ENTITY, LONG_TURN)}
+        _call_both(sides, "prepare_workload", _ON_BOTH_SIDES[part])
+        if part in _QUOTA_FUNCTIONS:  # bytes do not depend on the machine's load
+            ours, theirs = _call_both(sides, "turn", _QUOTA_FUNCTIONS[part], 0)
+            return {HERE: [ours], OTHER: [theirs]}
+        if part == "herd":  # each turn starts new hosts, so nothing could be warmed up
+            return alternate(contenders, size.turns, 0)
+    elif part == "restate":
+        here.call("prepare_workload", partial(Calls, name="restate", hosts=1))
     elif part == "calls":
         here.call("prepare_workload", partial(Calls, name="calls"))
         there.call("prepare_durable", DURABLE_SHAPES["count-16"])
@@ -150,6 +170,13 @@ def _measure(part: str, sides: Sequence[SideProcess], size: Size) -> dict[str, l
     for contender in contenders.values():
         contender.turn(WARM_UP_S)
     return alternate(contenders, size.turns, size.seconds)
+
+
+def _call_both(sides: Sequence[SideProcess], method: str, *arguments: object) -> list[Any]:
+    """Calls the method in both sides at the same time."""
+    for side in sides:
+        side.send(method, *arguments)
+    return [side.receive() for side in sides]
 
 
 def factor_rows(results: Results) -> list[dict[str, str]]:

@@ -5,12 +5,15 @@ The side of the base commit imports this module too, so only a workload's method
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import os
 import signal
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from importlib import import_module
 from typing import Any, Final
 
 import psutil
@@ -35,6 +38,10 @@ LIVE_MAX: Final = 10
 WAKING_LIVE_MAX: Final = 100
 """A fifth of a host's entities, so that each is deactivated before its next call. All open calls still fit."""
 QUOTA_COUNT: Final = 100
+HERD_COUNT: Final = 600
+HERD_TRIES: Final = 3
+HERD_TIMEOUT_S: Final = 300.0
+MAIL: Final = ".durable/mail/"
 DAY_S: Final = 86_400
 POLL_S: Final = 0.05
 
@@ -48,6 +55,27 @@ class Session(Counter):
     def call_later(self, delay_s: float) -> int:
         kv.send(self.call, delay_s=delay_s, timer="idle")
         return self.count
+
+
+class Alarm:
+    """An async counter whose timer awaits a second. The times are those of `time.time`."""
+
+    def __init__(self, _: str) -> None:
+        self.count, self.rang_s = 0, 0.0
+
+    async def call(self) -> int:
+        self.count += 1
+        return self.count
+
+    async def ring_at(self, due_s: float) -> None:
+        kv.send(self.ring, delay_s=due_s - time.time(), timer="alarm")
+
+    async def ring(self) -> None:
+        await asyncio.sleep(1)
+        self.rang_s = time.time()
+
+    async def last_rang_s(self) -> float:
+        return self.rang_s
 
 
 def _sessions(store: str, name: str, **settings: Any) -> Any:
@@ -66,13 +94,13 @@ def _call_each(sessions: Any, ids: Iterable[object], open_max: int = OPEN_CALLS)
     return count
 
 
-def _during(seconds: float, ids: Iterator[int]) -> Iterator[int]:
+def during(seconds: float, ids: Iterator[int]) -> Iterator[int]:
     until_s = time.monotonic() + seconds
     while time.monotonic() < until_s:
         yield next(ids)
 
 
-def _timed(make_calls: Callable[[], int]) -> Turn:
+def timed(make_calls: Callable[[], int]) -> Turn:
     """`make_calls` returns the number of its calls. The CPU time is that of all processes of this side."""
     pids = dict.fromkeys(each.pid for each in (psutil.Process(), *psutil.Process().children(recursive=True)))
     before_s, began_s = cpu_s(pids), time.monotonic()
@@ -139,7 +167,7 @@ class Calls:
         _call_each(self._sessions, range(count))
 
     def turn(self, candidate: str, seconds: float) -> Turn:
-        return _timed(lambda: _call_each(self._sessions, _during(seconds, self._ids), self._open_max))
+        return timed(lambda: _call_each(self._sessions, during(seconds, self._ids), self._open_max))
 
     def close(self) -> None:
         self._sessions.stop()
@@ -157,10 +185,83 @@ class Activating:
     def turn(self, candidate: str, seconds: float) -> Turn:
         """The CPU time is that of all processes, and includes putting another entity to sleep."""
         _call_each(self._sessions, range(LIVE_MAX))
-        return _timed(lambda: _call_each(self._sessions, _during(seconds, self._ids[candidate]), open_max=1))
+        return timed(lambda: _call_each(self._sessions, during(seconds, self._ids[candidate]), open_max=1))
 
     def close(self) -> None:
         self._sessions.stop()
+
+
+class Herd:
+    """Starts hosts that find many overdue timers, and calls another entity in a loop until all timers have run."""
+
+    def __init__(self, store: str) -> None:
+        self._client, self._class = kv.connect(store), kv.durable(store=store)(type("Alarm", (Alarm,), {}))
+        self._alarms = kv.entities(self._class, "herd")
+        ray.get(self._alarms["probe"].call.remote())
+        self._call_herd("last_rang_s")  # creating the entities takes longer than any later round of calls
+        self._call_herd("last_rang_s")
+
+    def turn(self, candidate: str, seconds: float) -> Turn:
+        """The times begin when the hosts have started. The first call, which activates the called entity, counts too:
+        otherwise that call could hide a stall."""
+        self._stop_with_overdue_timers()
+        stopped_s = time.time()
+        self._alarms = kv.entities(self._class, "herd")
+        probe, calls_s = self._alarms["probe"], list[float]()
+        with ThreadPoolExecutor(1) as pool:
+            timers_s = pool.submit(self._wait_for_the_timers)
+            while not (calls_s and timers_s.done()):
+                began_s = time.monotonic()
+                ray.get(probe.call.remote())
+                calls_s.append(time.monotonic() - began_s)
+        turn = {"longest_s": max(calls_s), "first_s": calls_s[0], "timers_s": timers_s.result()}
+        assert min(self._call_herd("last_rang_s")) > stopped_s
+        return turn
+
+    def _stop_with_overdue_timers(self) -> None:
+        """The timers must become due only after the stop. If the machine was too slow for that, tries again."""
+        for _ in range(HERD_TRIES):
+            due_s = time.time() + 2 * self._round_s + 1
+            self._call_herd("ring_at", due_s)
+            self._alarms.stop()
+            if self._client.count(MAIL) == HERD_COUNT:
+                time.sleep(max(0, due_s - time.time()) + 1)
+                return
+            self._alarms = kv.entities(self._class, "herd")
+        raise TimeoutError(f"timers ran before the hosts had stopped, {HERD_TRIES} times")
+
+    def _wait_for_the_timers(self) -> float:
+        """Returns the seconds until the last timer's commit. Asking the entities instead would activate them."""
+        began_s = time.monotonic()
+        while left := self._client.count(MAIL):
+            if time.monotonic() > began_s + HERD_TIMEOUT_S:
+                raise TimeoutError(f"{left} timers have not run after {HERD_TIMEOUT_S:.0f} s")
+            time.sleep(POLL_S)
+        return time.monotonic() - began_s
+
+    def _call_herd(self, method: str, *arguments: object) -> list[Any]:
+        """Calls each entity that has a timer, and remembers how long this round of calls took."""
+        began_s = time.monotonic()
+        results = ray.get([getattr(self._alarms[str(n)], method).remote(*arguments) for n in range(HERD_COUNT)])
+        self._round_s = time.monotonic() - began_s
+        return results
+
+    def close(self) -> None:
+        self._alarms.stop()
+        self._client.close()
+
+
+class Quotas:
+    """A candidate is the name of a function of quotas.py, which has its own store in memory."""
+
+    def __init__(self, store: str) -> None:
+        self._functions = import_module(f"{__package__}.quotas")
+
+    def turn(self, candidate: str, seconds: float) -> Turn:
+        return {"quota_bytes": getattr(self._functions, candidate)()}
+
+    def close(self) -> None:
+        """Nothing outlasts a turn."""
 
 
 class Starts:
@@ -177,7 +278,7 @@ class Starts:
             copies = ((key.replace("original", f"user-{n}"), x) for n in range(count) for key, x in stored.items())
             while batch := dict(itertools.islice(copies, FILL_KEYS)):
                 client.put_many(batch)
-            assert client.count(".durable/mail/") == count + 1
+            assert client.count(MAIL) == count + 1
         self._sessions = {name: _sessions(store, name, hosts=1) for name in (EMPTY, LARGE)}
         assert ray.get(self._sessions[LARGE]["user-0"].call.remote()) == 1
         for sessions in self._sessions.values():

@@ -27,6 +27,7 @@ from tests.benchmarks.shapes.side import STORE, Turn
 from tests.benchmarks.shapes.table import SHAPES, Load
 
 REPOSITORY: Final = Path(__file__).resolve().parents[3]
+SIDE: Final = (sys.executable, "-m", "tests.benchmarks.shapes.side")
 ANSWER_TIMEOUT_S: Final = 600.0
 END_TIMEOUT_S: Final = 5.0
 LINES_SHOWN: Final = 15
@@ -122,7 +123,7 @@ class Contender:
 
 
 @contextmanager
-def running_side(name: str, tree: Path, cpus: int) -> Iterator[SideProcess]:
+def running_side(name: str, tree: Path, cpus: int, command: Sequence[str] = SIDE) -> Iterator[SideProcess]:
     """A side with the package of `tree` and the benchmarks of this repository. None of its processes remains."""
     folder = fresh_directory("side")
     shutil.copytree(tree / "raft_actors", folder / "raft_actors")  # so that an edit during the run changes nothing
@@ -132,7 +133,7 @@ def running_side(name: str, tree: Path, cpus: int) -> Iterator[SideProcess]:
     ours, theirs = Pipe()
     with theirs, (folder / "log").open("w") as log:
         process = psutil.Popen(
-            [sys.executable, "-m", "tests.benchmarks.shapes.side", str(theirs.fileno()), str(cpus)],
+            [*command, str(theirs.fileno()), str(cpus)],
             env={**os.environ, "PYTHONPATH": os.pathsep.join(path), "PYTHONDONTWRITEBYTECODE": ""},
             cwd=folder,
             stdin=subprocess.DEVNULL,

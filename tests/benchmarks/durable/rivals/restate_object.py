@@ -65,6 +65,13 @@ class RestateCounter:
 @contextmanager
 def started(directory: Path) -> Iterator[tuple[RestateCounter, str]]:
     """Starts the server with its data in `directory`, and the service."""
+    with serving(directory, __name__) as (ingress, versions), ThreadPoolExecutor(SENT_AT_ONCE) as senders:
+        yield RestateCounter(ingress, senders), versions
+
+
+@contextmanager
+def serving(directory: Path, module: str, settings: str = "") -> Iterator[tuple[int, str]]:
+    """Runs the server with further `settings` in TOML, and `module` as its service. Yields the port and versions."""
     node, admin, ingress, service = free_ports(4)
     (config := directory / "config.toml").write_text(f"""
         base-dir = "{directory}"
@@ -74,13 +81,13 @@ def started(directory: Path) -> Iterator[tuple[RestateCounter, str]]:
         bind-address = "{HOST}:{node}"
         admin.bind-address = "{HOST}:{admin}"
         ingress.bind-address = "{HOST}:{ingress}"
+        {settings}
     """)
-    commands = [("restate-server", "--config-file", str(config)), (sys.executable, "-m", __name__, str(service))]
-    with servers(commands, directory / "log"), ThreadPoolExecutor(SENT_AT_ONCE) as senders:
+    commands = [("restate-server", "--config-file", str(config)), (sys.executable, "-m", module, str(service))]
+    with servers(commands, directory / "log"):
         until_up(lambda: _post(_connection(admin), "/deployments", {"uri": f"http://{HOST}:{service}"}), directory)
-        until_up(lambda: _post(_connection(ingress), "/Counter/subject/get"), directory)
-        versions = f"Restate {program_version('restate-server')}, restate-sdk {version('restate-sdk')}"
-        yield RestateCounter(ingress, senders), versions
+        until_up(lambda: _post(_connection(ingress), "/Counter/first/call"), directory)
+        yield ingress, f"Restate {program_version('restate-server')}, restate-sdk {version('restate-sdk')}"
 
 
 def _connection(port: int) -> HTTPConnection:
