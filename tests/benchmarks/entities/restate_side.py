@@ -50,8 +50,8 @@ class RestateCalls:
     def _call_each(self, ids: Iterator[int]) -> int:
         """Returns the number of calls. Fails unless each call took effect once."""
         before = sum(self._counts)
-        callers = [self._loop.create_task(self._call_in_turn(*each, ids)) for each in self._streams]
-        calls = sum(self._loop.run_until_complete(asyncio.gather(*callers)))
+        callers = [self._loop.create_task(self._call_in_turn(reader, writer, ids)) for reader, writer in self._streams]
+        calls: int = sum(self._loop.run_until_complete(asyncio.gather(*callers)))
         assert sum(self._counts) - before == calls
         return calls
 

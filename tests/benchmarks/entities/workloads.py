@@ -244,7 +244,7 @@ class Herd:
         began_s = time.monotonic()
         results = ray.get([getattr(self._alarms[str(n)], method).remote(*arguments) for n in range(HERD_COUNT)])
         self._round_s = time.monotonic() - began_s
-        return results
+        return list(results)
 
     def close(self) -> None:
         self._alarms.stop()
