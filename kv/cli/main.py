@@ -194,8 +194,8 @@ for command in (archive, bench, demo, dump, load, recover, snapshot, top, *actor
     type=int,
     metavar="BYTES",
     help="Number of bytes that older states may take in the archive, such as 5000000000. Above that, the oldest states "
-    "are reduced to one per hour, which are kept even if they exceed the number. This also changes the setting of "
-    "a running store. [default: the archive's previous setting; 10 GiB for a new archive]",
+    "are reduced to at most one per hour, which are kept even if they exceed the number. This also changes the "
+    "setting of a running store. [default: the archive's previous setting; 10 GiB for a new archive]",
 )
 @click.option(
     "--restore-point",

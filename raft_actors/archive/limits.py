@@ -21,7 +21,12 @@ class ArchiveLimits:
     snapshot_log_bytes: int = 1 * _MIB
     """A snapshot is due when the log after the newest snapshot is larger than both that snapshot and this size."""
     snapshot_segments: int = 1000
-    """A snapshot is also due when the log after the newest snapshot has this many segments."""
+    """A snapshot is also due when the log after the newest snapshot has this many segments, if the state is small."""
+    snapshot_bytes_per_segment: int = 25_000
+    """A larger state waits for one segment for each this many bytes of its snapshot: 4,000 segments for 100 MB. So a
+    few small writes do not upload a large state, and a restore's time for the segments grows only with the state."""
+    snapshot_segments_max: int = 10_000
+    """No state waits for more segments, because each inspection lists them all, and a start's record names them."""
     ending_log_share: float = 1 / 16
     """At a clean shutdown a snapshot is due sooner: when the log exceeds this fraction of the last snapshot's size, and
     `snapshot_log_bytes`. The reason is that the next start replays a log much more slowly than it loads a snapshot."""
@@ -36,9 +41,10 @@ class ArchiveLimits:
     """This many of the newest snapshots are kept, whatever their age and size."""
     hour_s: float = 3600.0
     """Beyond the size limits (retention.py), one snapshot is kept for each period of this length."""
-    retained_segments_max: int = 20_000
-    """Old states are removed beyond this many segments, as they are beyond `retain_bytes_max`, because every start and
-    every new leader lists all segments. One day of uploads every 5 s produces 17,280 segments."""
+    retained_segments_max: int = 22_000
+    """The states of this many of the newest segments are kept, each with the log back to its snapshot. Older states are
+    removed, as they are beyond `retain_bytes_max`, because every start and every new leader lists all segments. One day
+    of uploads every 5 s produces 17,280 segments."""
     inspect_every_s: float = 50.0
     """How often the uploader lists the newest restore point's objects, so that it reports a loss within a minute."""
     survey_every_s: float = 300.0
@@ -65,6 +71,11 @@ class ArchiveLimits:
     reads_max: int = 32
     """The maximum number of objects that a restore reads in one batch."""
     read_bytes_max: int = 32 * _MIB
+
+    def segments_after(self, snapshot_bytes: int) -> int:
+        """Returns how many segments after a snapshot of this size make the next snapshot due."""
+        scaled = min(snapshot_bytes // self.snapshot_bytes_per_segment, self.snapshot_segments_max)
+        return max(self.snapshot_segments, scaled)
 
 
 LIMITS: Final = ArchiveLimits()

@@ -5,7 +5,7 @@ content after one upload (timeline.py). A *generation* is what one start of the 
 
 A state is kept for `retain_s` after it stops being the newest, whichever generation uploaded it. So a restore deletes
 nothing: restoring Monday's state on Tuesday only starts that period for Tuesday's last state. If the kept states exceed
-the size limits, the older ones are reduced: only one snapshot per hour and each generation's last state remain.
+the size limits, the older ones are reduced: at most one snapshot per hour and each generation's last state remain.
 
 A few of the newest states are always kept (`_essential`). `garbage` first collects the objects that all kept states
 need, and then returns the other segments and snapshots.
@@ -54,12 +54,16 @@ class _Kept:
             self.names.update(names)
 
     def add_within(self, states: Sequence[ArchivedState], bytes_max: int, segments_max: int) -> list[ArchivedState]:
-        """Adds states, the newest first, while they fit within both limits. Returns the states that did not fit."""
+        """Adds states, the newest first, while they fit within both limits. Returns the states that did not fit.
+
+        Only a state's own segment counts towards `segments_max`, and not the log from its snapshot up to that segment.
+        That log may have thousands of segments, which would otherwise all be deleted for being one too many.
+        """
         for count, state in enumerate(reversed(states)):
+            segments_max -= isinstance(state.source, SegmentName)
             if state not in self._states:
                 _, names = self.lacks(state)
                 bytes_max -= self._listing.size_bytes(names)
-                segments_max -= sum(isinstance(name, SegmentName) for name in names)
                 if min(bytes_max, segments_max) < 0:
                     return list(states[: len(states) - count])
                 self.add([state])
@@ -85,9 +89,9 @@ def retention_warning(
         return None
     return (
         f"the history in the archive at {found.uri} has exceeded retain_bytes_max={settings.retain_bytes_max} or "
-        f"{limits.retained_segments_max:,} uploads, so its oldest part is reduced to one restore point per hour, and "
-        f"not every time within retain_s={settings.retain_s:g} can be restored: call start with an ArchiveConfig "
-        "that has a higher retain_bytes_max or upload_every_s, or with a lower retain_s"
+        f"{limits.retained_segments_max:,} uploads, so its oldest part is reduced to at most one restore point per "
+        f"hour, and not every time within retain_s={settings.retain_s:g} can be restored: call start with an "
+        "ArchiveConfig that has a higher retain_bytes_max or upload_every_s, or with a lower retain_s"
     )
 
 

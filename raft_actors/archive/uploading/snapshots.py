@@ -85,7 +85,7 @@ class SnapshotUploader:
         share = 1 if demand.ending is None else limits.ending_log_share
         is_due = (
             tail is None
-            or tail.segment_count >= limits.snapshot_segments
+            or tail.segment_count >= limits.segments_after(tail.snapshot_bytes)
             or tail.log_bytes > max(tail.snapshot_bytes * share, limits.snapshot_log_bytes)
             or self._context.wall_clock_us() - tail.snapshot_us >= limits.snapshot_age_s_max * 1e6
         )

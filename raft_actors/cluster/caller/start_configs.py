@@ -29,8 +29,8 @@ class ArchiveConfig:
             Do not pass secrets: each node uses its own credentials. Default: those of the node's environment.
         upload_every_s: Seconds between two uploads of the committed log. Default: 5 for a new archive.
         retain_s: Seconds for which an older state can still be restored. Default: 24 hours for a new archive.
-        retain_bytes_max: Bytes that older states may take. Above this size, or above 20,000 uploads, the oldest restore
-            points are reduced to one per hour. Default: 10 GiB for a new archive.
+        retain_bytes_max: Bytes that older states may take. Above this size, or above 22,000 uploads, the oldest restore
+            points are reduced to at most one per hour. Default: 10 GiB for a new archive.
         take_over: Whether to take over the archive from a cluster that is still running. The store on that cluster then
             stops serving requests. Default: False.
 

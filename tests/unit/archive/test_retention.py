@@ -9,6 +9,7 @@ from __future__ import annotations
 import pytest
 
 from raft_actors.archive.bucket import complete
+from raft_actors.archive.limits import LIMITS
 from raft_actors.archive.reading import verify
 from raft_actors.archive.times import format_time
 from raft_actors.errors import ArchiveRejected
@@ -47,6 +48,38 @@ def test_a_state_stays_for_a_day_after_it_was_replaced_and_then_goes() -> None:
         with pytest.raises(ArchiveRejected, match="choose a time from"):
             path.read(time)
     assert len(path.names("log-")) <= 24 + 3
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("restarts", [False, True], ids=["one generation", "restarts"])
+@pytest.mark.parametrize("pause_s", [500, 100], ids=["an upload every 5 s", "a flush every second"])
+def test_rare_snapshots_keep_every_time_that_a_snapshot_every_1000_segments_kept(pause_s: int, restarts: bool) -> None:
+    """The default limits at a hundredth of their counts, so one upload here stands for 100.
+
+    With a snapshot every 1,000 segments, release 2.0 kept a day, but at most 20,000 uploads and the 2,000 since the
+    second newest snapshot.
+    """
+    counts = ("snapshot_segments", "snapshot_segments_max", "retained_segments_max")
+    limits = {name: getattr(LIMITS, name) // 100 for name in counts}
+    limits["snapshot_segments_max"] += 1  # a real store uploads another segment while it takes the snapshot
+    path = Path(snapshot_bytes_per_segment=1, **limits, **QUIET)
+    leader = path.start()
+    assert leader.flush(2)
+    kept_count = min(24 * HOUR_S // pause_s, 220)
+    moments: dict[str, int] = {}
+    for _ in range(11):
+        moments |= work(leader, 30, pause_s)
+        if restarts:
+            leader = leader.resume()
+            moments |= work(leader, 1, pause_s)
+        found = path.survey()
+        for time, length in list(moments.items())[-kept_count:]:
+            assert found.choose(time).last.index == length
+        # The last state of each generation stays too, with its log.
+        assert restarts or len(path.names("log-")) <= 220 + 101 + 6, "only the log back to a snapshot exceeds the limit"
+    assert len(path.names("manifest")) <= 4
+    with error_cases.NO_SUCH_POINT.raises():
+        path.read(next(iter(moments)))
 
 
 @pytest.mark.long
@@ -148,7 +181,7 @@ def test_the_warning_begins_with_the_first_time_that_a_limit_makes_unrestorable(
             break
         path.read(oldest)
         work(leader, 1, 60)
-    assert "reduced to one restore point per hour" in str(leader.uploader.status.retention_warning)
+    assert "reduced to at most one restore point per hour" in str(leader.uploader.status.retention_warning)
     work(leader, 4, 60)
     with error_cases.NO_SUCH_POINT.raises():
         path.read(oldest)

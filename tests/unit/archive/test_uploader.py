@@ -16,6 +16,7 @@ from raft_actors.archive.uploading.inputs import EndCheck
 from raft_actors.core.types import Term
 from raft_actors.errors import ArchiveDamaged, BucketError
 from tests.support import error_cases
+from tests.support.archive import rig
 from tests.support.archive.memory_bucket import failing
 from tests.support.archive.rig import FakeSnapshot, History, Leader, Path
 
@@ -82,6 +83,22 @@ def test_a_snapshot_is_due_when_the_log_has_outgrown_both_the_state_and_the_limi
     assert snapshots_after(4000) == 2
     assert snapshots_after(6000) == 2, "the log is above the limit, and below the state"
     assert snapshots_after(20_000) == 3
+
+
+@pytest.mark.parametrize(("state_bytes", "segments"), [(1_000, 10), (1_000_000, 40), (4_000_000, 100)])
+def test_a_larger_snapshot_waits_for_more_segments_within_bounds(
+    state_bytes: int, segments: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rig, "CHUNK_BYTES", state_bytes)
+    path = Path(snapshot_segments=10, snapshot_segments_max=100)  # a hundredth of the defaults
+    leader = path.start()
+    leader.history.write(1, bytes(state_bytes))
+    assert leader.flush()
+    while len(path.names("manifest")) == 1 and len(path.names("log-")) <= segments:
+        assert leader.flush(1)
+        leader.run(1)
+    assert len(path.names("log-")) == segments
+    assert path.read() == leader.history.entries
 
 
 def test_the_segments_of_short_generations_add_up_to_a_snapshot() -> None:
