@@ -47,7 +47,7 @@ class Bucket(Protocol):
         """Returns the object's content, or None if the bucket confirms that the object does not exist."""
 
     async def get_many(self, names: Sequence[str]) -> Sequence[bytes | None]:
-        """Returns what `get` returns for each name. The objects are read concurrently."""
+        """Returns what `get` returns for each name. The objects are read concurrently, within one deadline."""
 
     async def list(self, folder: str = "", start_after: str = "") -> Sequence[Listed]:
         """Returns the objects below `folder`, at any depth, whose names sort after `start_after`, sorted by name.

@@ -19,8 +19,8 @@ T = TypeVar("T")
 
 TIMEOUT_S: Final = 60.0
 """The deadline of one call. It is long enough to transfer one part of a snapshot at 100 kB per second."""
-THREADS_MAX: Final = 32
-"""The maximum number of unfinished calls to one bucket, including abandoned calls."""
+THREADS_MAX: Final = 96
+"""The maximum number of unfinished calls to one bucket, including abandoned calls: three batches of reads."""
 
 
 class BucketCalls:

@@ -68,7 +68,7 @@ class ArchiveLimits:
     flush_retry_s_max: float = 1.0
     """The longest pause after a failure while a flush waits."""
 
-    reads_max: int = 32
+    reads_max: int = 256
     """The maximum number of objects that a restore reads in one batch."""
     read_bytes_max: int = 32 * _MIB
 

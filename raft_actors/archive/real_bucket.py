@@ -20,7 +20,8 @@ from raft_actors.errors import BucketUnsupported
 if TYPE_CHECKING:
     from raft_actors.archive.cloud import Cloud
 
-READS_AT_ONCE: Final = 8
+READS_AT_ONCE: Final = 32
+"""A restore may read 10,000 small segments, so its time depends on how many requests wait for the bucket together."""
 
 
 class Objects(Protocol):
@@ -104,11 +105,12 @@ class RealBucket:
         return self._calls.run(partial(self._objects.get, name))
 
     async def get_many(self, names: Sequence[str]) -> Sequence[bytes | None]:
-        found: list[bytes | None] = []
-        for first in range(0, len(names), READS_AT_ONCE):
-            reads = [partial(self._objects.get, name) for name in names[first : first + READS_AT_ONCE]]
-            found += self._calls.run_all(reads)
-        return found
+        # Each thread reads several objects, because starting a thread costs more than reading a small object.
+        def read_share(first: int) -> list[bytes | None]:
+            return [self._objects.get(name) for name in names[first::READS_AT_ONCE]]
+
+        shares = self._calls.run_all([partial(read_share, first) for first in range(min(len(names), READS_AT_ONCE))])
+        return [shares[at % READS_AT_ONCE][at // READS_AT_ONCE] for at in range(len(names))]
 
     async def list(self, folder: str = "", start_after: str = "") -> Sequence[Listed]:
         listed = self._calls.run(partial(self._objects.list, folder.strip("/"), start_after))

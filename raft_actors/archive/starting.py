@@ -44,7 +44,7 @@ from raft_actors.archive.owners import (
     read_owner,
 )
 from raft_actors.archive.points import Point
-from raft_actors.archive.reading import OnProgress, require_intact
+from raft_actors.archive.reading import OnProgress, in_batches, require_intact
 from raft_actors.archive.survey import Survey, survey
 from raft_actors.config import UNNAMED_STARTS, ArchiveOptions, ArchiveSettings
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, MemberId, Term
@@ -535,10 +535,11 @@ class Starter:
         earlier = [each.settings for each in found.generations.values() if each.settings is not None]
         if self._options.recovers and found.settings.given_by != started.given_by:
             # Another cluster may have run for so long that the survey omits the recovered start's generations.
-            names = found.listing.records
-            for name, data in zip(names, await self._bucket.get_many(list(map(str, names))), strict=True):
-                with suppress(BadObject, ArchiveTooOld):  # a record from before 1.0.0 is not the recovered start's
-                    earlier.append(decode_record(name, data).settings)
+            sizes_bytes = {name: found.listing.objects[name].size_bytes for name in found.listing.records}
+            for names in in_batches(sizes_bytes, self._limits):
+                for name, data in zip(names, await self._bucket.get_many(list(map(str, names))), strict=True):
+                    with suppress(BadObject, ArchiveTooOld):  # a record from before 1.0.0 is not the recovered start's
+                        earlier.append(decode_record(name, data).settings)
         return found.settings if any(each.given_by == started.given_by for each in earlier) else started
 
     def _decide(self, found: Survey) -> StartPlan:

@@ -156,6 +156,22 @@ def test_each_node_expands_the_path(tmp_path: Path, monkeypatch: pytest.MonkeyPa
             open_bucket(path)
 
 
+def test_a_batch_is_read_by_32_threads_at_once_and_comes_back_in_order(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    together, threads = threading.Barrier(32, timeout=10), set()
+
+    def get(_: folder.Folder, name: str) -> bytes:
+        threads.add(threading.current_thread())
+        together.wait()
+        return name.encode()
+
+    monkeypatch.setattr(folder.Folder, "get", get)
+    names = list(map(str, range(96)))
+    assert complete(open_bucket(str(tmp_path)).get_many(names)) == [name.encode() for name in names]
+    assert len(threads) == 32, "a thread for each read would cost more than the reads"
+
+
 def test_a_dead_mount_times_out_and_ties_up_a_bounded_number_of_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
