@@ -228,8 +228,8 @@ bench.rivals = $(RUN) tests.benchmarks rivals
 bench.against = $(RUN) tests.benchmarks against $(or $(BASE),HEAD~1)
 ## Compare locks, watches, leases and queues with their alternatives.
 bench.coordination = $(RUN) tests.benchmarks coordination
-## Measure the cost of archiving to a local S3 server.
-bench.archive = $(RUN) tests.benchmarks archive
+## Measure the cost of archiving to a local S3 server. ARGS=--day-only: only a day of small puts, and its restore.
+bench.archive = $(RUN) tests.benchmarks archive $(if $(BASE),--base $(BASE))
 ## Compare durable actors with a plain actor, checkpoints and each commit in BASE. RIVALS=1: with Restate, DBOS and Redis.
 bench.durable-actors = $(if $(RIVALS),$(WITH_RIVALS) $(RUN) tests.benchmarks durable-rivals,$(RUN) tests.benchmarks durable-actors $(BASE:%=--base=%))
 ## Judge kv.List, a lone writer, a lone reader and a restart by their goals.

@@ -24,7 +24,7 @@ from raft_actors.errors import RaftActorsError
 from raft_actors.kv.cli.demo_setup import fresh_directory, ray_running
 from raft_actors.kv.cli.render import rows_text
 from tests.benchmarks.against import cpu_rows, gain_rows, run_against
-from tests.benchmarks.archiving import local_s3, run_archive
+from tests.benchmarks.archiving import local_s3, run_archive, run_day
 from tests.benchmarks.coordination import run_coordination
 from tests.benchmarks.durable.comparison import (
     GOALS,
@@ -176,11 +176,17 @@ def entities(base: str, speed_base: str, lone_base: str | None, shapes: Sequence
 @click.option("--keys", default=1_000_000, show_default=True, type=click.IntRange(1), help="Of the large store.")
 @click.option("--turns", default=7, show_default=True, type=click.IntRange(1))
 @click.option("--seconds", default=5.0, show_default=True, type=click.FloatRange(0.1), help="A turn of puts.")
+@click.option("--base", default="260d569c", show_default=True, metavar="COMMIT", help="The day's targets refer to it.")
+@click.option("--day-only", is_flag=True, help="Only a day of small puts to a large store, and the restore after it.")
 @_record_option
-def archive(keys: int, turns: int, seconds: float, record: Path | None) -> None:
-    """What a storage_path costs, with an S3 server on this machine; about 6 minutes."""
-    with local_s3() as server, _ray():
-        _report("archive", run_archive(server, keys, turns, seconds, _say), record)
+def archive(keys: int, turns: int, seconds: float, base: str, day_only: bool, record: Path | None) -> None:
+    """What a storage_path costs, with an S3 server on this machine; about 15 minutes."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
+    figures = []
+    if not day_only:
+        with local_s3() as server, _ray():
+            figures = run_archive(server, keys, turns, seconds, _say)
+    _report("archive", figures + run_day(base, _say), record)
 
 
 @main.command(cls=Question)

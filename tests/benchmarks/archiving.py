@@ -23,7 +23,10 @@ from raft_actors import kv
 from raft_actors.archive.bucket import complete
 from raft_actors.archive.real_bucket import open_bucket
 from raft_actors.kv.cli.demo_setup import ended_afterwards, fresh_directory, fresh_name
+from tests.benchmarks import archived_day
+from tests.benchmarks.against import checkout
 from tests.benchmarks.figures import Figure, median_ratio, timed_ms
+from tests.benchmarks.shapes.turns import REPOSITORY, Size, running_side
 from tests.benchmarks.stores import fresh_store
 from tests.support.bucket_servers import BUCKET
 from tests.support.s3 import CREDENTIALS, S3, options_for, s3_server
@@ -105,6 +108,34 @@ def run_starts(server: Server, keys: int, turns: int = START_TURNS) -> list[Figu
         Figure(name=f"resume of {keys:,} keys from local disks, until a get", value=median(resumed), unit="s"),
         Figure(name="start from the archive, against that", value=median_ratio(restored, resumed), at_most=2.5),
     ]
+
+
+def run_day(base: str, progress: Callable[[str], None]) -> list[Figure]:
+    """Compares a day of small puts to a large store (archived_day.py), and its restore, with the commit `base`."""
+    with (
+        checkout(REPOSITORY, base) as tree,
+        running_side("base", tree, Size().cpus, archived_day.__name__) as there,
+        running_side("here", REPOSITORY, Size().cpus, archived_day.__name__) as here,
+    ):
+        progress("a day of small puts, on a simulated clock")
+        there.send("simulate")
+        own_bytes, base_bytes = here.call("simulate"), there.receive()
+        progress(f"uploaded in a day: {base_bytes / 1e6:,.0f} MB at the base, {own_bytes / 1e6:,.0f} MB here")
+        figures = [
+            Figure(name="uploaded in a day of one small put every 5 s", value=own_bytes / 1e6, unit="MB"),
+            Figure(name=f"times fewer bytes than {base} (aim: 8)", value=base_bytes / own_bytes, at_least=4),
+        ]
+        for place in ("bucket", "folder"):
+            turns = []
+            for _ in range(START_TURNS):
+                turns.append([side.call(f"restore_from_{place}") for side in (there, here)])
+                progress("a restore from a {}: {:.1f} s at the base, {:.1f} s here".format(place, *turns[-1]))
+            base_s, own_s = zip(*turns, strict=True)
+            figures += [
+                Figure(name=f"restore from a {place}, just before a snapshot", value=median(own_s), unit="s"),
+                Figure(name=f"{place}: times as fast (aim: 0.8)", value=median_ratio(base_s, own_s), at_least=0.5),
+            ]
+    return figures
 
 
 def _fill(store: kv.Client, keys: int) -> None:

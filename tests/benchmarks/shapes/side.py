@@ -308,7 +308,7 @@ def wait_until_calm() -> None:
             return
 
 
-def main(connection: Connection, cpus: int) -> None:
+def main(connection: Connection, cpus: int, make_side: Callable[[Path, ExitStack], object] = Side) -> None:
     """Call the methods of a `Side` that arrive, until the connection ends."""
     ray.init(
         address="local",
@@ -320,7 +320,7 @@ def main(connection: Connection, cpus: int) -> None:
     )
     try:
         with ExitStack() as rivals, suppress(EOFError):
-            side = Side(Path("data").resolve(), rivals)
+            side = make_side(Path("data").resolve(), rivals)
             while True:
                 method, arguments = connection.recv()
                 connection.send(getattr(side, method)(*arguments))
