@@ -143,7 +143,7 @@ def test_a_segment_of_another_history_is_rejected(differs: str) -> None:
 
 
 def test_many_segments_are_read_in_bounded_batches_with_progress() -> None:
-    path = Path()
+    path = Path(reads_max=32)
     leader = path.running(200)
     found, progress = path.survey(), []
     path.bucket.calls.clear()
