@@ -9,6 +9,7 @@ import asyncio
 import itertools
 import os
 import shutil
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -112,10 +113,11 @@ def run_starts(server: Server, keys: int, turns: int = START_TURNS) -> list[Figu
 
 def run_day(base: str, progress: Callable[[str], None]) -> list[Figure]:
     """Compares a day of small puts to a large store (archived_day.py), and its restore, with the commit `base`."""
+    side = sys.executable, "-m", archived_day.__name__
     with (
         checkout(REPOSITORY, base) as tree,
-        running_side("base", tree, Size().cpus, archived_day.__name__) as there,
-        running_side("here", REPOSITORY, Size().cpus, archived_day.__name__) as here,
+        running_side("base", tree, Size().cpus, side) as there,
+        running_side("here", REPOSITORY, Size().cpus, side) as here,
     ):
         progress("a day of small puts, on a simulated clock")
         there.send("simulate")
