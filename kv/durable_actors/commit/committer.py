@@ -196,6 +196,10 @@ class Committer:
         return bool(self._queue)
 
     @property
+    def records_prefix(self) -> str:
+        return self._records_prefix
+
+    @property
     def has_queued_changes(self) -> bool:
         """Whether a checkpoint in the queue changes an attribute."""
         return bool(self._queue) and any(each.changes for each in self._queue.copy())

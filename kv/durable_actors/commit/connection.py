@@ -7,12 +7,15 @@ A durable actor has its own connection, and makes each request separately. The e
 
 from __future__ import annotations
 
-from typing import Any, Final, Protocol
+from collections.abc import Callable
+from typing import Any, Final, Protocol, TypeVar
 
 from raft_actors.kv import discovery
 from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.protocol.encoded import Encoded, Versioned
+
+T = TypeVar("T")
 
 
 class CommitGroup(Protocol):
@@ -41,3 +44,7 @@ class StoreConnection:
         """Returns a state's head, manifest and data as of one moment, if a start may use them before it has taken the
         head (start/loading.py). None: it may not, or the state is too large. Raises the errors of a read."""
         return None
+
+    def making_space(self, commit: Callable[[], T]) -> T:
+        """Calls `commit`. If that raises `StoreFull`, a subclass may free space and call it again."""
+        return commit()

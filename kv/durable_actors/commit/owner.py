@@ -40,6 +40,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeAlias
 
 from raft_actors.client.operation_rows import LAST_OP_ID
@@ -279,7 +280,8 @@ class CurrentInstance:
         changes = {} if manifest is None else {self.keys.manifest: manifest.value}
         try:
             # The manifest may list one more replaced actor, and a full store must not keep a state from loading.
-            self._commit_if(versions, self._next_head(), changes, may_overdraw=manifest is not None)
+            commit = partial(self._commit_if, versions, self._next_head(), changes, may_overdraw=manifest is not None)
+            self._connection.making_space(commit)
         except OperationError as failure:
             if failure.outcome == "unknown":
                 # Note the manifest's version, as in the example of `note_attempt`. If there is no manifest and the head
@@ -372,10 +374,11 @@ class CurrentInstance:
             head = self._next_head()
             try:
                 if items:
-                    self._transact(conditions, head, changes, items, may_overdraw=may_overdraw)
+                    commit = partial(self._transact, conditions, head, changes, items)
                 else:
                     versions = self._if_head_unchanged() | conditions
-                    self._commit_if(versions, head, changes, may_overdraw=may_overdraw)
+                    commit = partial(self._commit_if, versions, head, changes)
+                self._connection.making_space(partial(commit, may_overdraw=may_overdraw))
                 self.last_op_id = LAST_OP_ID.get()
             except HeadChanged:
                 if not conditions:

@@ -50,6 +50,12 @@ FORGOTTEN_AT_ONCE: Final = 16
 RESERVE_CALLS: Final = 1024
 
 
+def inline_result_bytes() -> int:
+    """A result up to this size is surely not in Ray's object store. This is only half of Ray's limit, because Ray's
+    encoding of a result may be larger than the one that is measured here."""
+    return inline_limits()[0] // 2
+
+
 @dataclass(slots=True)
 class RecordsUpdate:
     """What one commit does to the records."""
@@ -82,6 +88,10 @@ class _Records:
 
     def drop_oldest(self) -> None:
         record, _ = self._records.popleft()
+        self.call_count -= len(record.endings)
+
+    def drop_newest(self) -> None:
+        record, _ = self._records.pop()
         self.call_count -= len(record.endings)
 
     def surplus(self, age_ms: int, keep_calls: int, calls_max: float = math.inf) -> Iterator[CallsRecord]:
@@ -137,7 +147,7 @@ class RememberedCalls:
         `loaded_s`: the present time, in seconds since 1970. Raises `ValueUnreadable`."""
         inactive_s = max(0, loaded_s - committed_s) if self._AGES_WHILE_INACTIVE and committed_s is not None else 0
         names = sorted(path for path in stored if path != RESERVE and not path.startswith(RESULTS))
-        found = [CallsRecord.decode(name, stored) for name in names]
+        found = [self._decode(name, stored) for name in names]
         self._settings = settings
         self._last_number = found[-1].number if found else 0
         self._start_ms = found[-1].age_ms + 1 + int(1000 * inactive_s) if found else 0
@@ -153,9 +163,7 @@ class RememberedCalls:
         self._reserve = {each: RecordedEnding("returned") for each in hashes_in(stored.get(RESERVE, b""))}
         """The calls for which a full store took no record, by the hash of their id, oldest first."""
         self._large_calls = LargeCalls(stored, settings.keep_large_calls)
-        self._inline_bytes = inline_limits()[0] // 2
-        """A result up to this size is surely not in Ray's object store. This is only half of Ray's limit, because Ray's
-        encoding of a result may be larger than the one that is measured here."""
+        self._inline_bytes = inline_result_bytes()
         self._pending_large_hashes = deque(self._reserve, maxlen=settings.keep_large_calls)
         """The hashes of the calls that may have large results, and that a full store has kept out of `_large_calls`.
         The next commit with a record adds them. A loaded reserve does not say which results were large, so all its
@@ -181,6 +189,13 @@ class RememberedCalls:
         """What the start has to write, by path: it removes results that no record uses, and a reserve's padding."""
         if stored.get(RESERVE, b"") != (hashes := b"".join(self._reserve)):
             self.repairs[RESERVE] = hashes or MISSING
+
+    def _decode(self, name: str, stored: Mapping[str, Any]) -> CallsRecord:
+        return CallsRecord.decode(name, stored)
+
+    def _result_stem(self, record: CallsRecord, position: int, call_id: str) -> str:
+        """Returns the path of a result's pieces, without their numbers."""
+        return f"{RESULTS}{record.number:x}-{position}-"
 
     def _result_ttl_s(self) -> float:
         return max(self._settings.keep_after_start_s, RESULT_TTL_S_MIN)
@@ -263,7 +278,8 @@ class RememberedCalls:
                 record.endings[call_id] = replace(ending, data=None)
                 continue
             free_bytes -= len(ending.data)
-            pieces = {f"{RESULTS}{record.number:x}-{position}-{n}": x for n, x in enumerate(split(ending.data))}
+            stem = self._result_stem(record, position, call_id)
+            pieces = {f"{stem}{n}": x for n, x in enumerate(split(ending.data))}
             record.endings[call_id] = replace(ending, paths=tuple(pieces))
             # The result of a `once` call does not expire, because any later actor may be asked for it.
             is_once = ending.arguments is not None
@@ -340,7 +356,7 @@ class RememberedCalls:
     def _remember(self, record: CallsRecord) -> None:
         for call_id, ending in record.endings.items():
             self._endings[call_id] = ending
-            if ending.paths:
+            if ending.paths and ending not in self._separate_results:  # a subclass may rewrite a record
                 self._separate_results[ending] = len(ending.data or b"")
                 self._separate_bytes += self._separate_results[ending]
 

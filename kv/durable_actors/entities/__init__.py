@@ -24,6 +24,7 @@ In a host:
 - context.py: what each entity is told about its process.
 - group_commit.py: sends the commits of several entities as one store commit. group_read.py: reads their states.
 - expiring_calls.py: remembers an entity's calls in records that expire.
+- answered_results.py: deletes the stored results of answered calls before they expire.
 - suspects.py: bars an entity that keeps killing its host.
 - deactivation.py: how an object ends, with its `__ray_shutdown__`.
 - reporting.py: the host's status and metrics.

@@ -31,6 +31,7 @@ from raft_actors.kv.durable_actors.calls.lifecycle import note_unknown_outcome
 from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import Outgoing
+from raft_actors.kv.durable_actors.entities.answered_results import SeparateResult
 from raft_actors.kv.durable_actors.entities.context import NO_CALL, PRESENT_CALL, Cause, EntityCall, EntityContext
 from raft_actors.kv.durable_actors.entities.deactivation import Deactivations
 from raft_actors.kv.durable_actors.entities.deletion import delete_from_within
@@ -231,6 +232,7 @@ class Activation(DurableInstance):
     # -- where an entity differs from a durable actor -----------------------------------------------------------------
 
     async def call(self, waiter: CallWaiter, method: Method, *args: Any, **kwargs: Any) -> BodyEnding:
+        call = PRESENT_CALL.get() or NO_CALL
         try:
             ending = await super().call(waiter, method, *args, **kwargs)
         except Exception as failure:
@@ -238,6 +240,8 @@ class Activation(DurableInstance):
             self._admit_doubt(failure)
             raise
         self._admit_doubt(ending.failure)
+        if call.id is not None and self.live is not None:
+            call.result = SeparateResult.find(self.live.committer, call.id)
         return ending
 
     def _admit_doubt(self, failure: BaseException | None) -> None:

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
 
+from raft_actors.kv.durable_actors.entities.answered_results import SeparateResult
 from raft_actors.kv.durable_actors.messages.schedule import DueMessage
 from raft_actors.kv.durable_actors.process.interface import LocalProcess
 
@@ -38,6 +39,8 @@ class EntityCall:
     """Called, in any thread, when the entity is active and the call is about to run."""
     has_begun: bool = False
     """Whether the user's method has begun."""
+    result: SeparateResult | None = None
+    """Set when the call has its answer, if that answer is stored under keys of its own."""
 
 
 NO_CALL: Final = EntityCall("")

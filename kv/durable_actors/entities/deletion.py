@@ -26,11 +26,10 @@ from raft_actors.errors import RaftActorsError
 from raft_actors.kv import discovery
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.admin.removal import DELETION_ATTEMPTS, StateRemoval, always_interrupted
-from raft_actors.kv.durable_actors.commit.large_calls import hash_of
 from raft_actors.kv.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, HeadChanged, KeyChange, Outgoing
 from raft_actors.kv.durable_actors.commit.staging import StagingArea
-from raft_actors.kv.durable_actors.entities.expiring_calls import RECORD_TTL_S
+from raft_actors.kv.durable_actors.entities.expiring_calls import RECORD_TTL_S, task_hash
 from raft_actors.kv.durable_actors.layout import (
     KEYS_AT_ONCE,
     ActorHead,
@@ -159,4 +158,4 @@ def _write_pages(ids: Iterator[str], keys: ActorKeys, write: Callable[[Changes],
 
 
 def _page_of(ids: list[str], keys: ActorKeys) -> Changes:
-    return {keys.deleted + new_generation(): Expiring(b"".join(map(hash_of, ids)), RECORD_TTL_S)}
+    return {keys.deleted + new_generation(): Expiring(b"".join(map(task_hash, ids)), RECORD_TTL_S)}

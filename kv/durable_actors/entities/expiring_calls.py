@@ -18,7 +18,14 @@ effect, and may run. If a call was sent before the horizon and has no record, it
 A deletion removes the records, but keeps their task ids for `RECORD_TTL_S` (deletion.py). Those calls must not run
 either. An id without a state may have had one, so its horizon is ten minutes ago.
 
-Two kinds of record do not expire:
+A key with an expiry takes about 500 bytes of the quota, and a call's id and ending about 25. So a commit adds its calls
+to the entity's last record while that is small, and gives the record a new `RECORD_TTL_S`. A rewrite only adds ids and
+time, so each id still stays for at least `RECORD_TTL_S` after its own commit, which is all that the horizon assumes.
+
+A record has only the hash of a task id (`short_id`), which keeps the rewrites small. Among 10,000 remembered calls, a
+new call meets an equal hash with a probability below 1e-15. Release 2.0.0 has stored whole ids, which a load shortens.
+
+Two kinds of record do not expire, and are never rewritten:
 
 - The records of `kv.once` calls are kept as in any durable actor (commit/remembered_calls.py). The code recognises them
   by `ending.arguments`, a fingerprint that only such calls have.
@@ -38,7 +45,7 @@ from typing import Any, Final
 
 from raft_actors.kv.durable_actors.commit.large_calls import hash_of, hashes_in
 from raft_actors.kv.durable_actors.commit.remembered_calls import RecordsUpdate, RememberedCalls
-from raft_actors.kv.durable_actors.layout import DELETED, CallsRecord, RecordedEnding
+from raft_actors.kv.durable_actors.layout import DELETED, RESULTS, CallsRecord, RecordedEnding
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.store import Expiring
 from raft_actors.kv.protocol.conditions import MISSING
@@ -46,6 +53,39 @@ from raft_actors.kv.protocol.conditions import MISSING
 RECORD_TTL_S: Final = 600.0
 CLOCK_SKEW_S: Final = 60.0
 """The most seconds by which a caller's clock may be ahead of a host's."""
+SHARED_BYTES_MAX: Final = 256
+"""A record takes further calls while its ids and small results stay within this size, which is about a dozen calls
+of a counter. Each commit writes the whole record again."""
+_SHORT: Final = "#"
+"""Begins a short id. Neither a task id nor the id of a `kv.once` call begins with it."""
+
+
+def short_id(task_id: str) -> str:
+    """Returns a task id as records have it. An id that is short already stays as it is."""
+    return task_id if task_id.startswith(_SHORT) else _SHORT + hash_of(task_id).hex()
+
+
+def task_hash(task_id: str) -> bytes:
+    """Returns `hash_of` the whole id, even if `task_id` is short."""
+    return bytes.fromhex(short_id(task_id).removeprefix(_SHORT))
+
+
+def result_stem(task_id: str) -> str:
+    """Returns the path of the pieces of this call's result, without their numbers. No other call has that path, on
+    which answered_results.py depends. A record's number would not do, because numbers begin again after an expiry."""
+    return f"{RESULTS}{task_hash(task_id).hex()}-"
+
+
+def _with_short_ids(endings: Mapping[str, RecordedEnding]) -> dict[str, RecordedEnding]:
+    return {short_id(call_id) if x.arguments is None else call_id: x for call_id, x in endings.items()}
+
+
+def _expires(record: CallsRecord) -> bool:
+    return not any(ending.arguments is not None or ending.is_resumable for ending in record.endings.values())
+
+
+def _size_bytes(endings: Mapping[str, RecordedEnding]) -> int:
+    return sum(len(call_id) + len("".join(x.paths) or x.data or b"") for call_id, x in endings.items())
 
 
 class ExpiringCalls(RememberedCalls):
@@ -79,6 +119,7 @@ class ExpiringCalls(RememberedCalls):
         from memory, the horizon advances to that time."""
         self._partial_records: dict[str, CallsRecord] = {}
         """The records that hold only the partial ending of one call, by that call's task id."""
+        self._last_expiring: CallsRecord | None = None
         records = {path: value for path, value in stored.items() if not path.startswith(DELETED)}
         super().__init__(settings, records, now_s, committed_s, loaded_s)
 
@@ -86,16 +127,37 @@ class ExpiringCalls(RememberedCalls):
         """Whether a call that was sent at this time may have taken effect although it has no record."""
         return sent_s < self._horizon_s + CLOCK_SKEW_S or (bool(self._deleted) and hash_of(task_id) in self._deleted)
 
+    def find(self, call_id: str) -> RecordedEnding | None:
+        """`call_id`: a task id, or the id of a `kv.once` call."""
+        return super().find(short_id(call_id)) or super().find(call_id)
+
     def prepare(self, endings: Mapping[str, RecordedEnding], now_s: float) -> RecordsUpdate:
         """Returns the changes that store these endings with the next commit, and gives the new records their expiry."""
-        update = super().prepare(endings, now_s)
-        for record in update.added:
-            if not any(ending.arguments is not None or ending.is_resumable for ending in record.endings.values()):
-                update.changes[record.name] = Expiring(update.changes[record.name], RECORD_TTL_S)
+        update = super().prepare(endings := _with_short_ids(endings), now_s)
+        if len(update.added) == 1 and (joined := self._joined_with_last(new := update.added[0])) is not None:
+            del update.changes[new.name]
+            update.added, update.changes[joined.name] = [joined], joined.encode()
+        for record in filter(_expires, update.added):
+            update.changes[record.name] = Expiring(update.changes[record.name], RECORD_TTL_S)
         # Delete the partial records of these calls. Such a record never expires. If it outlived the call's final
         # record, a late retry would find only the partial record, and resume a call that has already ended.
         update.changes |= {self._partial_records[x].name: MISSING for x in endings if x in self._partial_records}
         return update
+
+    def _joined_with_last(self, new: CallsRecord) -> CallsRecord | None:
+        """Returns the last record with the endings of `new` added, or None if `new` needs its own key.
+
+        Only the very last record is rewritten, so the order of the numbers remains that of the commits, and a load
+        finds each call's latest ending. The last record is never surplus, because `keep_calls` is at least 1."""
+        last = self._last_expiring
+        if last is None or last.number != self._last_number or not _expires(new):
+            return None
+        endings = last.endings | new.endings
+        # The ids of an expired record would only take space again.
+        has_expired = self._times_s[last.number] <= self._time_of_day_s() - RECORD_TTL_S
+        if has_expired or _size_bytes(endings) > SHARED_BYTES_MAX:
+            return None
+        return new._replace(number=last.number, endings=endings)
 
     def prepare_for_full_store(self, endings: Mapping[str, RecordedEnding], now_s: float) -> RecordsUpdate:
         """Returns records without results. An ordinary durable actor writes a reserve instead: one key with the hashes
@@ -111,9 +173,18 @@ class ExpiringCalls(RememberedCalls):
             self._partial_records.pop(call_id, None)
         for record in update.expired:
             self._horizon_s = max(self._horizon_s, self._times_s.pop(record.number, 0.0))
+        if (last := self._last_expiring) is not None and update.added and update.added[0].number == last.number:
+            self._queue_of(last).drop_newest()
         super().apply(update)
 
     # -- where an entity differs from a durable actor -----------------------------------------------------------------
+
+    def _decode(self, name: str, stored: Mapping[str, Any]) -> CallsRecord:
+        record = super()._decode(name, stored)
+        return record._replace(endings=_with_short_ids(record.endings))
+
+    def _result_stem(self, record: CallsRecord, position: int, call_id: str) -> str:
+        return result_stem(call_id) if call_id.startswith(_SHORT) else super()._result_stem(record, position, call_id)
 
     def _result_ttl_s(self) -> float:
         return RECORD_TTL_S
@@ -143,5 +214,5 @@ class ExpiringCalls(RememberedCalls):
         else:
             # Dropping a record from memory also deletes its key. That must not happen before the record expires,
             # because the next load's horizon assumes that all records of the last `RECORD_TTL_S` are still stored.
-            self._times_s[record.number] = self._committed_s
+            self._times_s[record.number], self._last_expiring = self._committed_s, record
             super()._keep(record, max(record.age_ms, self._start_ms) + 1000 * RECORD_TTL_S)

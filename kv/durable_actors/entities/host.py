@@ -162,7 +162,10 @@ class Host(ABC):
         self._open_count = 0
         self._needed_s = clock()
         """When this host was last known to be named, or had an open call."""
-        self._tasks = [asyncio.create_task(self._follow_plan()), asyncio.create_task(self._evict_and_watch_loop())]
+        self._tasks = [
+            asyncio.create_task(each)
+            for each in (self._follow_plan(), self._evict_and_watch_loop(), self._delete_results())
+        ]
 
     # -- the transport ------------------------------------------------------------------------------------------------
 
@@ -189,7 +192,7 @@ class Host(ABC):
         with self._counting():
             arrival = await self._receive(_kv_envelope, (args, kwargs), is_stream=False)
             while (other := await self._destination_of(arrival)) is None:
-                with arrival.trying() as call:
+                with arrival.trying() as call, self._answering(call, is_forwarded=_kv_envelope.call_id is not None):
                     return await self._activations.call(_kv_envelope.entity_id, call, arrival.arguments)
             forwarded = arrival.envelope.send(other, arrival.arguments, is_stream=False)
             # If this call is cancelled, cancel the forwarded call, and still wait for its end. The caller's next call
@@ -395,6 +398,23 @@ class Host(ABC):
         slot.callback(self._loop.call_later(SLOT_S, slot.close).cancel)
 
     @contextlib.contextmanager
+    def _answering(self, call: EntityCall, *, is_forwarded: bool) -> Iterator[None]:
+        """Lists the call's result as answered if the block's result or exception goes to the caller.
+
+        A call that is cancelled, or will be tried again, has no answer. The answer of a forwarded call only reaches
+        another host, which may die with it."""
+        is_answered = False
+        try:
+            yield
+            is_answered = True
+        except Exception as failure:
+            is_answered = not isinstance(failure, Deactivated)
+            raise
+        finally:
+            if is_answered and not is_forwarded and call.result is not None:
+                self._activations.shared.results.add(call.result)
+
+    @contextlib.contextmanager
     def _failing_the_stream(self) -> Iterator[None]:
         """Raises an error in a form that reaches the stream's caller.
 
@@ -492,6 +512,13 @@ class Host(ABC):
             except Exception:  # such as a process that can start no thread
                 LOG.debug("a host of entities could not follow its plan", exc_info=True)
             await asyncio.sleep(TICK_S)
+
+    async def _delete_results(self) -> None:
+        """Has a task of its own, because a deletion waits in an outage."""
+        while True:
+            await asyncio.sleep(TICK_S)
+            with contextlib.suppress(RuntimeError):  # the process can start no thread
+                await self._activations.shared.results.delete_due()
 
     def _tick(self) -> None:
         self._activations.evict()

@@ -33,7 +33,7 @@ from raft_actors.kv.stand_ins import StandIn, StoreScope
 END_S: Final = 5.0
 """The most seconds that the end of a test waits for a host, whose event loop may be blocked."""
 SETTLE_S: Final = 1.0
-"""The most seconds that a step of the test's clock waits for the entities that it has made idle."""
+"""The most seconds that a step of the test's clock waits for a host to drop idle entities and answered results."""
 
 _PRESENT_TASK: Final[ContextVar[tuple[str, bool]]] = ContextVar("task in memory")
 
@@ -119,6 +119,7 @@ class MemoryHost(Host):
 
     async def evict(self) -> None:
         self._tick()
+        await self._activations.shared.results.delete_due()
         await self._activations.deactivations.wait_for_all()
 
     def _present_task(self) -> tuple[str, bool]:

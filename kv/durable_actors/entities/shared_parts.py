@@ -11,7 +11,7 @@ An entity runs the same code as an ordinary durable actor, with these difference
   commits (group_commit.py). It also reads its state together with them (group_read.py), and takes its head key only
   with its first commit.
 - The records of an entity's calls expire, because an entity that is not in memory cannot remove them
-  (expiring_calls.py).
+  (expiring_calls.py). The host deletes most results sooner (answered_results.py).
 - An entity's state belongs to no particular Ray actor. Any host may take the state over, and the previous host is not
   barred from loading it again (`StateSuccession`).
 - In a recorded run, loading an entity counts as a call, and not as an actor's start (`EntityRecording`).
@@ -19,14 +19,15 @@ An entity runs the same code as an ordinary durable actor, with these difference
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 from raft_actors.kv.durable_actors.calls.decision import may_have_run
 from raft_actors.kv.durable_actors.commit.connection import StoreConnection
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, Outgoing
+from raft_actors.kv.durable_actors.entities.answered_results import AnsweredResults
 from raft_actors.kv.durable_actors.entities.context import NO_CALL, Cause, EntityContext
 from raft_actors.kv.durable_actors.entities.expiring_calls import ExpiringCalls
 from raft_actors.kv.durable_actors.entities.group_commit import GroupCommitter
@@ -50,17 +51,23 @@ from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Encoded, Versioned
 from raft_actors.recording.schema import ACTIVATION
 
+T = TypeVar("T")
+
 
 class SharedConnection(StoreConnection):
     """The connection of all entities of one host. It joins their commits, and the reads of their states."""
 
-    def __init__(self, settings: DurableSettings, pool: WorkerPool) -> None:
+    def __init__(self, settings: DurableSettings, pool: WorkerPool, results: AnsweredResults) -> None:
         super().__init__(settings)
         self.group = GroupCommitter(self.store, pool)
         self._reader = GroupReader(self.store)
+        self._results = results
 
     def read_at_once(self, keys: ActorKeys) -> dict[str, Versioned[Encoded]] | None:
         return self._reader.read(keys)
+
+    def making_space(self, commit: Callable[[], T]) -> T:
+        return self._results.making_space(commit)
 
 
 class EntityRecording(ActorRecording):
@@ -142,12 +149,13 @@ class EntitySuccession(StateSuccession):
 class SharedParts:
     """The connection, the threads and the observers (such as metrics) that one host's entities share. Thread-safe."""
 
-    def __init__(self, settings: DurableSettings, generation: str) -> None:
-        """`generation`: that of the host's plan."""
+    def __init__(self, settings: DurableSettings, generation: str, clock: Callable[[], float]) -> None:
+        """`generation`: that of the host's plan. `clock`: a monotonic clock, in seconds."""
         self.pool: Final = WorkerPool()
         """The threads for loads and commits. No method runs there, so a commit never queues behind methods."""
         self.method_pool: Final = WorkerPool()
         """The threads for the methods of a sync class, and for sync hooks."""
+        self.results: Final = AnsweredResults(lambda: self.connection().store, self.pool, clock)
         self.observers: Final[list[ActorObserver]] = []
         self.settings: Final = settings
         self.generation: Final = generation
@@ -161,7 +169,7 @@ class SharedParts:
         # There is no lock here. In an outage, threads that connected one after another would each wait for a whole
         # timeout in turn. So several threads may connect at once, and all use the connection that was appended first.
         if not self._connections:
-            self._connections.append(SharedConnection(self.settings, self.pool))
+            self._connections.append(SharedConnection(self.settings, self.pool, self.results))
         return self._connections[0]
 
     def time_of_day_s(self) -> float:

@@ -60,6 +60,50 @@ for name, source in sources.items():
     report(**{name: [*map(outcome, results.pop(name)), outcome(source.take.remote(0))]})
 """
 
+LOSE_THE_HOST = """
+import time
+
+kv.start(members=1, placement=[{"rack": "head"}], start_timeout_s=None)
+
+@kv.durable
+class Source:
+    def __init__(self, _):
+        self.count = 0
+
+    def take(self, size_bytes):
+        self.count += 1
+        return self.count, bytes(size_bytes)
+
+    @kv.once(by="order")
+    def take_once(self, order):
+        return self.take(40_000)
+
+    def raylet(self):
+        [node] = [each for each in ray.nodes() if each["NodeID"] == ray.get_runtime_context().get_node_id()]
+        return node["Labels"]["rack"], next(x.pid for x in psutil.Process().parents() if x.name() == "raylet")
+
+sources = kv.entities(Source, "sources", hosts=4)
+raylets = {user: ray.get(sources[user].raylet.remote()) for user in map(str, range(30))}
+source, pid = next((sources[user], pid) for user, (rack, pid) in raylets.items() if rack == "a")
+large = source.take.remote(10**6)
+ray.get([source.take.remote(40_000), source.take_once.remote("order")])
+before = (store := kv.connect()).quota().state_bytes
+time.sleep(120)
+freed_kb = round(before - store.quota().state_bytes, -4) // 1000
+for process in [*psutil.Process(pid).children(recursive=True), psutil.Process(pid)]:
+    process.kill()
+results = ray.get([large, source.take_once.remote("order"), source.take.remote(0)])
+report(freed_kb=freed_kb, results=[[count, len(data)] for count, data in results])
+"""
+
+
+@pytest.mark.usefixtures("a_real_disk")
+def test_after_two_minutes_an_entity_still_has_a_large_result_and_that_of_a_once_call(tmp_path: Path) -> None:
+    with bare_cluster(tmp_path) as cluster:
+        cluster.add("head", sys.executable)
+        cluster.add("a", sys.executable)
+        assert cluster.run(LOSE_THE_HOST) == {"freed_kb": 40, "results": [[1, 10**6], [3, 40_000], [4, 0]]}
+
 
 @pytest.mark.usefixtures("a_real_disk")
 def test_a_rebuilt_result_is_the_stored_one_or_an_error_that_says_why(tmp_path: Path) -> None:

@@ -589,7 +589,7 @@ def test_an_inactive_entity_keeps_only_its_state(clock: ManualClock, store: kv.C
     keys = list(store.scan(".durable/"))
     for _ in range(3):
         get(ann.add.remote(10**700))  # a result with keys of its own
-    assert len(store.scan(".durable/")) == len(keys) + 6
+    assert len(store.scan(".durable/")) == len(keys) + 4, "three results, and their record"
     clock.advance(RECORD_TTL_S)
     assert list(store.scan(".durable/")) == keys
 

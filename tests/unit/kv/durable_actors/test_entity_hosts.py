@@ -23,6 +23,7 @@ from raft_actors.kv.durable_actors.calls import lifecycle, watchdog
 from raft_actors.kv.durable_actors.commit import committer, staging
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
 from raft_actors.kv.durable_actors.entities import (
+    expiring_calls,
     group_commit,
     group_read,
     host_actor,
@@ -36,6 +37,7 @@ from raft_actors.kv.durable_actors.entities.activations import Activations
 from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, STATUSES
 from raft_actors.kv.durable_actors.entities.context import Cause, EntityCall
 from raft_actors.kv.durable_actors.entities.deployment import _new_plan
+from raft_actors.kv.durable_actors.entities.expiring_calls import short_id
 from raft_actors.kv.durable_actors.entities.host import Host
 from raft_actors.kv.durable_actors.messages.schedule import DueMessage
 from raft_actors.kv.durable_actors.messages.stored import timer_key
@@ -183,7 +185,8 @@ class World:
 @pytest.fixture
 def world(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     world = World(rig)
-    monkeypatch.setattr(committer, "time", world)
+    for module in (committer, starting):
+        monkeypatch.setattr(module, "time", world)
     monkeypatch.setattr(shared_parts, "time_of_day_ms", lambda _: int(1000 * world.time()))
     for module in (committer, loading, starting):
         monkeypatch.setattr(module, "time_of_day_s", lambda _: int(world.time()))
@@ -217,6 +220,55 @@ async def test_a_retry_gets_its_result_and_a_late_one_raises(world: World) -> No
         await anext(host.stream("ann", world.identity("a", "items"), ((), {})))
     assert await world.call(host, "b", "add_once", "order") == 2
     assert await world.call(host, "c", "add") == 3
+
+
+@pytest.mark.parametrize("moves", [False, True])
+@on_a_loop
+async def test_calls_share_records_and_each_id_stays_for_ten_minutes(
+    moves: bool, world: World, store: kv.Client
+) -> None:
+    await world.call(host := world.host(), "start", "read")
+    key_count = await store.aio.count()
+    for number in range(30):
+        world.pass_time(55)
+        host = world.host() if moves else host
+        assert await world.call(host, str(number), "add") == number + 1
+        assert await store.aio.count() <= key_count + 2
+    for number in range(19, 30):  # each is 550 s old at its turn
+        assert await world.call(world.host(), str(number), "add") == number + 1
+        world.pass_time(55)
+    assert await store.aio.count() == key_count
+
+
+@on_a_loop
+async def test_a_record_takes_no_once_call_and_never_returns_after_its_expiry(world: World, store: kv.Client) -> None:
+    host = world.host()
+    for call_id, *call in [("a", "add"), ("b", "add_once", "order"), ("c", "add")]:
+        await world.call(host, call_id, *call)
+    world.pass_time(601)
+    await world.call(host, "d", "add")
+    records = [value[2] for key, value in (await store.aio.scan()).items() if "/00000000000" in key]
+    assert [list(each) for each in records] == [["add_once/order"], [short_id("d")]]
+
+
+@on_a_loop
+async def test_the_whole_task_ids_of_release_2_0_0_still_count(
+    world: World, rig: DurableRig, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(expiring_calls, "_with_short_ids", dict)
+        await world.call(host := world.host(), "a", "add")
+        rig.writes.extend([passes, die])
+        with pytest.raises(Exited):
+            await world.call(host, "b", "count_to", 4)
+    host = world.host()
+    assert [await world.call(host, "a", "add"), await world.call(host, "b", "count_to", 4)] == [1, 4]
+    for call_id in "cdefghijklmnopqrstuvwxyz":  # the final record of "b" leaves the memory
+        world.pass_time(100)
+        await world.call(host, call_id, "add")
+    for each in (host, world.host()):
+        with pytest.raises(kv.Interrupted, match="may have expired"):
+            await world.call(each, "b", "count_to", 100)
 
 
 @on_a_loop

@@ -1,0 +1,130 @@
+"""Deletes the stored results of calls that a host has answered, so that results do not fill the store.
+
+A result above 256 bytes has keys of its own, which expire after ten minutes (expiring_calls.py). Only a retry reads
+them. Suppose that a host has answered a call with 40 kB. Ray sends such a result directly to the caller, so a minute
+later no retry will come. Ray keeps a result of 1 MB on the host's node, and repeats the call if that node is lost.
+
+    an answered result      is deleted
+    up to 50 KiB            a minute after its answer
+    of any size             when a commit of this host finds the store full, the oldest first
+
+No state depends on a result. The call's record stays, so a retry without the result raises `Interrupted`, and never
+runs. So a deletion needs neither the entity nor its head key. The keys are named after the call's task id. So even a
+delayed deletion, or one after a restore, cannot remove the result of another call, or of a `kv.once` id.
+
+The list of answered results is only in the host's memory. A result that the list lacks or loses just expires.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple, TypeVar
+
+from raft_actors.client.timeouts import finite_s
+from raft_actors.errors import RaftActorsError
+from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.commit.committer import Committer
+from raft_actors.kv.durable_actors.commit.remembered_calls import inline_result_bytes
+from raft_actors.kv.durable_actors.commit.staging import in_steps
+from raft_actors.kv.durable_actors.entities.expiring_calls import RECORD_TTL_S, result_stem
+from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
+from raft_actors.kv.durable_actors.store import EncodedCommit, timeout_of
+from raft_actors.kv.errors import StoreFull
+from raft_actors.kv.protocol.conditions import MISSING
+
+T = TypeVar("T")
+
+ANSWERED_S: Final = 60.0
+"""Seconds after its answer at which a small result is deleted."""
+RESULTS_MAX: Final = 100_000
+"""The most small results, and the most large ones, that a host lists."""
+FREED_BYTES: Final = tuple(64 * 1024 * 2**n for n in range(16))
+"""How much is deleted before each further try of a commit that finds the store full. The amount doubles, because a
+listed result may be gone already, and other commits take space too."""
+
+
+class SeparateResult(NamedTuple):
+    """A result with keys of its own: `stem` and a number below `piece_count`."""
+
+    stem: str
+    piece_count: int
+    size_bytes: int
+
+    @staticmethod
+    def find(committer: Committer, task_id: str) -> SeparateResult | None:
+        """Never finds the result of a `kv.once` call, which is recorded under another id."""
+        ending, _ = committer.find(task_id)
+        if ending is None or not ending.paths:
+            return None
+        stem = committer.records_prefix + result_stem(task_id)
+        return SeparateResult(stem, len(ending.paths), len(ending.data or b""))
+
+
+class AnsweredResults:
+    """The results that one host may delete. Thread-safe."""
+
+    def __init__(self, store: Callable[[], Client], pool: WorkerPool, clock: Callable[[], float]) -> None:
+        """`clock`: a monotonic clock, in seconds."""
+        self._store, self._pool, self._clock = store, pool, clock
+        self._inline_bytes = inline_result_bytes()
+        self._small: deque[tuple[float, SeparateResult]] = deque()
+        """Each result follows the time of its answer. The oldest is first."""
+        self._large: deque[tuple[float, SeparateResult]] = deque()
+        self._deleting = threading.Lock()
+        """Only its holder takes results from the lists."""
+        self._deletion_count = 0
+
+    def add(self, result: SeparateResult) -> None:
+        """Call this as the last step before the answer leaves the host."""
+        results = self._small if result.size_bytes <= self._inline_bytes else self._large
+        if len(results) < RESULTS_MAX:
+            results.append((self._clock(), result))
+
+    async def delete_due(self) -> None:
+        """Deletes the small results that were answered a minute ago, and forgets the large ones that have expired."""
+        if self._small or self._large or self._deleting.locked():
+            await asyncio.wrap_future(self._pool.submit(self._delete_due))
+
+    def _delete_due(self) -> None:
+        with self._deleting:
+            now_s = self._clock()
+            deque(_take_until(self._large, now_s - RECORD_TTL_S), maxlen=0)
+            self._delete(_take_until(self._small, now_s - ANSWERED_S))
+
+    def making_space(self, commit: Callable[[], T]) -> T:
+        """Calls `commit`. While that raises `StoreFull`, deletes the oldest results, and calls it again."""
+        for size_bytes in FREED_BYTES:
+            count_before = self._deletion_count
+            try:
+                return commit()
+            except StoreFull:
+                if self._deleting.acquire(timeout=finite_s(timeout_of(self._store()))):
+                    try:
+                        self._delete(self._take_oldest(size_bytes))
+                    finally:
+                        self._deleting.release()
+                if self._deletion_count == count_before:  # the deletion of another thread is worth a try too
+                    raise
+        return commit()
+
+    def _take_oldest(self, size_bytes: int) -> Iterator[SeparateResult]:
+        while size_bytes > 0 and (lists := [each for each in (self._small, self._large) if each]):
+            _, result = min(lists, key=lambda each: each[0][0]).popleft()
+            size_bytes -= result.size_bytes
+            yield result
+
+    def _delete(self, results: Iterator[SeparateResult]) -> None:
+        """Stops at the first commit that fails, whose results are left to expire."""
+        with contextlib.suppress(RaftActorsError):
+            for step in in_steps((f"{x.stem}{n}", MISSING) for x in results for n in range(x.piece_count)):
+                EncodedCommit.of(store := self._store(), {}, step).send(store)
+                self._deletion_count += 1
+
+
+def _take_until(results: deque[tuple[float, SeparateResult]], answered_s: float) -> Iterator[SeparateResult]:
+    while results and results[0][0] <= answered_s:
+        yield results.popleft()[1]
