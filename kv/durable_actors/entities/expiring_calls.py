@@ -168,13 +168,13 @@ class ExpiringCalls(RememberedCalls):
 
     def apply(self, update: RecordsUpdate) -> None:
         """Updates the memory after the commit of `update` has succeeded."""
+        if (last := self._last_expiring) is not None and update.added and update.added[0].number == last.number:
+            self._queue_of(last).drop_newest()  # the rewritten record takes its place
         self._committed_s = self._time_of_day_s()
         for call_id in update.endings:
             self._partial_records.pop(call_id, None)
         for record in update.expired:
             self._horizon_s = max(self._horizon_s, self._times_s.pop(record.number, 0.0))
-        if (last := self._last_expiring) is not None and update.added and update.added[0].number == last.number:
-            self._queue_of(last).drop_newest()
         super().apply(update)
 
     # -- where an entity differs from a durable actor -----------------------------------------------------------------

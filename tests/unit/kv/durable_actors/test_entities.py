@@ -599,14 +599,14 @@ def test_a_copy_keeps_the_expiry_of_the_records(clock: ManualClock, store: kv.Cl
         return store.count(ActorKeys(".entities/bank/bob").data)
 
     bank = kv.entities(Account, "bank")
-    get(bank["ann"].add.remote(10**700))  # a record, and a result with a key of its own
+    get(bank["ann"].add.remote(large := 2**480_000))  # a record, and a result of 60 kB, which no host deletes
     clock.advance(RECORD_TTL_S - 10)
     kv.admin.copy_durable(store, ".entities/bank/ann", ".entities/bank/bob")
     copied_count = count_keys()
     clock.advance(9)
     assert count_keys() == copied_count
     clock.advance(1)
-    assert (count_keys(), get(bank["bob"].read.remote())) == (copied_count - 2, 10**700)
+    assert (count_keys(), get(bank["bob"].read.remote())) == (copied_count - 2, large)
 
 
 def test_handles_can_be_pickled_and_saved(store: kv.Client) -> None:
