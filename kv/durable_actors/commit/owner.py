@@ -281,7 +281,7 @@ class CurrentInstance:
         try:
             # The manifest may list one more replaced actor, and a full store must not keep a state from loading.
             commit = partial(self._commit_if, versions, self._next_head(), changes, may_overdraw=manifest is not None)
-            self._connection.making_space(commit)
+            self.connection.making_space(commit)
         except OperationError as failure:
             if failure.outcome == "unknown":
                 # Note the manifest's version, as in the example of `note_attempt`. If there is no manifest and the head
@@ -378,7 +378,7 @@ class CurrentInstance:
                 else:
                     versions = self._if_head_unchanged() | conditions
                     commit = partial(self._commit_if, versions, head, changes)
-                self._connection.making_space(partial(commit, may_overdraw=may_overdraw))
+                self.connection.making_space(partial(commit, may_overdraw=may_overdraw))
                 self.last_op_id = LAST_OP_ID.get()
             except HeadChanged:
                 if not conditions:

@@ -258,8 +258,8 @@ async def test_the_whole_task_ids_of_release_2_0_0_still_count(
     with monkeypatch.context() as patch:
         patch.setattr(expiring_calls, "_with_short_ids", dict)
         await world.call(host := world.host(), "a", "add")
-        rig.writes.extend([passes, die])
-        with pytest.raises(Exited):
+        rig.writes.extend([passes, world.crash_of(host)])
+        with pytest.raises(Deactivated):
             await world.call(host, "b", "count_to", 4)
     host = world.host()
     assert [await world.call(host, "a", "add"), await world.call(host, "b", "count_to", 4)] == [1, 4]
