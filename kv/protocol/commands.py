@@ -607,12 +607,13 @@ def decode_get_many(query: bytes) -> list[bytes]:
 
 
 def decode_scan_many(query: bytes) -> list[list[bytes]]:
-    ranges, count = [], 0
+    ranges, count = list[list[bytes]](), 0
     for packed in fields_of(query):
-        ranges.append(fields := fields_of(query[:1] + packed, least=1) if type(packed) is bytes else [None])
+        fields: list[Any] = fields_of(query[:1] + packed, least=1) if type(packed) is bytes else [None]
         require_count(count := count + len(fields))
         if any(type(each) is not bytes for each in fields):
             raise COMMAND_MALFORMED.of()
+        ranges.append(fields)
     return ranges
 
 

@@ -63,8 +63,8 @@ class CollectionPlan:
     """Seconds without a call after which a host removes an entity from its memory."""
     live_max: int
     """The number of entities in memory above which idle entities are removed before `idle_s` has passed."""
-    graceful_shutdown_timeout_s: float = 60.0
-    """Seconds for which an open call may keep its entity in a host of an earlier generation."""
+    graceful_shutdown_timeout_s: float | None = 60.0
+    """Seconds for which an open call may keep its entity in a host of an earlier generation. None: no limit."""
     earlier: tuple[tuple[str, int], ...] = ()
     """The earlier generations that had running hosts at this deployment, each with its number of hosts."""
     protocol: int = 0

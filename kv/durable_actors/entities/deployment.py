@@ -42,7 +42,7 @@ def entities(
     idle_s: float = 300,
     live_max: int = 10_000,
     replace: bool = False,
-    graceful_shutdown_timeout_s: float = 60,
+    graceful_shutdown_timeout_s: float | None = 60,
 ) -> Entities:
     """Returns a collection of entities: durable objects that are loaded by their id, and share a few processes.
 
@@ -62,6 +62,7 @@ def entities(
             Without it, running hosts keep their class and settings, and a difference is logged.
         graceful_shutdown_timeout_s: Seconds for which an open call may keep its entity in a host that this deployment
             replaces. After that time, the entity's next call or message moves it, and its open calls end as in a crash.
+            None: no limit.
 
     Raises:
         ConfigError: An argument is invalid, the class's `__init__` cannot take the id, or the class has `key=`,
@@ -92,7 +93,7 @@ def entities(
     return Entities(settings.store, name)
 
 
-def _new_plan(cls: Any, hosts: int, idle_s: float, live_max: int, graceful_s: float = 60) -> CollectionPlan:
+def _new_plan(cls: Any, hosts: int, idle_s: float, live_max: int, graceful_s: float | None = 60) -> CollectionPlan:
     methods = methods_of(cls)
     return CollectionPlan(
         generation=new_generation(),
@@ -193,13 +194,16 @@ def _checked_settings(cls: Any) -> DurableSettings:
     return settings
 
 
-def _require_valid(name: str, hosts: int, idle_s: float, live_max: int, graceful_s: float) -> None:
+def _require_valid(name: str, hosts: int, idle_s: float, live_max: int, graceful_s: float | None) -> None:
     if not is_valid_id(name) or "/" in name:
         raise ConfigError(f'kv.entities: name={name!r:.80} must be a str of 1 to {ID_BYTES_MAX} bytes, without "/"')
     for option, count in (("hosts", hosts), ("live_max", live_max)):
         if type(count) is not int or count < 1:
             raise ConfigError(f"kv.entities: {option}={count!r:.80} must be a whole number above 0")
-    for option, seconds in (("idle_s", idle_s), ("graceful_shutdown_timeout_s", graceful_s)):
+    for option, seconds in (
+        ("idle_s", idle_s),
+        ("graceful_shutdown_timeout_s", 0 if graceful_s is None else graceful_s),
+    ):
         if type(seconds) not in (int, float) or not 0 <= seconds < math.inf:
             raise ConfigError(f"kv.entities: {option}={seconds!r:.80} must be seconds, finite and at least 0")
 

@@ -269,10 +269,10 @@ class Host(ABC):
 
     async def _destination_of(self, arrival: _Arrival) -> Any:
         if arrival.ended is not None:
-            await self._look_for_successor(*arrival.ended)
+            await self._check_for_successor(*arrival.ended)
         return await self._destination(arrival.request)
 
-    async def _look_for_successor(self, cause: Cause, rejection: Exception | None) -> None:
+    async def _check_for_successor(self, cause: Cause, rejection: Exception | None) -> None:
         """Runs between two tries. If another host has taken the entity, the plan has probably changed."""
         if cause is Cause.DISPLACED:
             await self._read_plan()
@@ -355,7 +355,8 @@ class Host(ABC):
             await asyncio.sleep(POLL_S)
 
     def _is_overdue(self) -> bool:
-        return self._plan is None or self._clock() >= self._plan_since_s + self._plan.graceful_shutdown_timeout_s
+        timeout_s = 0 if self._plan is None else self._plan.graceful_shutdown_timeout_s
+        return timeout_s is not None and self._clock() >= self._plan_since_s + timeout_s
 
     async def _forwarded_items(self, arrival: _Arrival, host: Any) -> AsyncGenerator[Any, None]:
         references = arrival.envelope.send(host, arrival.arguments, is_stream=True)
@@ -385,7 +386,7 @@ class Host(ABC):
                             on_active = partial(self._loop.call_soon_threadsafe, slot.close)
                             return await self._activations.deliver(entity_id, message, on_active)
                 except Deactivated as ended:
-                    await self._look_for_successor(ended.cause, ended.rejection)
+                    await self._check_for_successor(ended.cause, ended.rejection)
         return False
 
     async def _take_slot(self, slot: contextlib.ExitStack) -> None:

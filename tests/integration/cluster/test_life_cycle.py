@@ -362,7 +362,8 @@ def test_a_deployment_waits_for_a_tool_and_a_stream(is_async: bool, service: Ser
     tool, stream = service.ann.slow_tool.remote(service.bob_id), service.bob.tokens.remote()
     service.wait_for("tool")
     assert get(next(stream)) == 1
-    service.deploy("new", is_async=is_async)
+    service.deploy("new", is_async=is_async, graceful_shutdown_timeout_s=None)
+    service.pass_time(100 * service.is_in_memory)
     others = [service.ann.newer.remote(), service.bob.newer.remote()]
     assert get(service.sessions[service.ann_id + "a"].read.remote()) == ("new", 0), "the other entities do not wait"
     assert all(map(is_open, others))

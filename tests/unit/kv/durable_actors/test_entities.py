@@ -891,7 +891,7 @@ def with_options(**options: Any) -> type:
         ({"hosts": 0}, "hosts="),
         ({"live_max": 1.5}, "live_max="),
         ({"idle_s": -1}, "idle_s="),
-        ({"graceful_shutdown_timeout_s": None}, "graceful_shutdown_timeout_s="),
+        ({"graceful_shutdown_timeout_s": -1}, "graceful_shutdown_timeout_s="),
     ],
 )
 def test_a_bad_class_or_setting_creates_nothing(arguments: dict[str, Any], message: str, store: kv.Client) -> None:
