@@ -26,7 +26,8 @@ class Gathering:
     """Watches a queue that has an item for each waiting caller. Hold `lock` to change the queue, and to call
     `note_arrival` and `wait`."""
 
-    def __init__(self, queue: Sized, lock: threading.Lock) -> None:
+    def __init__(self, queue: Sized, lock: threading.Lock, gap_s_max: float = GAP_S_MAX) -> None:
+        self._gap_s_max = gap_s_max
         self._queue, self._complete = queue, threading.Condition(lock)
         self.expected_count = 1
         """The number of callers for which the next commit waits. The code that commits sets this to the length of the
@@ -37,7 +38,7 @@ class Gathering:
         """When the last caller arrived, or when `wait` began if that is later."""
 
     def note_duration(self, commit_s: float) -> None:
-        self._gap_s = min(commit_s, GAP_S_MAX)
+        self._gap_s = min(commit_s, self._gap_s_max)
 
     def note_arrival(self) -> None:
         self._last_arrival_s = time.monotonic()

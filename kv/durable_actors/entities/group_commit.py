@@ -37,6 +37,8 @@ from raft_actors.kv.durable_actors.scheduling.waiting import open_all
 from raft_actors.kv.durable_actors.store import EncodedCommit
 
 GROUP_BYTES_MAX: Final = 1024 * 1024
+GAP_S_MAX: Final = 0.03
+"""A host shares its callers with other hosts, so its calls arrive less evenly than those of one actor."""
 
 
 class GroupCommitter:
@@ -48,7 +50,7 @@ class GroupCommitter:
         self._waiting: deque[Committer] = deque()
         self._calls: list[None] = []
         """Has an item for each call that has begun to wait since the last group commit left."""
-        self._gathering = Gathering(self._calls, self._lock)
+        self._gathering = Gathering(self._calls, self._lock, GAP_S_MAX)
         self._is_sending = False
 
     def submit(self, committer: Committer) -> None:

@@ -32,7 +32,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
@@ -95,7 +95,9 @@ class CallEnvelope(NamedTuple):
     """The value of `EntityCall.callers`."""
 
     def send(self, host: Any, arguments: Arguments, *, is_stream: bool) -> Any:
-        return (host.stream if is_stream else host.call).remote(self, *arguments[0], **arguments[1])
+        """Ray sends a list of plain values without pickling it, and most envelopes need no more."""
+        fields = self if any(self.earlier) or self.call_id or self.callers else [*self[:3]]
+        return (host.stream if is_stream else host.call).remote(fields, *arguments[0], **arguments[1])
 
 
 class _Arrival:
@@ -186,29 +188,29 @@ class Host(ABC):
 
     # -- the actor's methods ------------------------------------------------------------------------------------------
 
-    async def call(self, _kv_envelope: CallEnvelope, *args: Any, **kwargs: Any) -> Any:
+    async def call(self, _kv_envelope: Sequence[Any], *args: Any, **kwargs: Any) -> Any:
         """Runs a call of an entity's method here, or forwards it to another host. The odd name `_kv_envelope` cannot
         collide with a keyword argument of the user's method."""
         with self._counting():
-            arrival = await self._receive(_kv_envelope, (args, kwargs), is_stream=False)
+            arrival = await self._receive(envelope := CallEnvelope(*_kv_envelope), (args, kwargs), is_stream=False)
             while (other := await self._destination_of(arrival)) is None:
-                with arrival.trying() as call, self._answering(call, is_forwarded=_kv_envelope.call_id is not None):
-                    return await self._activations.call(_kv_envelope.entity_id, call, arrival.arguments)
+                with arrival.trying() as call, self._answering(call, is_forwarded=envelope.call_id is not None):
+                    return await self._activations.call(envelope.entity_id, call, arrival.arguments)
             forwarded = arrival.envelope.send(other, arrival.arguments, is_stream=False)
             # If this call is cancelled, cancel the forwarded call, and still wait for its end. The caller's next call
             # waits only for this call, and could otherwise overtake the forwarded one.
             return await to_its_end(forwarded, partial(self._cancel, forwarded))
 
-    async def stream(self, _kv_envelope: CallEnvelope, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
+    async def stream(self, _kv_envelope: Sequence[Any], *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
         """Like `call`, for a generator method. A second try leaves out the items that were sent, as Ray does after a
         crash."""
         with self._counting(), self._failing_the_stream():
-            arrival, sent_count = await self._receive(_kv_envelope, (args, kwargs), is_stream=True), 0
+            arrival, sent_count = await self._receive(CallEnvelope(*_kv_envelope), (args, kwargs), is_stream=True), 0
             while True:
                 other, position = await self._destination_of(arrival), 0
                 with arrival.trying() as call:
                     if other is None:
-                        items = self._activations.stream(_kv_envelope.entity_id, call, arrival.arguments)
+                        items = self._activations.stream(arrival.envelope.entity_id, call, arrival.arguments)
                     else:
                         items = self._forwarded_items(arrival, other)
                     async with contextlib.aclosing(items):
@@ -287,9 +289,9 @@ class Host(ABC):
                 await self._read_plan()
             if (plan := self._plan) is None or not plan.hosts:
                 break
-            *earlier, present = plan.hosts_of(request.entity_id)
-            if present == self.id and (not earlier or self._activations.find(request.entity_id) is not None):
+            if plan is self._own_plan and (not plan.earlier or self._activations.find(request.entity_id) is not None):
                 return None
+            *earlier, present = plan.hosts_of(request.entity_id)
             for host in (each for each in earlier if each not in self._emptied):
                 answer, handle = await self._ask(host, request)
                 if answer == "send":
