@@ -20,9 +20,11 @@ from tests.benchmarks.entities.workloads import (
     INACTIVE,
     LARGE,
     LIVE,
+    PLAIN,
     WAKING_LIVE_MAX,
     Activating,
     Calls,
+    CallsBesideAnEmptyActor,
     Herd,
     Quotas,
     Sizes,
@@ -80,6 +82,8 @@ _RATIOS: Final = (
     _Ratio("memory", "sizes", "memory_bytes", (ACTOR, ENTITY), at_least=700),
     _Ratio("quota", "sizes", "quota_bytes", (ENTITY, BASE), at_most=0.2),
     _Ratio("calls a second", "calls", "per_s", (ENTITY, BASE), at_least=2),
+    _Ratio("calls a second with one host", "restate", "per_s", (HERE, PLAIN)),
+    _Ratio("calls a second beside Restate", "restate", "per_s", (PLAIN, OTHER)),
     _Ratio("CPU time of a call", "activation", "cpu_ms", (INACTIVE, LIVE), at_most=4),
     _Ratio("wall time of a call", "activation", "wall_ms", (INACTIVE, LIVE), at_most=4),
     _Ratio("from a host's death to its first answer", "starts", "answer_s", (LARGE, EMPTY), at_most=3),
@@ -159,7 +163,8 @@ def _measure(part: str, sides: Sequence[SideProcess], size: Size) -> dict[str, l
         if part == "herd":  # each turn starts new hosts, so nothing could be warmed up
             return alternate(contenders, size.turns, 0)
     elif part == "restate":
-        here.call("prepare_workload", partial(Calls, name="restate", hosts=1))
+        here.call("prepare_workload", CallsBesideAnEmptyActor)
+        contenders[PLAIN] = Contender(here, PLAIN, LONG_TURN)
     elif part == "calls":
         here.call("prepare_workload", partial(Calls, name="calls"))
         there.call("prepare_durable", DURABLE_SHAPES["count-16"])

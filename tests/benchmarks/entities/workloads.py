@@ -26,6 +26,7 @@ from tests.benchmarks.shapes.side import FILL_KEYS, Turn, cpu_s, wait_until_calm
 
 ENTITY: Final = "entity"
 ACTOR: Final = "durable actor"
+PLAIN: Final = "empty Ray actor"
 LIVE: Final = "live"
 INACTIVE: Final = "inactive"
 EMPTY: Final = "empty"
@@ -171,6 +172,27 @@ class Calls:
 
     def close(self) -> None:
         self._sessions.stop()
+
+
+class _EmptyActor:
+    async def call(self) -> None: ...
+
+
+class CallsBesideAnEmptyActor(Calls):
+    """`PLAIN` is an async Ray actor that does nothing. A host cannot take more calls than that actor."""
+
+    def __init__(self, store: str) -> None:
+        super().__init__(store, "restate", hosts=1)
+        self._actor: Any = ray.remote(num_cpus=0)(_EmptyActor).remote()
+
+    def turn(self, candidate: str, seconds: float) -> Turn:
+        if candidate != PLAIN:
+            return super().turn(candidate, seconds)
+        return timed(lambda: _call_each({"0": self._actor}, during(seconds, itertools.repeat(0))))
+
+    def close(self) -> None:
+        ray.kill(self._actor)
+        super().close()
 
 
 class Activating:
