@@ -16,7 +16,8 @@ In the caller's process:
 
 In a host:
 
-- host.py: follows the plan, and decides in which host a call runs. host_actor.py makes it a Ray actor.
+- host.py: decides in which host a call runs. host_actor.py makes it a Ray actor.
+- plan_reader.py: what the host knows of the plan. envelopes.py: a call as it arrives.
 - activations.py: runs the calls of the entities in memory. `Activations.evict` decides the eviction order: the least
   recently used idle entity goes first.
 - activation.py: one entity in memory, with its three states. thread_jobs.py: runs a sync class's calls in threads.

@@ -33,31 +33,33 @@ import time
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from contextvars import Context
 from functools import partial
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal
 
 from raft_actors.client.timeouts import finite_s
-from raft_actors.errors import HeadUnreachable, RaftActorsError
+from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.durable_actors.entities.activation import Deactivated, to_its_end
 from raft_actors.kv.durable_actors.entities.activations import Activations, Release, ReleaseRequest
-from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, CollectionPlan, HostId, state_prefix
+from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId, state_prefix
 from raft_actors.kv.durable_actors.entities.context import Cause, EntityCall
+from raft_actors.kv.durable_actors.entities.envelopes import Arrival, CallEnvelope
 from raft_actors.kv.durable_actors.entities.order import EarlierCalls
+from raft_actors.kv.durable_actors.entities.plan_reader import PLAN_TIMEOUT_S, PlanReader
 from raft_actors.kv.durable_actors.entities.reporting import HostReporter
-from raft_actors.kv.durable_actors.errors import DurableActorError, Interrupted
+from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.layout import messages_prefix
 from raft_actors.kv.durable_actors.messages.dispatcher import Dispatcher, is_waiting
 from raft_actors.kv.durable_actors.messages.schedule import DueMessage
 from raft_actors.kv.durable_actors.messages.stored import target_of_message
 from raft_actors.kv.durable_actors.process.advice import log_error, warn_once
 from raft_actors.kv.durable_actors.process.interface import Process
-from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, copy_arguments
+from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
 TICK_S: Final = 1.0
 """Seconds between two reads of the plan, and between two evictions of idle entities."""
-PLAN_TIMEOUT_S: Final = 2.0
 RELEASE_S: Final = 1.0
 """The most seconds for which a host keeps a request for an entity open, before it answers "wait"."""
 POLL_S: Final = 0.01
@@ -79,58 +81,6 @@ def host_of_this_thread() -> Host | None:
     return getattr(_THREAD, "host", None)
 
 
-class CallEnvelope(NamedTuple):
-    """Describes a call, apart from its arguments. The arguments are passed beside the envelope, because Ray resolves an
-    `ObjectRef` only if it is a top-level argument."""
-
-    entity_id: str
-    method: str
-    sent_s: float
-    """When the caller has sent the call, in seconds since 1970 (expiring_calls.py)."""
-    earlier: EarlierCalls = EarlierCalls()
-    """This caller's other unfinished calls of this entity, which have to end first (order.py)."""
-    call_id: str | None = None
-    """Set if the call is forwarded. Otherwise the id is that of Ray's task."""
-    callers: tuple[str, ...] = ()
-    """The value of `EntityCall.callers`."""
-
-    def send(self, host: Any, arguments: Arguments, *, is_stream: bool) -> Any:
-        """Ray sends a list of plain values without pickling it, and most envelopes need no more."""
-        fields = self if any(self.earlier) or self.call_id or self.callers else [*self[:3]]
-        return (host.stream if is_stream else host.call).remote(fields, *arguments[0], **arguments[1])
-
-
-class _Arrival:
-    """A call that has reached this host, with what its tries here have shown."""
-
-    def __init__(self, envelope: CallEnvelope, arguments: Arguments, *, is_stream: bool, may_be_retry: bool) -> None:
-        self.envelope, self.arguments = envelope, arguments
-        self.request = ReleaseRequest(envelope.entity_id, envelope.method, is_stream, envelope.callers)
-        self._may_be_retry = may_be_retry
-        self.ended: tuple[Cause, Exception | None] | None = None
-        """The attributes of the last try's `Deactivated`."""
-
-    @contextlib.contextmanager
-    def trying(self) -> Iterator[EntityCall]:
-        """Wraps one try. If the entity is deactivated meanwhile, the block ends without an exception, unless the call
-        must not be tried again."""
-        entity_id, method, sent_s, _, call_id, callers = self.envelope
-        call = EntityCall(method, call_id, sent_s if self._may_be_retry else None, callers)
-        spare = copy_arguments(self.arguments, may_pickle=True)  # the method may change the originals
-        try:
-            yield call
-        except Deactivated as ended:
-            if call.has_begun and (ended.cause is Cause.DELETED or spare is None):
-                what = "was deleted" if ended.cause is Cause.DELETED else "has left its host"
-                raise Interrupted(
-                    f"the entity {entity_id!r} {what} during this call of {method}, which may have taken effect, and "
-                    "was not run again: read the entity's state before you call again"
-                ) from None
-            self.arguments = spare or self.arguments
-            self._may_be_retry |= call.has_begun
-            self.ended = ended.cause, ended.rejection
-
-
 class Host(ABC):
     """Lives on one event loop. The public methods are those of the actor, whose handles have Ray's form, as in
     `handle.call.remote(...)`."""
@@ -141,32 +91,25 @@ class Host(ABC):
         """`plan`: that of this host's own deployment. `clock`: a monotonic clock, in seconds."""
         _THREAD.host = self
         self.id: Final = HostId(plan.generation, index)
-        self._cls, self.name, self._own_plan, self._process, self._clock = cls, name, plan, process, clock
+        self._cls, self.name, self._process, self._clock = cls, name, process, clock
         self._activations = Activations(cls, name, plan, process, clock)
         self._reporter = HostReporter(self._activations, name, plan, index, process)
         self._dispatcher: Dispatcher | None = None
-        self._plan: CollectionPlan | None = plan
-        """The plan by which calls are routed (`_read_plan`). None: the store has none."""
-        self._is_named = False
-        """Whether the last plan that was read names this host."""
-        self._plan_since_s = clock()
-        """When this host has first seen that it is named, or that it is replaced."""
+        self._plans = PlanReader(name, plan, self._activations.shared, clock, self._follow_plan)
         self._loop, self._slots = asyncio.get_running_loop(), asyncio.Semaphore(ACTIVATIONS_BY_MESSAGES)
-        self._read_count, self._reading = 0, asyncio.Lock()
         self._emptied: set[HostId] = set()
         """The earlier hosts that need not be asked any more."""
         self._requests: dict[tuple[HostId, ReleaseRequest], asyncio.Task[tuple[Release, Any]]] = {}
         """The open requests to earlier hosts. All calls that wait for one entity and method share a request."""
-        self._was_deployed = False
-        """Whether any plan has named this host."""
         self._queued = Counter[str]()
         """By entity: the calls that wait for their caller's earlier calls."""
         self._open_count = 0
         self._needed_s = clock()
         """When this host was last known to be named, or had an open call."""
+        self._is_needless = False
         self._tasks = [
             asyncio.create_task(each)
-            for each in (self._follow_plan(), self._evict_and_watch_loop(), self._delete_results())
+            for each in (self._keep_reading_plan(), self._evict_and_watch_loop(), self._delete_results())
         ]
 
     # -- the transport ------------------------------------------------------------------------------------------------
@@ -229,14 +172,14 @@ class Host(ABC):
     async def release(self, request: ReleaseRequest) -> Release | Literal["empty"]:
         """Answers a later deployment's host, as `Activations.release` does. "empty": this host has no entity left."""
         if not self._activations.is_replaced:
-            await self._read_plan()
+            await self._plans.read()
         answer = await self._release(request)
         is_empty = self._activations.is_replaced and not (self._activations or self._activations.deactivations)
         return "empty" if is_empty else answer
 
     async def refresh(self) -> None:
         """Reads the plan now, and reports if the plan names this host. A deployment calls this after its write."""
-        await self._read_plan()
+        await self._plans.read()
         await asyncio.to_thread(self._reporter.report_if_due)
 
     async def note_deletion(self, entity_id: str, version: int) -> None:
@@ -252,11 +195,11 @@ class Host(ABC):
 
     # -- where a call runs --------------------------------------------------------------------------------------------
 
-    async def _receive(self, envelope: CallEnvelope, arguments: Arguments, *, is_stream: bool) -> _Arrival:
+    async def _receive(self, envelope: CallEnvelope, arguments: Arguments, *, is_stream: bool) -> Arrival:
         """Returns when the caller's earlier calls have ended."""
         task_id, may_be_retry = (envelope.call_id, True) if envelope.call_id else self._present_task()
         received = envelope._replace(earlier=EarlierCalls(), call_id=task_id)
-        arrival = _Arrival(received, arguments, is_stream=is_stream, may_be_retry=may_be_retry)
+        arrival = Arrival(received, arguments, is_stream=is_stream, may_be_retry=may_be_retry)
         if any(envelope.earlier):
             # An earlier call may hang in a replaced host. It ends only if this call forces the move.
             await self._destination_of(arrival)
@@ -269,7 +212,7 @@ class Host(ABC):
                     del self._queued[envelope.entity_id]
         return arrival
 
-    async def _destination_of(self, arrival: _Arrival) -> Any:
+    async def _destination_of(self, arrival: Arrival) -> Any:
         if arrival.ended is not None:
             await self._check_for_successor(*arrival.ended)
         return await self._destination(arrival.request)
@@ -277,19 +220,19 @@ class Host(ABC):
     async def _check_for_successor(self, cause: Cause, rejection: Exception | None) -> None:
         """Runs between two tries. If another host has taken the entity, the plan has probably changed."""
         if cause is Cause.DISPLACED:
-            await self._read_plan()
-            if rejection is not None and self._plan == self._own_plan:
+            await self._plans.read()
+            if rejection is not None and self._plans.present == self._plans.own:
                 raise rejection
 
     async def _destination(self, request: ReleaseRequest) -> Any:
         """Returns the handle of the host in which a call has to run, by the table at the top of this file. None: this
         host, provided that the caller begins the call before it suspends."""
         while not self._activations.is_closed:
-            if not self._is_named:
-                await self._read_plan()
-            if (plan := self._plan) is None or not plan.hosts:
+            if not self._plans.is_named:
+                await self._plans.read()
+            if (plan := self._plans.present) is None or not plan.hosts:
                 break
-            if plan is self._own_plan and (not plan.earlier or self._activations.find(request.entity_id) is not None):
+            if plan is self._plans.own and (not plan.earlier or self._activations.find(request.entity_id) is not None):
                 return None
             *earlier, present = plan.hosts_of(request.entity_id)
             for host in (each for each in earlier if each not in self._emptied):
@@ -299,7 +242,7 @@ class Host(ABC):
                 if answer == "wait":
                     break
             else:
-                if self._plan != plan:  # a later host may have been told meanwhile that the entity is not here
+                if self._plans.present != plan:  # a later host may have been told meanwhile that the entity is not here
                     continue
                 if present == self.id:
                     return None
@@ -319,8 +262,9 @@ class Host(ABC):
         """Asks an earlier host for an entity. Returns the answer and that host's handle; None for this host."""
         if host == self.id:
             return await self._release(request), None
+        # An empty context, or Ray would cancel the shared request together with the call that has made it.
         if (asking := self._requests.get(key := (host, request))) is None or asking.done():
-            asking = self._requests[key] = asyncio.create_task(self._request(host, request))
+            asking = self._requests[key] = asyncio.create_task(self._request(host, request), context=Context())
             asking.add_done_callback(lambda _: self._requests.get(key) is asking and self._requests.pop(key))
         return await asyncio.shield(asking)
 
@@ -329,7 +273,7 @@ class Host(ABC):
             handle = await self._find(host)
             if (answer := await self._answer_of(handle, request)) != "empty":
                 return answer, handle
-        except Exception:  # that host has ended, cannot be reached, or runs release 2.0.0. The head key protects anyway
+        except Exception:  # that host has ended, or cannot be reached. The head key protects the state anyway
             LOG.debug("a host of entities could not ask an earlier host", exc_info=True)
         self._emptied.add(host)
         return "moved", None
@@ -340,7 +284,7 @@ class Host(ABC):
         silent_s = finite_s(self._activations.shared.settings.timeout_s) + PLAN_TIMEOUT_S + RELEASE_S
         until_s = time.monotonic() + silent_s
         while not (await asyncio.wait([answer], timeout=RELEASE_S))[0]:
-            if self._is_overdue() and time.monotonic() > until_s:
+            if self._plans.is_overdue and time.monotonic() > until_s:
                 log_error("a replaced host of %r has not answered for %g s, and is restarted", self.name, silent_s)
                 answer.cancel()
                 self._kill(handle, restarts=True)
@@ -350,17 +294,13 @@ class Host(ABC):
     async def _release(self, request: ReleaseRequest) -> Release:
         until_s = time.monotonic() + RELEASE_S
         while True:
-            is_forced = self._activations.is_replaced and self._is_overdue()
+            is_forced = self._activations.is_replaced and self._plans.is_overdue
             answer = self._activations.release(request, is_forced=is_forced)
             if answer != "wait" or time.monotonic() > until_s:
                 return answer
             await asyncio.sleep(POLL_S)
 
-    def _is_overdue(self) -> bool:
-        timeout_s = 0 if self._plan is None else self._plan.graceful_shutdown_timeout_s
-        return timeout_s is not None and self._clock() >= self._plan_since_s + timeout_s
-
-    async def _forwarded_items(self, arrival: _Arrival, host: Any) -> AsyncGenerator[Any, None]:
+    async def _forwarded_items(self, arrival: Arrival, host: Any) -> AsyncGenerator[Any, None]:
         references = arrival.envelope.send(host, arrival.arguments, is_stream=True)
         try:
             async for reference in references:
@@ -374,7 +314,7 @@ class Host(ABC):
         """Returns what `Activations.deliver` does, or False if this host has been replaced."""
         entity_id = target_of_message(message.key).removeprefix(state_prefix(self.name))
         with self._counting():
-            while self._is_named and not self._activations.is_closed:
+            while self._plans.is_named and not self._activations.is_closed:
                 try:
                     with contextlib.ExitStack() as slot:
                         if self._activations.find(entity_id) is None:
@@ -443,41 +383,12 @@ class Host(ABC):
 
     # -- following the plan -------------------------------------------------------------------------------------------
 
-    async def _read_plan(self) -> bool:
-        """Updates `_plan` by a read that begins after this call, and returns whether the read has succeeded. Calls that
-        arrive together share one read.
-
-        A replaced host forwards only by a plan that was just read. With cached plans, two hosts could each take the
-        other for the present one, and pass a call back and forth. In an outage, a host forwards only to its successors,
-        and otherwise keeps its calls."""
-        return await asyncio.shield(self._read_plan_after(self._read_count))
-
-    async def _read_plan_after(self, read_count: int) -> bool:
-        async with self._reading:
-            if self._read_count > read_count:
-                return False
-            self._read_count += 1
-            try:
-                self._adopt(await asyncio.to_thread(self._read_plan_blocking))
-            except RaftActorsError:  # an outage reaches the user in other ways
-                if self._plan is None or self._own_plan.generation not in dict(self._plan.earlier):
-                    self._plan = self._own_plan
-                return False
-            return True
-
-    def _read_plan_blocking(self) -> CollectionPlan | None:
-        value = self._activations.shared.connection().store.get(PLANS + self.name, None, timeout_s=PLAN_TIMEOUT_S)
-        return None if value is None else CollectionPlan.decode(value)
-
-    def _adopt(self, plan: CollectionPlan | None) -> None:
-        """Runs the dispatcher while the plan names this host."""
-        is_named = plan is not None and plan.generation == self.id.generation
-        if is_named != self._is_named:
-            self._plan_since_s = self._clock()
-        self._plan, self._is_named = self._own_plan if is_named else plan, is_named
-        self._was_deployed |= plan is not None and self.id.generation in dict(plan.generations)
-        self._activations.is_replaced = self._was_deployed and not is_named
-        if not is_named or self._activations.is_closed:
+    def _follow_plan(self) -> None:
+        """Runs the dispatcher while the plan names this host, and ends the host when it is no longer needed."""
+        self._activations.is_replaced = self._plans.is_replaced
+        if not self._plans.is_named or self._activations.is_closed:
+            unused_s_max = FORWARD_S if self._plans.was_deployed else UNNAMED_S
+            self._is_needless = not self._open_count and self._clock() > self._needed_s + unused_s_max
             self._stop_delivering()
             return
         self._needed_s = self._clock()
@@ -496,7 +407,7 @@ class Host(ABC):
             messages_prefix(prefix),
             self._cls,
             lambda message: asyncio.run_coroutine_threadsafe(self._deliver(message), self._loop),
-            lambda key: self._own_plan.host_of(key.removeprefix(prefix)) == self.id.index,
+            lambda key: self._plans.own.host_of(key.removeprefix(prefix)) == self.id.index,
         )
 
     def _stop_delivering(self) -> None:
@@ -504,17 +415,15 @@ class Host(ABC):
             self._dispatcher.close()
             self._dispatcher = self._reporter.dispatcher = None
 
-    async def _follow_plan(self) -> None:
-        """Ends the host when it is no longer needed."""
-        while True:
+    async def _keep_reading_plan(self) -> None:
+        while not self._is_needless:
             try:
-                is_unused = await self._read_plan() and not (self._is_named or self._open_count)
-                if is_unused and self._clock() > self._needed_s + (FORWARD_S if self._was_deployed else UNNAMED_S):
-                    await self.close()
-                    self._kill(None, restarts=False)
+                await self._plans.read()
             except Exception:  # such as a process that can start no thread
                 LOG.debug("a host of entities could not follow its plan", exc_info=True)
-            await asyncio.sleep(TICK_S)
+            await asyncio.sleep(0 if self._is_needless else TICK_S)
+        await self.close()
+        self._kill(None, restarts=False)
 
     async def _delete_results(self) -> None:
         """Has a task of its own, because a deletion waits in an outage."""
@@ -525,7 +434,7 @@ class Host(ABC):
 
     def _tick(self) -> None:
         self._activations.evict()
-        if self._activations.is_replaced and self._is_overdue():  # a call that was queued before is a next call too
+        if self._activations.is_replaced and self._plans.is_overdue:  # a call that was queued before is a next call too
             self._activations.force_moves(self._queued)
 
     async def _evict_and_watch_loop(self) -> None:
@@ -535,9 +444,9 @@ class Host(ABC):
             self._tick()
             due_s = time.monotonic() + TICK_S
             await asyncio.sleep(TICK_S)
-            if self._own_plan.is_async and time.monotonic() > due_s + TICK_S:
+            if self._plans.own.is_async and time.monotonic() > due_s + TICK_S:
                 warn_once(
                     "the event loop of a host of %s was blocked for over a second, which stalls all entities of that "
                     "host: move blocking work into asyncio.to_thread, or pass more hosts= to kv.entities",
-                    self._own_plan.class_name,
+                    self._plans.own.class_name,
                 )

@@ -38,7 +38,7 @@ from raft_actors.kv.durable_actors.entities.collection_keys import (
     status_prefix,
 )
 from raft_actors.kv.durable_actors.entities.context import present_callers
-from raft_actors.kv.durable_actors.entities.host import CallEnvelope
+from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope
 from raft_actors.kv.durable_actors.entities.order import OpenCalls
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.layout import ENTITIES, new_generation

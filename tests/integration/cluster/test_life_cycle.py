@@ -21,7 +21,7 @@ from ray.exceptions import TaskCancelledError
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors.entities.collection_keys import HostId, hosts_in
-from raft_actors.kv.durable_actors.entities.host import CallEnvelope
+from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope
 from raft_actors.kv.durable_actors.store import time_of_day_ms
 from raft_actors.kv.testing import ManualClock
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
@@ -364,6 +364,8 @@ def test_a_deployment_waits_for_a_tool_and_a_stream(is_async: bool, service: Ser
     assert get(next(stream)) == 1
     service.deploy("new", is_async=is_async, graceful_shutdown_timeout_s=None)
     service.pass_time(100 * service.is_in_memory)
+    is_open(cancelled := service.ann.newer.remote())
+    service.cancel(cancelled)  # the request for Ann belongs to no call, and must go on
     others = [service.ann.newer.remote(), service.bob.newer.remote()]
     assert get(service.sessions[service.ann_id + "a"].read.remote()) == ("new", 0), "the other entities do not wait"
     assert all(map(is_open, others))

@@ -16,8 +16,8 @@ from raft_actors import kv
 from raft_actors.kv.durable_actors.commit import committer, staging
 from raft_actors.kv.durable_actors.commit.outside import OutsideWriter
 from raft_actors.kv.durable_actors.entities import deletion, handles
+from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope
 from raft_actors.kv.durable_actors.entities.expiring_calls import RECORD_TTL_S
-from raft_actors.kv.durable_actors.entities.host import CallEnvelope
 from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.durable_actors.store import EncodedCommit, time_of_day_ms
 from raft_actors.kv.testing import ManualClock

@@ -813,7 +813,7 @@ async def test_a_host_warns_of_a_blocked_event_loop(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raft_actors.kv.durable_actors.entities.host.TICK_S", 0.001)
-    host = Mock(_own_plan=Mock(is_async=True, class_name="Blocker"))
+    host = Mock(_plans=Mock(own=Mock(is_async=True, class_name="Blocker")))
     watching = asyncio.create_task(Host._evict_and_watch_loop(host))
     until_s = time.monotonic() + LONG_S
     while "a host of Blocker was blocked" not in caplog.text:

@@ -1,0 +1,80 @@
+"""Keeps what a host knows of its collection's plan (collection_keys.py): above all, whether the plan names it.
+
+A host that the plan does not name forwards its calls, but only by a plan that was just read. With cached plans, two
+hosts could each take the other for the present one, and pass a call back and forth. In an outage, a host therefore
+forwards only to its successors, and otherwise keeps its calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from raft_actors.errors import RaftActorsError
+from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, CollectionPlan
+from raft_actors.kv.durable_actors.entities.shared_parts import SharedParts
+
+PLAN_TIMEOUT_S: Final = 2.0
+
+
+class PlanReader:
+    """Only the host's event loop uses this object."""
+
+    def __init__(
+        self,
+        name: str,
+        own: CollectionPlan,
+        shared: SharedParts,
+        clock: Callable[[], float],
+        on_read: Callable[[], None],
+    ) -> None:
+        """`own`: the plan of the host's own deployment. `on_read`: called after each read that succeeds."""
+        self.own: Final = own
+        self.present: CollectionPlan | None = own
+        """The plan by which the host routes its calls. None: the store has none."""
+        self.is_named = False
+        """Whether the last plan that was read names the host."""
+        self.was_deployed = False
+        """Whether any plan has named the host."""
+        self._key, self._shared, self._clock, self._on_read = PLANS + name, shared, clock, on_read
+        self._since_s = clock()
+        """When `is_named` has changed last."""
+        self._read_count, self._reading = 0, asyncio.Lock()
+
+    @property
+    def is_replaced(self) -> bool:
+        return self.was_deployed and not self.is_named
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether `graceful_shutdown_timeout_s` has passed since the deployment that has named or replaced the host."""
+        timeout_s = 0 if self.present is None else self.present.graceful_shutdown_timeout_s
+        return timeout_s is not None and self._clock() >= self._since_s + timeout_s
+
+    async def read(self) -> None:
+        """Returns after a read that has begun after this call. Calls that arrive together share one read. An outage
+        raises nothing, because it reaches the user in other ways."""
+        await asyncio.shield(self._read_unless_begun(self._read_count))
+
+    async def _read_unless_begun(self, read_count: int) -> None:
+        async with self._reading:
+            if self._read_count == read_count:
+                self._read_count += 1
+                try:
+                    self._adopt(await asyncio.to_thread(self._read_blocking))
+                except RaftActorsError:
+                    if self.present is None or self.own.generation not in dict(self.present.earlier):
+                        self.present = self.own
+
+    def _read_blocking(self) -> CollectionPlan | None:
+        value = self._shared.connection().store.get(self._key, None, timeout_s=PLAN_TIMEOUT_S)
+        return None if value is None else CollectionPlan.decode(value)
+
+    def _adopt(self, plan: CollectionPlan | None) -> None:
+        is_named = plan is not None and plan.generation == self.own.generation
+        if is_named != self.is_named:
+            self._since_s = self._clock()
+        self.present, self.is_named = self.own if is_named else plan, is_named
+        self.was_deployed |= plan is not None and self.own.generation in dict(plan.generations)
+        self._on_read()
