@@ -391,7 +391,7 @@ class Host(ABC):
             self._is_needless = not self._open_count and self._clock() > self._needed_s + unused_s_max
             self._stop_delivering()
             return
-        self._needed_s = self._clock()
+        self._needed_s, self._is_needless = self._clock(), False
         if self._dispatcher is None:
             self._dispatcher = self._reporter.dispatcher = self._start_dispatcher()
         if self._dispatcher.is_synced:
@@ -416,12 +416,14 @@ class Host(ABC):
             self._dispatcher = self._reporter.dispatcher = None
 
     async def _keep_reading_plan(self) -> None:
-        while not self._is_needless:
+        while True:
             try:
                 await self._plans.read()
             except Exception:  # such as a process that can start no thread
                 LOG.debug("a host of entities could not follow its plan", exc_info=True)
-            await asyncio.sleep(0 if self._is_needless else TICK_S)
+            if self._is_needless:
+                break
+            await asyncio.sleep(TICK_S)
         await self.close()
         self._kill(None, restarts=False)
 
