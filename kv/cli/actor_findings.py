@@ -26,7 +26,7 @@ from raft_actors.kv.durable_actors.admin.listing import (
     running_other_releases,
 )
 from raft_actors.kv.durable_actors.admin.repairing import scan_messages
-from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan
+from raft_actors.kv.durable_actors.entities.collection_keys import PROTOCOL, CollectionPlan
 from raft_actors.kv.durable_actors.layout import (
     DELETE_IF_UNUSED,
     ENTITIES,
@@ -183,6 +183,8 @@ def _add_collection_findings(collection: ListedCollection, problems: list[str], 
     if collection.dead:
         lost = ", ".join(f"host {index}" for index in collection.dead)
         problems.append(f"{name} has lost {len(collection.dead)} of its {collection.plan.hosts} hosts ({lost}): {cure}")
+    if has_hosts and collection.plan.protocol != PROTOCOL:
+        problems.append(f"{name} has hosts of another release of raft-actors: call its stop(), and then kv.entities")
     risks += (
         f"{name} has a call of {cell(method)} of the entity {entity_id!r} that has given no answer or item for over a "
         "minute. If the call hangs, delete the entity, or deploy a fixed class with kv.entities(..., replace=True) and "

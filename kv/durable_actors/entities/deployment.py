@@ -13,7 +13,7 @@ from dataclasses import replace as with_fields
 from types import CodeType
 from typing import Any
 
-from raft_actors.errors import ConfigError, HeadUnreachable, IncompatibleVersion
+from raft_actors.errors import ConfigError, HeadUnreachable
 from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors.entities.collection_keys import (
     PROTOCOL,
@@ -114,10 +114,7 @@ def _deploy(route: CollectionRoute, cls: type, plan: CollectionPlan, *, replaces
     while True:
         old, version = route.read_plan()
         if old is not None and old.protocol != PROTOCOL and any(map(route.has_hosts, old.generations)):
-            raise IncompatibleVersion(
-                f"the hosts of the entities {route.name!r} run another release of raft-actors, so nothing was done: "
-                f"end them with kv.types.Entities({route.store.group!r}, {route.name!r}).stop(), and try again"
-            )
+            raise route.other_release()
         if old is not None and not replaces and route.has_hosts((old.generation, old.hosts)):
             _attach(route, cls, plan, old)
             return

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, TypeVar
 
-from raft_actors.errors import RaftActorsError, Timeout
+from raft_actors.errors import IncompatibleVersion, RaftActorsError, Timeout
 from raft_actors.kv import stand_ins
 from raft_actors.kv.calls import run
 from raft_actors.kv.client import Client
@@ -310,10 +310,11 @@ class EntityMethod(Addressed):
         Raises:
             InvalidArgument: The deployed class has no such method.
             DurableActorError: The hosts are not running.
+            IncompatibleVersion: The hosts run a release that cannot work with this one.
         """
         # Try with the cached plan first. If that plan's hosts are gone, newer hosts may have started, so read the plan
         # again.
-        with contextlib.suppress(DurableActorError):
+        with contextlib.suppress(DurableActorError, IncompatibleVersion):
             return self._submit((args, kwargs), is_fresh=False)
         return self._submit((args, kwargs), is_fresh=True)
 

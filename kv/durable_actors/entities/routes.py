@@ -25,13 +25,14 @@ from functools import cached_property
 from typing import Any, Final
 
 from raft_actors.client.timeouts import finite_s
-from raft_actors.errors import HeadUnreachable, RaftActorsError
+from raft_actors.errors import HeadUnreachable, IncompatibleVersion, RaftActorsError
 from raft_actors.kv import discovery
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES
 from raft_actors.kv.durable_actors.entities.collection_keys import (
     PLANS,
+    PROTOCOL,
     CollectionPlan,
     HostId,
     hosts_in,
@@ -150,6 +151,8 @@ class CollectionRoute(ABC):
 
     def submit(self, plan: CollectionPlan, entity_id: str, method: str, arguments: Arguments) -> Any:
         """Begins a call, and returns what `.remote()` returns. Raises `DurableActorError` if its host is gone."""
+        if plan.protocol != PROTOCOL:
+            raise self.other_release()
         host, is_stream = self._host_of(plan, entity_id), plan.methods[method] == "stream"
         envelope = CallEnvelope(entity_id, method, time_of_day_ms(self.store) / 1000, callers=present_callers())
         if plan.is_async:
@@ -190,6 +193,12 @@ class CollectionRoute(ABC):
             f"the entities {self.name!r} of the store {self._store_name!r} have no running host for this call, so "
             f"nothing was done: start the hosts with kv.entities(YourClass, {self.name!r})",
             outcome="not_done",
+        )
+
+    def other_release(self) -> IncompatibleVersion:
+        return IncompatibleVersion(
+            f"the hosts of the entities {self.name!r} run another release of raft-actors, so nothing was done: end "
+            f"them with kv.types.Entities({self._store_name!r}, {self.name!r}).stop(), and call kv.entities"
         )
 
     # -- the hosts ----------------------------------------------------------------------------------------------------

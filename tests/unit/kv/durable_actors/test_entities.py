@@ -733,6 +733,9 @@ def test_hosts_of_release_2_0_have_to_be_stopped_first(replace: bool, store: kv.
     store.put(PLANS + "bank", {name: value for name, value in plan.items() if name not in newer})
     with pytest.raises(kv.errors.IncompatibleVersion, match=r"kv\.types\.Entities\('default', 'bank'\)\.stop\(\)"):
         kv.entities(Account, "bank", replace=replace)
+    with pytest.raises(kv.errors.IncompatibleVersion):
+        kv.types.Entities("default", "bank")["ann"].add.remote()
+    assert "hosts of another release" in stored_findings("default", LONG_S)[0][0]
     kv.types.Entities("default", "bank").stop()
     assert get(kv.entities(Account, "bank")["ann"].add.remote()) == 2
 

@@ -12,7 +12,13 @@ import pytest
 from raft_actors import analysis, kv
 from raft_actors.kv.cli.actor_findings import stored_findings
 from raft_actors.kv.durable_actors.admin import listing
-from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, CollectionPlan, HostStatus, status_prefix
+from raft_actors.kv.durable_actors.entities.collection_keys import (
+    PLANS,
+    PROTOCOL,
+    CollectionPlan,
+    HostStatus,
+    status_prefix,
+)
 from raft_actors.kv.durable_actors.layout import ActorKeys, ActorManifest, ActorNotes, LoggedWarning
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage, failed_message_key, new_message_key, timer_key
 from raft_actors.recording.schema import CALL_PHASES
@@ -24,7 +30,7 @@ NOTES = ActorNotes({}, {"name": LoggedWarning(time.time(), "a warning", is_event
 
 def plan(hosts: int) -> CollectionPlan:
     fixed: dict[str, Any] = {"code": "", "is_async": False, "methods": {"remind": "call"}, "idle_s": 1, "live_max": 1}
-    return CollectionPlan(generation="new", hosts=hosts, class_name="Session", version=3, **fixed)
+    return CollectionPlan(generation="new", hosts=hosts, class_name="Session", version=3, protocol=PROTOCOL, **fixed)
 
 
 @pytest.fixture(autouse=True)
