@@ -85,7 +85,7 @@ class LedgerModel:
         for effect in effects:
             self._apply(tick, effect)
         for entity in (each for each, is_put in manifests.items() if not is_put):
-            self._delete(tick, entity)
+            self._delete(tick, entity, delivered)
         for errand in delivered:
             if "leave" in errand.verbs and all(call.errand is not errand for call in self._calls):
                 assert manifests.get(errand.entity) is False, f"the message {errand.name} has not deleted its entity"
@@ -128,9 +128,14 @@ class LedgerModel:
                 self._promised -= {x for x in self._promised if (x.entity, x.timer) == (message.entity, message.timer)}
             self._promised.add(message)
 
-    def _delete(self, tick: int, entity: str) -> None:
+    def _delete(self, tick: int, entity: str, authors: set[Errand]) -> None:
+        """`authors`: the errands with an effect in the deleting commit."""
         leavers, changed_s = self._leavers.pop(entity, set()), self._changed_s.pop(entity)
-        if leavers:
+        # Another call's commit may carry the "leave" of a call that is still open, and a prune may then come first.
+        if leavers and not leavers & authors and any(self._running("prune", tick, None)):
+            leavers = set()
+            self._cases["deletion by the entity or by prune"] += 1
+        elif leavers:
             self._cases["deletion by the entity"] += 1
         elif any(self._running("delete", tick, entity)):
             self._cases["deletion from outside"] += 1
