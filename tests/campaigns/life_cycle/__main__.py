@@ -33,7 +33,10 @@ def main() -> int:
     seeds = list(range(asked.first, asked.first + asked.seeds)) * asked.repeats
     counts = Counter(worlds=len(seeds))
     with ProcessPoolExecutor(asked.workers, initializer=gc.freeze) as workers:
-        for cases, lines in workers.map(partial(play, event_count=asked.events, traces=asked.trace), seeds):
+        worlds = workers.map(partial(play, event_count=asked.events, traces=asked.trace), seeds)
+        for number, (cases, lines) in enumerate(worlds, start=1):
+            if not number % 100:
+                print(f"{number} of {len(seeds)} worlds", flush=True)
             counts += cases
             if lines:
                 print(*lines, sep="\n", flush=True)
