@@ -424,7 +424,7 @@ def test_the_commands_show_a_collection_and_their_advice_brings_a_lost_host_back
     get([journals[each].add.remote(0) for each in "abcd"])
     get(journals["e"].set_timer.remote("tea", gate))
     eventually(lambda: row() == ["running", 2, 3, 1])
-    assert "have failed and will run again, 1 in all" in eventually(lambda: findings("risks"))[0]
+    assert "have raised and will run again, 1 in all" in eventually(lambda: findings("risks"))[0]
     assert not findings("problems")
 
     ray.kill(host_of(journals))
