@@ -289,7 +289,7 @@ class LifeCycleWorld:
         self._wait_for_answers()
         self._start(self._settings())
         until_s = time.monotonic() + PATIENCE_S  # afterwards the model names the messages that are left
-        while LedgerModel.has_waiting_messages(self._route.store) and time.monotonic() < until_s:
+        while self._has_work() and time.monotonic() < until_s:
             self._advance(100)
             time.sleep(2 * POLL_S)
         reads = [self._submit("work", self._errand(entity, [])) for entity in self._accounts.ids()]
@@ -298,6 +298,11 @@ class LifeCycleWorld:
         self._accounts.stop()
         killed = [client for each in self._faults.dead for client in clients_of(each)]
         self.history.objects[:] = [x for x in self.history.objects if not any(x.client is each for each in killed)]
+
+    def _has_work(self) -> bool:
+        """A cancelled call has its answer already, and may yet commit a message."""
+        is_busy = any(actor.host._open_count for actor in list(self._route.actors.values()))
+        return is_busy or LedgerModel.has_waiting_messages(self._route.store)
 
     def _wait_for_answers(self) -> None:
         until_s = time.monotonic() + PATIENCE_S
