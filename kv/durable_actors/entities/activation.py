@@ -181,7 +181,7 @@ class Activation(DurableInstance):
 
     @property
     def head_version(self) -> int:
-        """The head key's version after this activation's last write; 0: it has written none."""
+        """The head key's version as this activation has last written it, or read it with the state; 0: neither."""
         return 0 if (current := self._builder.current) is None else current.head_version
 
     @property

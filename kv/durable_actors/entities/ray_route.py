@@ -3,8 +3,8 @@
 A host is a detached Ray actor that holds some of the entities (host_actor.py). The collection's plan is a key in the
 store that says how many hosts there are, and has the random `generation` that is part of their actor names.
 
-For example, `sessions["ann"].say.remote()` hashes "ann" to the index of a host,
-looks the host up by its name, and calls it. routes.py has the base class, which does all that does not depend on Ray.
+For example, `sessions["ann"].say.remote()` hashes "ann" to the index of a host, looks the host up by its name, and
+calls it. routes.py has the base class, which does all that does not depend on Ray.
 """
 
 from __future__ import annotations
