@@ -69,7 +69,7 @@ class Alarm:
         return self.count
 
     async def ring_at(self, due_s: float) -> None:
-        kv.send(self.ring, delay_s=due_s - time.time(), timer="alarm")
+        kv.send(self.ring, delay_s=max(0, due_s - time.time()), timer="alarm")  # 2.0.0 rejects less
 
     async def ring(self) -> None:
         await asyncio.sleep(1)
