@@ -36,7 +36,7 @@ DELETION_ATTEMPTS: Final = 10
 
 
 class StateRemoval:
-    """The keys that one deletion removes. The methods block, and raise the store's errors."""
+    """Finds and removes the keys of one state. Each method waits for the store, and may raise an `OperationError`."""
 
     def __init__(self, store: Client, key: str, *, keeps_received: bool) -> None:
         """Changes nothing. `store`: a client that opens no pickle. `keeps_received`: whether the messages of other

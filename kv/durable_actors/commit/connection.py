@@ -1,7 +1,7 @@
 """Holds the clients through which a durable object reaches its store.
 
-A durable actor has its own connection, and makes each request separately. The entities of one host use the subclass
-`SharedConnection` instead (entities/shared_parts.py), which joins their commits, and the reads of their states.
+A durable actor has a `StoreConnection` of its own, and sends each request separately. All entities of a host share one
+`SharedConnection` (entities/shared_parts.py), which batches their commits and their reads.
 `Dependencies.connect` chooses between the two (start/dependencies.py).
 """
 
@@ -25,7 +25,7 @@ class CommitGroup(Protocol):
         """Takes over the duty to commit that `Committer`'s queue. Raises `RuntimeError` if no thread can start."""
 
     def note_call(self) -> None:
-        """Notes that one more call waits for a commit."""
+        """Counts a call that has begun to wait for its commit. The count decides when a group commit is sent."""
 
 
 class StoreConnection:
@@ -41,8 +41,10 @@ class StoreConnection:
         the durable class's settings allow that."""
 
     def read_at_once(self, keys: ActorKeys) -> dict[str, Versioned[Encoded]] | None:
-        """Returns a state's head, manifest and data as of one moment, if a start may use them before it has taken the
-        head (start/loading.py). None: it may not, or the state is too large. Raises the errors of a read."""
+        """Reads a state's head key, manifest and data in one atomic query, for `Loader.load_at_once`.
+
+        Returns None if the state is too large for one query. A durable actor's connection always returns None, because
+        an actor takes its head key before it reads. Raises the errors of a read."""
         return None
 
     def making_space(self, commit: Callable[[], T]) -> T:

@@ -14,9 +14,8 @@ docs/internals/design/entities.md has a table of the states against all events.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import threading
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Coroutine, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import partial
@@ -278,16 +277,3 @@ class Activation(DurableInstance):
         self.raise_if_deactivating()
         call.task_id = None if call.arguments is None else present.id
         return await super()._run_body(waiter, live, method, call, *rest)
-
-
-async def to_its_end(awaitable: Any, on_cancel: Callable[[], object] = bool) -> Any:
-    """Awaits work that runs elsewhere. If this task is cancelled, it calls `on_cancel`, and still waits for the end."""
-    future = asyncio.ensure_future(awaitable)
-    try:
-        return await asyncio.shield(future)
-    except asyncio.CancelledError:
-        on_cancel()
-        while not future.done():
-            with contextlib.suppress(Exception, asyncio.CancelledError):
-                await asyncio.shield(future)
-        raise

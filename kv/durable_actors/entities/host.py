@@ -39,7 +39,7 @@ from typing import Any, Final, Literal
 
 from raft_actors.client.timeouts import finite_s
 from raft_actors.errors import HeadUnreachable
-from raft_actors.kv.durable_actors.entities.activation import Deactivated, to_its_end
+from raft_actors.kv.durable_actors.entities.activation import Deactivated
 from raft_actors.kv.durable_actors.entities.activations import Activations, Release, ReleaseRequest
 from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId, state_prefix
 from raft_actors.kv.durable_actors.entities.context import Cause, EntityCall
@@ -142,7 +142,7 @@ class Host(ABC):
             forwarded = arrival.envelope.send(other, arrival.arguments, is_stream=False)
             # If this call is cancelled, cancel the forwarded call, and still wait for its end. The caller's next call
             # waits only for this call, and could otherwise overtake the forwarded one.
-            return await to_its_end(forwarded, partial(self._cancel, forwarded))
+            return await _await_to_completion(forwarded, partial(self._cancel, forwarded))
 
     async def stream(self, _kv_envelope: Sequence[Any], *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
         """Like `call`, for a generator method. A second try leaves out the items that were sent, as Ray does after a
@@ -452,3 +452,16 @@ class Host(ABC):
                     "host: move blocking work into asyncio.to_thread, or pass more hosts= to kv.entities",
                     self._plans.own.class_name,
                 )
+
+
+async def _await_to_completion(awaitable: Any, on_cancel: Callable[[], object]) -> Any:
+    """Awaits work that runs elsewhere. If this task is cancelled, it calls `on_cancel`, and still waits for the end."""
+    future = asyncio.ensure_future(awaitable)
+    try:
+        return await asyncio.shield(future)
+    except asyncio.CancelledError:
+        on_cancel()
+        while not future.done():
+            with contextlib.suppress(Exception, asyncio.CancelledError):
+                await asyncio.shield(future)
+        raise

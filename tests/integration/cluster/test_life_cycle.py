@@ -168,13 +168,17 @@ class Service:
 
     def attach(self, *, is_async: bool) -> None:
         """Uses hosts that outlast the test on Ray, where a start takes seconds."""
-        self._open(f"shared-{is_async}", is_async, "old")
+        self._start_collection(f"shared-{is_async}", is_async, "old")
 
     def deploy(self, release: str, *, is_async: bool, **settings: Any) -> None:
-        self._open(self.sessions.name if self.owns_hosts else uuid.uuid4().hex, is_async, release, **settings)
+        self._start_collection(
+            self.sessions.name if self.owns_hosts else uuid.uuid4().hex, is_async, release, **settings
+        )
         self.owns_hosts = True
 
-    def _open(self, name: str, is_async: bool, release: str, timeout_s: float = PATIENCE_S, **settings: Any) -> None:
+    def _start_collection(
+        self, name: str, is_async: bool, release: str, timeout_s: float = PATIENCE_S, **settings: Any
+    ) -> None:
         cls = session_class(name, is_async=is_async, release=release)
         cls = kv.durable(store=STORE, transient=("cache", "approval"), timeout_s=timeout_s)(type("Session", (cls,), {}))
         self.sessions = kv.entities(cls, name, hosts=1, replace=self.owns_hosts, **settings)

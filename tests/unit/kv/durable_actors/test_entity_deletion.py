@@ -54,7 +54,7 @@ class Session:
         self.count -= 1
         kv.send(kv.entities(type(self), "sessions")[receiver].add)
 
-    def tell_to_read(self, receiver: str) -> None:
+    def send_delayed_read(self, receiver: str) -> None:
         kv.send(kv.entities(type(self), "sessions")[receiver].read, delay_s=100)
 
     def later(self, method: str, *args: Any) -> None:
@@ -247,7 +247,7 @@ def test_a_message_that_is_deleted_while_its_entity_activates_creates_nothing(
     sender: str, store: kv.Client, kv_clock: ManualClock
 ) -> None:
     sessions = sessions_of(Session, idle_s=1)
-    get(sessions["ann"].later.remote("add") if sender == "ann" else sessions["bob"].tell_to_read.remote("ann"))
+    get(sessions["ann"].later.remote("add") if sender == "ann" else sessions["bob"].send_delayed_read.remote("ann"))
     IN_INIT.append(lambda: deletion.delete_from_outside(store, ".entities/sessions/ann", unchanged_s=None))
     kv_clock.advance(100 + RECORD_TTL_S)
     assert (IN_INIT, keys_of_ann(store)) == ([], [])
@@ -415,7 +415,7 @@ def test_prune_ignores_only_migrations_reading_streams_and_timers_without_a_chan
     if "timer" in work and "call" not in work:
         get(ann.later.remote("nightly" if "nightly" in work else "add"))
     if "message" in work:
-        get(sessions["bob"].tell_to_read.remote("ann"))
+        get(sessions["bob"].send_delayed_read.remote("ann"))
     kv_clock.advance(100)
     if "stream" in work:
         list(map(get, ann.items.remote("adds" in work)))
