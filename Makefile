@@ -211,6 +211,8 @@ campaign.netns-chaos = $(RUN) tests.campaigns.netns chaos
 campaign.netns-head = $(RUN) tests.campaigns.netns head
 ## Drain and kill worker nodes under Ray's autoscaler (needs root, iproute2).
 campaign.churn = $(RUN) tests.campaigns.churn
+## Drain and kill the nodes of entities' hosts under Ray's autoscaler (needs root, iproute2).
+campaign.host-churn = $(RUN) tests.campaigns.churn.hosts
 ## Cut the power of an ext4 file system on a loop device (needs root).
 campaign.power-cuts = $(RUN) tests.campaigns.power_cuts
 ## Fill the disks of three members, and check that the store recovers (needs root).

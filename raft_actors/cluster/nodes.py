@@ -126,6 +126,7 @@ class RayNode:
     stops_in_s: float = field(default=math.inf, compare=False)
     """Seconds from the listing of the nodes to the deadline of the drain, if there is one."""
     is_head: bool = False
+    has_cpu: bool = True
     has_gpu: bool = False
 
     @property
@@ -183,6 +184,7 @@ def live_nodes() -> list[RayNode]:
             draining=row["NodeID"] in draining,
             stops_in_s=draining.get(row["NodeID"], math.inf),
             is_head=ray_internals.is_head_node(row["Resources"]),
+            has_cpu=row["Resources"].get("CPU", 0) > 0,
             has_gpu=row["Resources"].get("GPU", 0) > 0,
         )
         for row in ask_head(ray.nodes)

@@ -11,12 +11,14 @@ In the caller's process:
 - deployment.py: `kv.entities`, which starts or replaces the hosts.
 - handles.py: `sessions["ann"].say.remote(...)`.
 - routes.py: how a handle finds the plan and the hosts. ray_route.py does that on Ray, in_memory.py in a test.
+- placement.py: chooses the nodes of new hosts.
 - order.py: keeps each caller's calls in order. The waiting runs in the host.
 - deletion.py: deletes an entity's state. An entity that deletes itself runs this in its host.
 
 In a host:
 
 - host.py: decides in which host a call runs. host_actor.py makes it a Ray actor.
+- mover.py: moves the hosts away from a draining node.
 - plan_reader.py: what the host knows of the plan. envelopes.py: a call as it arrives.
 - activations.py: runs the calls of the entities in memory. `Activations.evict` decides the eviction order: the least
   recently used idle entity goes first.

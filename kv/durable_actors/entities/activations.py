@@ -73,7 +73,7 @@ class Activations:
 
     def __init__(self, cls: Any, name: str, plan: CollectionPlan, process: Process, clock: Callable[[], float]) -> None:
         """`process`: the `Process` of the host itself. `clock`: a monotonic clock, in seconds."""
-        self.shared: Final = SharedParts(getattr(cls, SETTINGS), plan.generation, clock)
+        self.shared: Final = SharedParts(getattr(cls, SETTINGS), plan.deployment, clock)
         self.suspects: Final = EntitySuspects(process)
         self.deactivations: Final = Deactivations(cls, self.shared.settings.timeout_s, partial(_in_thread, self.shared))
         self.is_replaced = False

@@ -49,13 +49,16 @@ class CollectionPlan:
     """The value of the plan key."""
 
     generation: str
-    """A random string that is part of the hosts' actor names. Each deployment of new hosts has a new one."""
+    """A random string that is part of the hosts' actor names. Each deployment or move of the hosts has a new one."""
+    deployment: str = ""
+    """A random string that names the call of `kv.entities`. A move of the hosts (mover.py) keeps it."""
     hosts: int
     """The number of hosts. 0: the collection is stopped."""
     class_name: str
     version: int
     code: str
-    """A hash of the class's methods. It serves only to warn that a caller's class differs from the deployed class."""
+    """A hash of the class's methods and of `ray_actor_options`, which shows whether a caller's differ. The options
+    themselves are not stored, because a runtime environment may hold secrets."""
     is_async: bool
     methods: dict[str, MethodKind]
     """The methods that a handle may call."""

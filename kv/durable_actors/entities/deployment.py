@@ -6,25 +6,29 @@ class that cannot be imported replaces nothing, and of two simultaneous deployme
 
 from __future__ import annotations
 
-import contextlib
 import inspect
 import math
+import time
+from collections.abc import Mapping
 from dataclasses import replace as with_fields
+from functools import partial
 from types import CodeType
-from typing import Any
+from typing import Any, Final
 
-from raft_actors.errors import ConfigError, HeadUnreachable
+import ray
+
+from raft_actors.client.timeouts import limit_s
+from raft_actors.errors import ConfigError
 from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors.entities.collection_keys import (
     PROTOCOL,
     CollectionPlan,
     MethodKind,
-    hosts_in,
     state_prefix,
 )
 from raft_actors.kv.durable_actors.entities.context import is_in_a_host
 from raft_actors.kv.durable_actors.entities.handles import ID_BYTES_MAX, Entities, blocking, is_valid_id, route_to
-from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
+from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, HostSpec
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, new_generation
 from raft_actors.kv.durable_actors.process.advice import warn_once
@@ -32,6 +36,9 @@ from raft_actors.kv.durable_actors.process.ray_process import is_actor_factory
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 from raft_actors.kv.durable_actors.state.changes.fingerprints import fingerprint
 from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS, is_async_class, methods_of
+
+ACTOR_OPTIONS: Final = ("num_cpus", "num_gpus", "memory", "resources", "label_selector", "runtime_env")
+"""What `ray_actor_options` may have. The hosts' other options are what makes them survive (ray_route.py)."""
 
 
 def entities(
@@ -43,6 +50,8 @@ def entities(
     live_max: int = 10_000,
     replace: bool = False,
     graceful_shutdown_timeout_s: float | None = 60,
+    ray_actor_options: Mapping[str, Any] | None = None,
+    start_timeout_s: float | None = 120,
 ) -> Entities:
     """Returns a collection of entities: durable objects that are loaded by their id, and share a few processes.
 
@@ -63,12 +72,15 @@ def entities(
         graceful_shutdown_timeout_s: Seconds for which an open call may keep its entity in a host that this deployment
             replaces. After that time, the entity's next call or message moves it, and its open calls end as in a crash.
             None: no limit.
+        ray_actor_options: Ray's options for each host: `num_cpus`, `num_gpus`, `memory`, `resources`, `label_selector`
+            and `runtime_env`. Without resources or labels, the hosts run on the nodes of the store's members.
+        start_timeout_s: Seconds to wait for new hosts, as while the autoscaler launches their nodes. None: no limit.
 
     Raises:
         ConfigError: An argument is invalid, the class's `__init__` cannot take the id, or the class has `key=`,
             `across_jobs=` or `write_behind_s=`.
-        DurableActorError: The new hosts could not start, or the class has a lower version than both the deployed one
-            and a stored entity.
+        DurableActorError: The new hosts could not start within `start_timeout_s`, or the class has a lower version than
+            both the deployed one and a stored entity. Running hosts are then untouched.
         IncompatibleVersion: Hosts of a release that cannot work with this one are running.
 
     Example:
@@ -85,22 +97,27 @@ def entities(
         ray.get(sessions["ann"].say.remote("hi"))
     """
     settings = _checked_settings(durable_class)
-    _require_valid(name, hosts, idle_s, live_max, graceful_shutdown_timeout_s)
+    _require_valid(name, hosts, idle_s, live_max, graceful_shutdown_timeout_s, start_timeout_s)
+    options = _checked_options({} if ray_actor_options is None else ray_actor_options)
     if not is_in_a_host():
         stand_ins.reject_in_crash_test("kv.entities")
-        plan = _new_plan(durable_class, hosts, idle_s, live_max, graceful_shutdown_timeout_s)
-        blocking(lambda: _deploy(route_to(settings.store, name), durable_class, plan, replaces=replace))
+        plan = _new_plan(durable_class, hosts, idle_s, live_max, graceful_shutdown_timeout_s, options)
+        spec = HostSpec(durable_class, options, start_timeout_s)
+        blocking(lambda: _deploy(route_to(settings.store, name), plan, spec, replaces=replace))
     return Entities(settings.store, name)
 
 
-def _new_plan(cls: Any, hosts: int, idle_s: float, live_max: int, graceful_s: float | None = 60) -> CollectionPlan:
+def _new_plan(
+    cls: Any, hosts: int, idle_s: float, live_max: int, graceful_s: float | None = 60, options: object = None
+) -> CollectionPlan:
     methods = methods_of(cls)
     return CollectionPlan(
-        generation=new_generation(),
+        generation="",  # each attempt gets its own
+        deployment=new_generation(),
         hosts=hosts,
         class_name=cls.__name__,
         version=getattr(cls, SETTINGS).version,
-        code=fingerprint([_bytecode(cls.__init__), *(_bytecode(method.function) for method in methods.values())]),
+        code=fingerprint([options, _bytecode(cls.__init__), *(_bytecode(each.function) for each in methods.values())]),
         is_async=is_async_class(cls),
         methods={name: _kind(method) for name, method in methods.items() if not name.startswith("_")},
         idle_s=idle_s,
@@ -110,33 +127,24 @@ def _new_plan(cls: Any, hosts: int, idle_s: float, live_max: int, graceful_s: fl
     )
 
 
-def _deploy(route: CollectionRoute, cls: type, plan: CollectionPlan, *, replaces: bool) -> None:
+def _deploy(route: CollectionRoute, plan: CollectionPlan, spec: HostSpec, *, replaces: bool) -> None:
+    until_s = time.monotonic() + limit_s(spec.start_timeout_s)
+    first, version = route.read_plan()
+    old = first
     while True:
-        old, version = route.read_plan()
         if old is not None and old.protocol != PROTOCOL and any(map(route.has_hosts, old.generations)):
             raise route.other_release()
-        if old is not None and not replaces and route.has_hosts((old.generation, old.hosts)):
-            _attach(route, cls, plan, old)
+        # A deployment gives way to another one that was faster, but not to a move, which keeps the old class.
+        is_replaceable = replaces and old is not None and first is not None and old.deployment == first.deployment
+        if old is not None and not is_replaceable and route.has_hosts((old.generation, old.hosts)):
+            if _compare(route.name, plan, old) and route.start_hosts(old, spec, version, until_s):
+                route.announce(old)
             return
-        plan = with_fields(plan, earlier=tuple(filter(route.has_hosts, () if old is None else old.generations)))
-        _require_no_newer_state(route, plan, old)
-        try:
-            route.start_hosts(plan, cls)
-            _require_no_newer_state(route, plan, old)  # the running hosts have continued to migrate meanwhile
-        except BaseException:
-            route.end_hosts(plan)
-            raise
-        if route.write_plan(plan, version):  # if the outcome stays unknown, hosts that no plan names end by themselves
-            _announce(route, plan)
+        # The running hosts continue to migrate while the new ones start, so the check runs twice.
+        (check := partial(_require_no_newer_state, route, plan, old))()
+        if route.deploy(plan, spec, old, version, until_s, check):
             return
-        route.end_hosts(plan)
-        plan, replaces = with_fields(plan, generation=new_generation()), False
-
-
-def _announce(route: CollectionRoute, plan: CollectionPlan) -> None:
-    """Lets the hosts follow the plan from now on. Otherwise each would notice it within a second."""
-    with contextlib.suppress(HeadUnreachable):
-        route.notify(hosts_in(*plan.generations), "refresh")
+        old, version = route.read_plan()
 
 
 def _require_no_newer_state(route: CollectionRoute, plan: CollectionPlan, old: CollectionPlan | None) -> None:
@@ -156,17 +164,17 @@ def _require_no_newer_state(route: CollectionRoute, plan: CollectionPlan, old: C
                 )
 
 
-def _attach(route: CollectionRoute, cls: type, wanted: CollectionPlan, running: CollectionPlan) -> None:
-    if with_fields(wanted, generation=running.generation, earlier=running.earlier) != running:
+def _compare(name: str, wanted: CollectionPlan, running: CollectionPlan) -> bool:
+    """Warns of a difference. Returns whether this caller may start a lost host, which must not come back with other
+    code or options than its neighbours have."""
+    ids: dict[str, Any] = {each: getattr(running, each) for each in ("generation", "deployment", "earlier")}
+    if with_fields(wanted, **ids) != running:
         warn_once(
             "the running hosts of the entities %r have other code or settings than this call of kv.entities, and keep "
             "them: pass replace=True to deploy yours",
-            route.name,
+            name,
         )
-    # A lost host must not come back with other code than its neighbours have.
-    is_alike = all(getattr(wanted, x) == getattr(running, x) for x in ("class_name", "version", "is_async", "code"))
-    if is_alike and route.start_hosts(running, cls):
-        _announce(route, running)
+    return all(getattr(wanted, x) == getattr(running, x) for x in ("class_name", "version", "is_async", "code"))
 
 
 # -- the class --------------------------------------------------------------------------------------------------------
@@ -191,7 +199,9 @@ def _checked_settings(cls: Any) -> DurableSettings:
     return settings
 
 
-def _require_valid(name: str, hosts: int, idle_s: float, live_max: int, graceful_s: float | None) -> None:
+def _require_valid(
+    name: str, hosts: int, idle_s: float, live_max: int, graceful_s: float | None, start_s: float | None
+) -> None:
     if not is_valid_id(name) or "/" in name:
         raise ConfigError(f'kv.entities: name={name!r:.80} must be a str of 1 to {ID_BYTES_MAX} bytes, without "/"')
     for option, count in (("hosts", hosts), ("live_max", live_max)):
@@ -200,9 +210,20 @@ def _require_valid(name: str, hosts: int, idle_s: float, live_max: int, graceful
     for option, seconds in (
         ("idle_s", idle_s),
         ("graceful_shutdown_timeout_s", 0 if graceful_s is None else graceful_s),
+        ("start_timeout_s", 0 if start_s is None else start_s),
     ):
         if type(seconds) not in (int, float) or not 0 <= seconds < math.inf:
             raise ConfigError(f"kv.entities: {option}={seconds!r:.80} must be seconds, finite and at least 0")
+
+
+def _checked_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    try:
+        if others := options.keys() - set(ACTOR_OPTIONS):
+            raise ValueError(f"remove {', '.join(sorted(others))}. The hosts take only {', '.join(ACTOR_OPTIONS)}")
+        ray.remote(max_restarts=-1, **options)(type("Host", (), {}))  # Ray checks the values, even without a cluster
+    except (AttributeError, TypeError, ValueError) as failure:
+        raise ConfigError(f"kv.entities: ray_actor_options is no dict of valid options: {failure}") from None
+    return {name: value for name, value in options.items() if value is not None}
 
 
 def _kind(method: Method) -> MethodKind:

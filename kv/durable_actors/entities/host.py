@@ -70,8 +70,8 @@ SLOT_S: Final = 0.25
 FORWARD_S: Final = 60.0
 """Seconds without an open call after which a replaced host ends."""
 UNNAMED_S: Final = 600.0
-"""Seconds after which a new host ends if no plan has ever named it. The time is long, because `kv.entities` writes the
-plan only after all new hosts have started."""
+"""Seconds without a call after which a new host ends if no plan has ever named it. `kv.entities` keeps calling it while
+other hosts start, but may then scan all manifests."""
 
 _THREAD: Final = threading.local()
 
@@ -106,7 +106,7 @@ class Host(ABC):
         self._open_count = 0
         self._needed_s = clock()
         """When this host was last known to be named, or had an open call."""
-        self._is_needless = False
+        self._forward_s, self._is_needless = FORWARD_S, False
         self._tasks = [
             asyncio.create_task(each)
             for each in (self._keep_reading_plan(), self._evict_and_watch_loop(), self._delete_results())
@@ -121,6 +121,10 @@ class Host(ABC):
     @abstractmethod
     async def _find(self, host: HostId) -> Any:
         """Returns a host's handle, or None if that host has ended. Raises `HeadUnreachable`."""
+
+    async def _is_restarting(self, handle: Any) -> bool:
+        """Whether another host waits for a new process. Raises `HeadUnreachable`."""
+        return False
 
     @abstractmethod
     def _cancel(self, reference: Any) -> None: ...
@@ -284,6 +288,9 @@ class Host(ABC):
         silent_s = finite_s(self._activations.shared.settings.timeout_s) + PLAN_TIMEOUT_S + RELEASE_S
         until_s = time.monotonic() + silent_s
         while not (await asyncio.wait([answer], timeout=RELEASE_S))[0]:
+            if await self._is_restarting(handle):  # it has lost its entities, and may wait long for a node
+                answer.cancel()
+                return "empty"
             if self._plans.is_overdue and time.monotonic() > until_s:
                 log_error("a replaced host of %r has not answered for %g s, and is restarted", self.name, silent_s)
                 answer.cancel()
@@ -387,7 +394,7 @@ class Host(ABC):
         """Runs the dispatcher while the plan names this host, and ends the host when it is no longer needed."""
         self._activations.is_replaced = self._plans.is_replaced
         if not self._plans.is_named or self._activations.is_closed:
-            unused_s_max = FORWARD_S if self._plans.was_deployed else UNNAMED_S
+            unused_s_max = self._forward_s if self._plans.was_deployed else UNNAMED_S
             self._is_needless = not self._open_count and self._clock() > self._needed_s + unused_s_max
             self._stop_delivering()
             return

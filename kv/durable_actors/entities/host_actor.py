@@ -6,45 +6,39 @@ import asyncio
 import contextlib
 import gc
 import inspect
+import math
+import threading
 import time
+from collections.abc import Callable
 from typing import Any, ClassVar, Final, NamedTuple
 
 import ray
 from ray import cloudpickle
 
+from raft_actors.cluster.nodes import draining_nodes
 from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId
 from raft_actors.kv.durable_actors.entities.context import IS_HOST_PROCESS
-from raft_actors.kv.durable_actors.entities.host import Host
-from raft_actors.kv.durable_actors.process.ray_process import RayProcess, find_actor
+from raft_actors.kv.durable_actors.entities.host import FORWARD_S, TICK_S, Host
+from raft_actors.kv.durable_actors.entities.mover import MARGIN_S, Mover
+from raft_actors.kv.durable_actors.entities.placement import is_placed_by_ray, waits_for_process
+from raft_actors.kv.durable_actors.entities.routes import TRUSTED_S, CollectionRoute, HostSpec
+from raft_actors.kv.durable_actors.process.ray_process import RayProcess
 from raft_actors.network import ray_internals
-from raft_actors.network.actors import runtime_context
+from raft_actors.network.actors import head_timeout, runtime_context, this_node_id
 
-NAMESPACE: Final = "raft-actors-entities"
-"""One namespace for all hosts, so that a handle works in every job."""
 GC_THRESHOLD: Final = 20_000
 """The growth in objects after which Python's cycle collector runs in a host's process. Python's default is 700."""
 
 
-def host_name(store: str, name: str, host: HostId) -> str:
-    return f"{store}/{name}/{host.generation}/{host.index}"
-
-
-def find_host(store: str, name: str, host: HostId) -> Any:
-    """Returns the host's handle, or None if the host is not running. Blocks, and raises `HeadUnreachable`."""
-    with contextlib.suppress(ValueError):
-        return find_actor(host_name(store, name, host), NAMESPACE)
-    return None
-
-
 class HostSetup(NamedTuple):
-    """What all hosts of one deployment are started with."""
+    """What all hosts of one generation are started with."""
 
-    store: str
-    name: str
+    route: Callable[[], CollectionRoute]
+    """Makes a route to the collection's other hosts."""
     plan: CollectionPlan
-    pickled_class: bytes
-    """The entities' class. It stays pickled, because Ray unpickles the host's class with this setup in every process
-    that has a handle of the host, and such a process may be unable to import the entities' class."""
+    spec: HostSpec
+    """Has the entities' class as a pickle, because Ray unpickles the host's class with this setup in every process that
+    has a handle of the host, and such a process may be unable to import the entities' class."""
 
 
 class HostActor(Host):
@@ -55,8 +49,14 @@ class HostActor(Host):
     async def __init__(self, index: int) -> None:  # type: ignore[misc]  # Ray runs it on the event loop
         forbid_exit_actor()
         IS_HOST_PROCESS.set()  # the class's module may call `kv.entities`, which must not start further hosts
-        _, name, plan, pickled_class = self.setup
-        Host.__init__(self, cloudpickle.loads(pickled_class), name, plan, index, RayProcess(), time.monotonic)
+        route, plan, spec = self.setup
+        self._route = route()
+        Host.__init__(self, cloudpickle.loads(spec.cls), self._route.name, plan, index, RayProcess(), time.monotonic)
+        self._mover = Mover(self._route, plan, spec, lambda: self._plans.is_named)
+        if index == 0:
+            threading.Thread(target=self._mover.run, name="kv-entities-mover", daemon=True).start()
+        if is_placed_by_ray(spec.actor_options):
+            self._tasks.append(asyncio.create_task(self._end_before_node()))
         # The collector would walk through Ray's and the user's modules at each full collection. No entity exists yet,
         # so none is frozen with them.
         gc.collect()
@@ -67,11 +67,27 @@ class HostActor(Host):
         if not plan.is_async:  # Ray would warn of a `ray.get` in a sync method, which blocks no event loop
             self._for_ever.enter_context(ray_internals.no_blocking_get_warning())
 
+    async def close(self) -> None:
+        await asyncio.gather(Host.close(self), asyncio.to_thread(self._mover.close))
+
+    async def _end_before_node(self) -> None:
+        """A replaced host that dies with its node would be restarted, and the autoscaler would launch a GPU for it."""
+        while True:
+            await asyncio.sleep(TICK_S)
+            with contextlib.suppress(Exception), head_timeout():
+                if self._plans.is_replaced:
+                    notice_s = (await asyncio.to_thread(draining_nodes)).get(this_node_id(), math.inf)
+                    self._forward_s = TRUSTED_S if notice_s < MARGIN_S + 2 * TICK_S else FORWARD_S
+
     def _present_task(self) -> tuple[str, bool]:
         return runtime_context().get_task_id(), True  # Ray tells an async actor no attempt number
 
     async def _find(self, host: HostId) -> Any:
-        return await asyncio.to_thread(find_host, self.setup.store, self.setup.name, host)
+        return await asyncio.to_thread(self._route.find, host)
+
+    async def _is_restarting(self, handle: Any) -> bool:
+        with head_timeout():
+            return await asyncio.to_thread(waits_for_process, handle)
 
     def _cancel(self, reference: Any) -> None:
         ray.cancel(reference)

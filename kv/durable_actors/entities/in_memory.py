@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId
 from raft_actors.kv.durable_actors.entities.host import Host
-from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
+from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, HostSpec
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.process.interface import LocalProcess
 from raft_actors.kv.durable_actors.scheduling.actor_call import pickled_copy
@@ -268,12 +268,13 @@ class MemoryRoute(CollectionRoute):
     def find(self, host: HostId) -> MemoryActor | None:
         return self.actors.get(host)
 
-    def _create_hosts(self, plan: CollectionPlan, cls: type, missing: list[HostId]) -> None:
+    def _create_hosts(self, plan: CollectionPlan, spec: HostSpec, missing: list[HostId], *_: object) -> bool:
         with self._lock:
             for host in (each for each in missing if each not in self.actors):
-                start = partial(MemoryHost.start, self, plan, cls, host.index)
+                start = partial(MemoryHost.start, self, plan, spec.cls, host.index)
                 self.actors[host] = MemoryActor(start, partial(self._forget, host))
                 self.stand_in.alarms.add(self.actors[host])
+        return True
 
     def _forget(self, host: HostId) -> None:
         self.stand_in.alarms.discard(self.actors.pop(host, None))

@@ -10,32 +10,42 @@ calls it. routes.py has the base class, which does all that does not depend on R
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection
+import logging
+import math
+import time
+from collections.abc import Callable, Collection
+from functools import partial
 from typing import Any, Final
 
 import ray
 from ray import cloudpickle
 from ray.exceptions import RayError
 
-from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId
-from raft_actors.kv.durable_actors.entities.host_actor import NAMESPACE, HostActor, HostSetup, find_host, host_name
+from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId, hosts_in
+from raft_actors.kv.durable_actors.entities.host_actor import HostActor, HostSetup
 from raft_actors.kv.durable_actors.entities.order import EarlierCalls
-from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
+from raft_actors.kv.durable_actors.entities.placement import missing_resources, needs_in_words, placed_options
+from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, HostSpec
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.process import package_files
+from raft_actors.kv.durable_actors.process.ray_process import find_actor
 from raft_actors.kv.durable_actors.store import scope_of
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection, head_timeout
 from raft_actors.network.head import ask_head
 
-START_S: Final = 120.0
-"""Seconds for which `start_hosts` waits until the new hosts answer."""
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+NAMESPACE: Final = "raft-actors-entities"
+"""One namespace for all hosts, so that a handle works in every job."""
+POLL_S: Final = 1.0
+QUIET_S: Final = 5.0
+"""Seconds after which a start says that it waits for resources."""
 HOST_OPTIONS: Final[dict[str, Any]] = {
     "namespace": NAMESPACE,
     "lifetime": "detached",
     "get_if_exists": True,
     "num_cpus": 0,
-    "scheduling_strategy": "SPREAD",
     "max_restarts": -1,
     "max_task_retries": -1,
     # A call may wait inside the host for an earlier call. With a low limit, such waiting calls could take all slots,
@@ -55,29 +65,67 @@ class RayRoute(CollectionRoute):
         """The plans whose hosts this route has started on a test's store."""
 
     def find(self, host: HostId) -> Any:
-        return find_host(self._store_name, self.name, host)
+        with contextlib.suppress(ValueError):
+            return find_actor(host_name(self._store_name, self.name, host), NAMESPACE)
+        return None
 
-    def _create_hosts(self, plan: CollectionPlan, cls: type, missing: list[HostId]) -> None:
+    @head_timeout()
+    def _create_hosts(
+        self, plan: CollectionPlan, spec: HostSpec, missing: list[HostId], until_s: float, is_wanted: Callable[[], bool]
+    ) -> bool:
+        short = missing_resources(spec.actor_options, len(missing))  # before the new hosts take their share
+        hosts, needs = self._submit_hosts(plan, spec, missing), needs_in_words(spec.actor_options, short)
+        warn_at_s = time.monotonic() + QUIET_S if short else math.inf
+        # With no calls to wait for, `fold` returns as soon as the host has started.
+        calls = [host.fold.remote(EarlierCalls()) for host in hosts]
+        while True:
+            waiting = self._unfinished(calls, min(POLL_S, max(0, until_s - time.monotonic())))
+            try:
+                with ray_internals.no_blocking_get_warning():
+                    ray.get([call for call in calls if call not in waiting])
+            except RayError as failure:
+                raise self._not_started(f"check that every node can import {plan.class_name}: {failure}") from failure
+            if not waiting or not is_wanted():
+                return not waiting
+            if time.monotonic() >= until_s:
+                raise self._not_started(f"{needs}. {self._advice(plan, short)}")
+            if time.monotonic() >= warn_at_s:
+                LOG.warning("the hosts of the entities %r wait for a node: %s", self.name, needs)
+                warn_at_s = math.inf
+            # A host that the plan does not name ends unless it is called.
+            pairs = zip(hosts, calls, strict=True)
+            calls = [call if call in waiting else host.fold.remote(EarlierCalls()) for host, call in pairs]
+
+    def _submit_hosts(self, plan: CollectionPlan, spec: HostSpec, missing: list[HostId]) -> list[Any]:
+        # A move passes the first pickle on, because the globals of a script's class have changed in its host.
+        spec = spec._replace(cls=spec.cls if isinstance(spec.cls, bytes) else cloudpickle.dumps(spec.cls))
         # The setup is an attribute of the host's class, and no argument of its constructor. Ray keeps a large argument
         # in the object store only while its creator lives, so a detached host could not restart later.
-        setup = HostSetup(self._store_name, self.name, plan, cloudpickle.dumps(cls))
-        factory: Any = ray.remote(type(f"{cls.__name__}Host", (HostActor,), {"setup": setup}))
+        setup = HostSetup(partial(RayRoute, self._store_name, self.name), plan, spec)
+        factory: Any = ray.remote(type(f"{plan.class_name}Host", (HostActor,), {"setup": setup}))
         # Send raft-actors along with the class, for nodes that do not have it installed.
         ray_internals.export_class(factory, package_files.with_installer)
-        hosts = [_create(factory, host_name(self._store_name, self.name, host), host.index) for host in missing]
         if (scope := scope_of(self.store)) is not None:  # a detached host would outlive the test
             self._plans_of_test.append(plan)
             scope.at_end(self, RayRoute._end_with_test)
-        try:
-            with ray_internals.no_blocking_get_warning():
-                # With no calls to wait for, `fold` returns as soon as the host has started.
-                ray.get([host.fold.remote(EarlierCalls()) for host in hosts], timeout=START_S)
-        except RayError as failure:
-            raise DurableActorError(
-                f"the hosts of the entities {self.name!r} have not started, and earlier hosts are untouched: check "
-                f"that every node can import {cls.__name__} and has free memory. The cause: {failure}",
-                outcome="not_done",
-            ) from failure
+        options = placed_options(self._store_name, self.name, spec.actor_options, plan.hosts)
+        return [_create(factory, host_name(self._store_name, self.name, x), x.index, options[x.index]) for x in missing]
+
+    def _advice(self, plan: CollectionPlan, short: Collection[str]) -> str:
+        advice = "Add such nodes, or pass a larger start_timeout_s"
+        rows = map(ray_internals.find_actor_row, self._running(hosts_in(*plan.earlier)))
+        if any(row is not None and row.resources.keys() & short for row in rows):
+            advice += (
+                ". A deployment needs room for the old and the new hosts at once: to do without it, first call "
+                f"kv.types.Entities({self._store_name!r}, {self.name!r}).stop()"
+            )
+        return advice
+
+    def _not_started(self, why: str) -> DurableActorError:
+        return DurableActorError(
+            f"the hosts of the entities {self.name!r} have not started, and earlier hosts are untouched: {why}",
+            outcome="not_done",
+        )
 
     def _unfinished(self, references: Collection[Any], timeout_s: float = 0) -> set[Any]:
         if not references:
@@ -90,10 +138,13 @@ class RayRoute(CollectionRoute):
 
     def _end_with_test(self) -> None:
         for plan in self._plans_of_test if connection() == self._connection else ():
-            self.end_hosts(plan)
+            self.end_hosts(hosts_in(plan.generations[-1]))
 
 
-@head_timeout()
-def _create(factory: Any, name: str, index: int) -> Any:
+def host_name(store: str, name: str, host: HostId) -> str:
+    return f"{store}/{name}/{host.generation}/{host.index}"
+
+
+def _create(factory: Any, name: str, index: int, options: dict[str, Any]) -> Any:
     """Creates one host. Raises `HeadUnreachable` instead of hanging if Ray's head node does not answer."""
-    return ask_head(lambda: factory.options(name=name, **HOST_OPTIONS).remote(index), once=True)
+    return ask_head(lambda: factory.options(name=name, **HOST_OPTIONS | options).remote(index), once=True)

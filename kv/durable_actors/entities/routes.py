@@ -7,8 +7,9 @@ For example, `sessions["ann"].say.remote()` asks the collection's `CollectionRou
 call to the host that the plan names for "ann". The subclasses reach the hosts on Ray (ray_route.py) and in a test
 (in_memory.py). `kv.entities` and `Entities.stop` also use the route, to write a new plan and to start or end hosts.
 
-A `CollectionRoute` caches the plan, so that a call needs no read of the store. An outdated plan is safe: a replaced
-host forwards its calls for a minute, and the plan is read again well before that.
+A `CollectionRoute` caches the plan, so that a call needs no read of the store. An outdated plan is safe, because a
+replaced host forwards its calls. The plan is still read every few seconds, because that host's node may be about to
+stop, which would cut a forwarded stream.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ import math
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future
 from dataclasses import replace
-from functools import cached_property
-from typing import Any, Final
+from functools import cached_property, partial
+from typing import Any, Final, NamedTuple
 
 from raft_actors.client.timeouts import finite_s
 from raft_actors.errors import HeadUnreachable, IncompatibleVersion, RaftActorsError
@@ -48,14 +49,25 @@ from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
 from raft_actors.kv.durable_actors.store import EncodedCommit, time_of_day_ms, timeout_of
 from raft_actors.kv.protocol.conditions import MISSING
 
-REFRESH_S: Final = 10.0
+REFRESH_S: Final = 2.0
 """A cached plan that is older than this many seconds is still used, but is read again in the background."""
-TRUSTED_S: Final = 40.0
+TRUSTED_S: Final = 5.0
 """A cached plan that is older than this many seconds is read again before it is used."""
 REFRESH_TIMEOUT_S: Final = 2.0
+HANDLE_S: Final = 10.0
+"""Seconds after which a host's handle is looked up again."""
 UNCHECKED_S: Final = 1.0
 """`kv.send` checks its target's method against the plan. If that read of the plan gets no answer, the check is skipped
 for this many seconds. So a call that sends 100 messages in an outage waits for one timeout, and not for 100."""
+
+
+class HostSpec(NamedTuple):
+    """What hosts are started from, beside their plan."""
+
+    cls: Any
+    """The entities' class. In a host on Ray: its pickle."""
+    actor_options: Mapping[str, Any]
+    start_timeout_s: float | None
 
 
 class CollectionRoute(ABC):
@@ -147,6 +159,13 @@ class CollectionRoute(ABC):
             self._learn(plan)
         return is_written
 
+    def _has_version(self, version: int) -> bool:
+        """Whether the plan's key still has this version. True in an outage."""
+        with contextlib.suppress(*OUTAGES):
+            found = self.store.get_versioned(self.plan_key, timeout_s=REFRESH_TIMEOUT_S)
+            return version == (0 if found is None else found.version)
+        return True
+
     # -- calls --------------------------------------------------------------------------------------------------------
 
     def submit(self, plan: CollectionPlan, entity_id: str, method: str, arguments: Arguments) -> Any:
@@ -172,11 +191,11 @@ class CollectionRoute(ABC):
         return answer
 
     def _host_of(self, plan: CollectionPlan, entity_id: str) -> Any:
-        """Returns the handle of the entity's host. A cached handle is looked up again after `REFRESH_S`, because the
+        """Returns the handle of the entity's host. A cached handle is looked up again after `HANDLE_S`, because the
         host may have been killed, and `kv.entities` then starts a new actor under the same name."""
         index = plan.host_of(entity_id)
         generation, host, found_s = self._hosts.get(index, (None, None, 0.0))
-        if generation == plan.generation and time.monotonic() < found_s + REFRESH_S:
+        if generation == plan.generation and time.monotonic() < found_s + HANDLE_S:
             return host
         try:
             host = self.find(HostId(plan.generation, index))
@@ -207,17 +226,51 @@ class CollectionRoute(ABC):
         """Whether any host is running. `generation`: as in `CollectionPlan.generations`."""
         return any(self.find(host) is not None for host in hosts_in(generation))
 
-    def start_hosts(self, plan: CollectionPlan, cls: type) -> bool:
-        """Starts the plan's missing hosts, and waits for them. Returns whether any was missing. Raises
-        `DurableActorError`."""
-        if missing := [host for host in hosts_in((plan.generation, plan.hosts)) if self.find(host) is None]:
-            self._create_hosts(plan, cls, missing)
-            self._hosts = {}
-        return bool(missing)
+    def deploy(
+        self,
+        plan: CollectionPlan,
+        spec: HostSpec,
+        old: CollectionPlan | None,
+        version: int,
+        until_s: float,
+        check: Callable[[], object] = lambda: None,
+    ) -> bool:
+        """Starts a new generation of hosts, and then writes its plan in place of `old`. Returns False, and ends those
+        hosts, if the plan's key no longer has this `version`. Raises `DurableActorError`.
 
-    def end_hosts(self, plan: CollectionPlan) -> None:
-        """Ends the hosts of the plan's own generation at once."""
-        for handle in self._running(hosts_in((plan.generation, plan.hosts))):
+        `until_s`: when the hosts must have started, by the monotonic clock. `check` may raise to prevent the write."""
+        earlier = tuple(filter(self.has_hosts, () if old is None else old.generations))
+        plan = replace(plan, generation=new_generation(), earlier=earlier)
+        try:
+            if has_started := self.start_hosts(plan, spec, version, until_s):
+                check()
+        except BaseException:
+            self.end_hosts(hosts_in(plan.generations[-1]))
+            raise
+        # If the write's outcome stays unknown, hosts that no plan names end by themselves.
+        if has_started and self.write_plan(plan, version):
+            self.announce(plan)
+            return True
+        self.end_hosts(hosts_in(plan.generations[-1]))
+        return False
+
+    def start_hosts(self, plan: CollectionPlan, spec: HostSpec, version: int, until_s: float) -> bool:
+        """Starts the plan's missing hosts, and waits for them while the plan's key has this `version`. Returns whether
+        any has started. Raises `DurableActorError`."""
+        if not (missing := [host for host in hosts_in(plan.generations[-1]) if self.find(host) is None]):
+            return False
+        has_started = self._create_hosts(plan, spec, missing, until_s, partial(self._has_version, version))
+        self._hosts = {}
+        return has_started
+
+    def announce(self, plan: CollectionPlan) -> None:
+        """Lets the hosts follow the plan from now on. Otherwise each would notice it within a second."""
+        with contextlib.suppress(HeadUnreachable):
+            self.notify(hosts_in(*plan.generations), "refresh")
+
+    def end_hosts(self, hosts: Iterable[HostId]) -> None:
+        """Ends these hosts at once, without their hooks."""
+        for handle in self._running(hosts):
             self._kill(handle)
 
     def notify(self, hosts: Iterable[HostId], method: str, *args: Any) -> None:
@@ -238,8 +291,7 @@ class CollectionRoute(ABC):
                 break
         hosts = hosts_in(*plan.generations)
         self.notify(hosts, "close")  # a host that hangs or restarts is killed without its hooks
-        for handle in self._running(hosts):
-            self._kill(handle)
+        self.end_hosts(hosts)
 
     def _running(self, hosts: Iterable[HostId]) -> list[Any]:
         return [handle for host in hosts if (handle := self.find(host)) is not None]
@@ -251,8 +303,10 @@ class CollectionRoute(ABC):
         """Returns the host's handle, or None if the host is not running. Raises `HeadUnreachable`."""
 
     @abstractmethod
-    def _create_hosts(self, plan: CollectionPlan, cls: type, missing: list[HostId]) -> None:
-        """Returns when these hosts have started. Raises `DurableActorError`."""
+    def _create_hosts(
+        self, plan: CollectionPlan, spec: HostSpec, missing: list[HostId], until_s: float, is_wanted: Callable[[], bool]
+    ) -> bool:
+        """Returns True when these hosts have started, or False once they are not wanted. Raises `DurableActorError`."""
 
     @abstractmethod
     def _unfinished(self, references: Collection[Any], timeout_s: float = 0) -> set[Any]:

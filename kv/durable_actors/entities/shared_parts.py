@@ -97,7 +97,7 @@ class EntitySuccession(StateSuccession):
 
     def __init__(self, context: EntityContext, shared: SharedParts) -> None:
         super().__init__(context)
-        self.deployment, self._context, self._shared = shared.generation, context, shared
+        self.deployment, self._context, self._shared = shared.deployment, context, shared
         self.creator = NO_CALL
         """The call for which the object is being built."""
         self._has_had_state = False
@@ -149,8 +149,8 @@ class EntitySuccession(StateSuccession):
 class SharedParts:
     """The connection, the threads and the observers (such as metrics) that one host's entities share. Thread-safe."""
 
-    def __init__(self, settings: DurableSettings, generation: str, clock: Callable[[], float]) -> None:
-        """`generation`: that of the host's plan. `clock`: a monotonic clock, in seconds."""
+    def __init__(self, settings: DurableSettings, deployment: str, clock: Callable[[], float]) -> None:
+        """`deployment`: that of the host's plan. `clock`: a monotonic clock, in seconds."""
         self.pool: Final = WorkerPool()
         """The threads for loads and commits. No method runs there, so a commit never queues behind methods."""
         self.method_pool: Final = WorkerPool()
@@ -158,7 +158,7 @@ class SharedParts:
         self.results: Final = AnsweredResults(lambda: self.connection().store, self.pool, clock)
         self.observers: Final[list[ActorObserver]] = []
         self.settings: Final = settings
-        self.generation: Final = generation
+        self.deployment: Final = deployment
         self.ignored: Final[dict[str, object]] = {}
         """Has the attributes whose ignored values the host has logged."""
         self._connections: list[SharedConnection] = []

@@ -20,7 +20,7 @@ from ray.exceptions import RayTaskError, TaskCancelledError
 from raft_actors import kv
 from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, HostId, HostStatus, status_prefix
 from raft_actors.kv.durable_actors.entities.handles import route_to
-from raft_actors.kv.durable_actors.entities.host_actor import NAMESPACE, host_name
+from raft_actors.kv.durable_actors.entities.ray_route import NAMESPACE, host_name
 from raft_actors.kv.durable_actors.layout import MESSAGES
 from raft_actors.kv.durable_actors.scheduling.pool import EAGER_THREADS
 from raft_actors.network import ray_internals
@@ -62,6 +62,9 @@ def journal_class(*, is_async: bool = False, version: int = 1, store: str = STOR
 
         def pid(self) -> int:
             return os.getpid()
+
+        def variable(self, name: str) -> str:
+            return os.environ[name]
 
         def version(self) -> int:
             return version
@@ -337,6 +340,45 @@ def test_a_deployment_under_load_applies_each_call_once(is_async: bool, name: st
     assert get(later) == 2
 
 
+def host_count(name: str) -> int:
+    """Counts the hosts that run, or wait for a node."""
+    return sum(f"/{name}/" in row["name"] for row in ray.util.list_named_actors(all_namespaces=True))
+
+
+def test_hosts_get_their_options_and_a_deployment_without_room_gives_advice_that_works(
+    name: str, store: kv.Client
+) -> None:
+    def deploy(secret: str, start_timeout_s: float, **options: Any) -> Any:
+        options["runtime_env"] = {"env_vars": {"TOKEN": secret}}
+        settings: dict[str, Any] = {"hosts": 1, "replace": True, "start_timeout_s": start_timeout_s}
+        return kv.entities(journal_class(), name, ray_actor_options=options, **settings)["ann"]
+
+    ann = deploy("first secret", PATIENCE_S, num_cpus=2)
+    eventually(lambda: "CPU" not in ray.available_resources())
+    assert "secret" not in repr(store.get(PLANS + name))
+    for options, message in (
+        ({"num_gpus": 1}, r"needs a node with 1 GPU, and 0 GPU was free\. Add such nodes, [^.]*$"),
+        ({"label_selector": {"rack": "b"}}, r"needs a node with the label rack=b\. Add such nodes, [^.]*$"),
+        ({"num_cpus": 1}, rf"0 CPU was free.*old and the new hosts at once.*Entities\('{STORE}', '{name}'\)\.stop"),
+    ):
+        with pytest.raises(kv.errors.DurableActorError, match=message):
+            deploy("second secret", 0.2, **options)
+    eventually(lambda: host_count(name) == 1)
+    assert get(ann.variable.remote("TOKEN")) == "first secret"
+    kv.types.Entities(STORE, name).stop()
+    assert get(deploy("second secret", PATIENCE_S, num_cpus=1).variable.remote("TOKEN")) == "second secret"
+
+
+def test_a_start_that_waits_for_a_node_ends_when_another_start_succeeds(name: str) -> None:
+    options: dict[str, Any] = {"ray_actor_options": {"num_gpus": 1}, "start_timeout_s": 2 * PATIENCE_S}
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(kv.entities, journal_class(), name, **options)
+        eventually(lambda: host_count(name) == 2)
+        kv.entities(journal_class(), name, hosts=1)
+        assert get(waiting.result(PATIENCE_S)["ann"].add.remote("line")) == 1
+    eventually(lambda: host_count(name) == 1)
+
+
 @pytest.mark.slow_cluster
 def test_a_class_that_cannot_be_loaded_replaces_nothing(journals: Any) -> None:
     class Unloadable:
@@ -377,8 +419,7 @@ def test_the_hosts_of_two_deployments_end_while_calls_and_messages_continue(name
     eventually(lambda: not store.count(MESSAGES))
     assert not load.unknown + load.not_done
     load.check(Counter(line for each in ids for line in get(journals[each].read.remote())))
-    named = [row["name"] for row in ray.util.list_named_actors(all_namespaces=True)]
-    assert sum(f"/{name}/" in each for each in named) == 1, "a retired host must end permanently, and not restart"
+    assert host_count(name) == 1, "a retired host must end permanently, and not restart"
 
 
 @pytest.mark.slow_cluster

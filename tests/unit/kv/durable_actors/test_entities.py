@@ -895,6 +895,12 @@ def with_options(**options: Any) -> type:
         ({"live_max": 1.5}, "live_max="),
         ({"idle_s": -1}, "idle_s="),
         ({"graceful_shutdown_timeout_s": -1}, "graceful_shutdown_timeout_s="),
+        ({"start_timeout_s": -1}, "start_timeout_s="),
+        ({"ray_actor_options": {"max_restarts": 0, "name": "mine"}}, "remove max_restarts, name. The hosts take only"),
+        ({"ray_actor_options": {"num_gpus": -1}}, "num_gpus"),
+        ({"ray_actor_options": {"resources": {"CPU": 1}}}, "num_cpus"),
+        ({"ray_actor_options": {"runtime_env": {"env_vars": {"A": 1}}}}, "env_vars"),
+        ({"ray_actor_options": ["num_cpus"]}, "no dict"),
     ],
 )
 def test_a_bad_class_or_setting_creates_nothing(arguments: dict[str, Any], message: str, store: kv.Client) -> None:

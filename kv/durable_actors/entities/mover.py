@@ -1,0 +1,101 @@
+"""Moves a collection's hosts away from nodes on which they must not stay. Runs in a thread of host 0.
+
+For example, a cloud gives 30 s of notice for the node of host 1, and Ray marks that node as draining. Host 0 sees the
+mark within a second, and deploys new hosts with its own class and options. Ray starts none of them on a draining node.
+The entities then pass to the new hosts as after `kv.entities(..., replace=True)` (host.py). That is a *move*.
+
+Hosts that ask for no resource also move if one of them stays off the members' nodes (placement.py), as after a restart.
+
+A move is never needed for safety: without it, Ray restarts a host whose node has died. Only one host moves the others,
+so that two draining nodes do not start two sets of hosts.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable
+from typing import Final
+
+from raft_actors.client.timeouts import limit_s
+from raft_actors.cluster.nodes import draining_nodes
+from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId, hosts_in
+from raft_actors.kv.durable_actors.entities.placement import node_of, preferred_nodes, waits_for_process
+from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, HostSpec
+from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.process.advice import warn_of_event
+from raft_actors.network.actors import head_timeout
+
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+POLL_S: Final = 1.0
+"""Seconds between two questions to Ray's head about draining nodes."""
+SURVEY_S: Final = 10.0
+"""Seconds between two checks of all hosts, unless the draining nodes change."""
+GRACE_S: Final = 30.0
+"""Seconds for which a host may be in the wrong place, or a replaced host may restart. A member that restarts must not
+cause a move."""
+MARGIN_S: Final = 2.0
+"""A move gives up this long before the node's deadline. Otherwise its new hosts could outlive it, and hold the
+resources that Ray needs to restart the lost host."""
+
+
+class Mover:
+    """Watches the hosts of one generation, for as long as the plan names them."""
+
+    def __init__(
+        self, route: CollectionRoute, plan: CollectionPlan, spec: HostSpec, is_named: Callable[[], bool]
+    ) -> None:
+        """`plan` and `spec`: those of this host's own generation. `is_named`: whether the stored plan names it."""
+        self._route, self._plan, self._spec, self._is_named = route, plan, spec, is_named
+        self._since_s: dict[HostId, float] = {}
+        """For each host that was misplaced or restarting at the last survey: since when."""
+        self._lock, self._closed = threading.Lock(), threading.Event()
+
+    def close(self) -> None:
+        """Waits for a move under way. Such a move ends its new hosts within a second of a change of the plan."""
+        self._closed.set()
+        with self._lock:
+            pass
+
+    def run(self) -> None:
+        """Returns after `close`."""
+        known, due_s = set[str](), -math.inf
+        while not self._closed.wait(POLL_S):
+            try:
+                with self._lock, head_timeout():
+                    if self._is_named() and not self._closed.is_set():
+                        draining = draining_nodes()
+                        if draining.keys() - known or time.monotonic() >= due_s:
+                            self.survey(draining)
+                            known, due_s = set(draining), time.monotonic() + SURVEY_S
+            except Exception:  # the usual cause, an outage, reaches the user in other ways
+                LOG.debug("a host of entities could not check the nodes of the hosts", exc_info=True)
+
+    def survey(self, draining: dict[str, float]) -> None:
+        """Moves the hosts if that is needed, and ends the replaced hosts that cannot restart. `draining`: as
+        `draining_nodes` returns it."""
+        now_s, (*earlier, own) = time.monotonic(), self._plan.generations
+        nodes = {host: node_of(self._route.find(host)) for host in hosts_in(own)}
+        preferred = preferred_nodes(self._route.store.group, self._spec.actor_options)
+        wrong = [host for host, node in nodes.items() if preferred and node not in (None, *preferred)]
+        # The calls and entities of a replaced host would wait for ever for a GPU that the cluster no longer has.
+        wrong += [host for host in hosts_in(*earlier) if waits_for_process(self._route.find(host))]
+        self._since_s = {host: self._since_s.get(host, now_s) for host in wrong}
+        overdue = {host for host, since_s in self._since_s.items() if now_s >= since_s + GRACE_S}
+        self._route.end_hosts(overdue - nodes.keys())
+        if (notices_s := [draining[node] for node in nodes.values() if node in draining]) or overdue & nodes.keys():
+            # A node may outlast its deadline, as while Ray waits for its actors to end.
+            limits_s = [each - MARGIN_S for each in notices_s if each > 0]
+            self._move(now_s + min([limit_s(self._spec.start_timeout_s), *limits_s]))
+
+    def _move(self, until_s: float) -> None:
+        present, version = self._route.read_plan()
+        try:
+            is_own = present is not None and present.generation == self._plan.generation
+            if is_own and self._route.deploy(self._plan, self._spec, present, version, until_s):
+                LOG.info("the hosts of the entities %r have moved to other nodes", self._route.name)
+        except DurableActorError as failure:
+            warn_of_event("the hosts could not move to other nodes, and try again: %s", str(failure))

@@ -1,0 +1,186 @@
+"""When the hosts of entities move, and who wins against a move. The hosts run in memory, and the nodes are made up.
+
+`make campaign NAME=host-churn` drains real nodes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.cluster.nodes import RayNode
+from raft_actors.kv.durable_actors.entities import mover, placement
+from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId
+from raft_actors.kv.durable_actors.entities.mover import GRACE_S, MARGIN_S, Mover
+from raft_actors.kv.durable_actors.entities.routes import HostSpec
+from raft_actors.kv.durable_actors.process import advice
+from tests.support.kv.waiters import LONG_S
+
+
+@kv.durable
+class Old:
+    def __init__(self, user: str) -> None:
+        self.count = 0
+
+    def add(self) -> tuple[str, int]:
+        self.count += 1
+        return type(self).__name__, self.count
+
+
+class New(Old):
+    pass
+
+
+class Site:
+    """A collection whose hosts all run on the node "a", and a clock for the mover."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.counters = kv.entities(Old, "counters")
+        self.route: Any = self.counters._route
+        self.preferred, self.now_s = ["a"], 0.0
+        self.restarting: list[object] = []
+        self.first, self.mover = self.plan(), self.new_mover()
+        monkeypatch.setattr(mover, "node_of", lambda actor: "a")
+        monkeypatch.setattr(mover, "preferred_nodes", lambda *_: self.preferred)
+        monkeypatch.setattr(mover, "waits_for_process", lambda actor: actor in self.restarting)
+        monkeypatch.setattr(mover, "time", SimpleNamespace(monotonic=lambda: self.now_s))
+
+    def new_mover(self) -> Mover:
+        return Mover(self.route, self.plan(), HostSpec(Old, {}, 120), lambda: True)
+
+    def plan(self) -> CollectionPlan:
+        plan: CollectionPlan = self.route.read_plan()[0]
+        return plan
+
+    def add(self) -> Any:
+        return self.counters["ann"].add.remote().result(LONG_S)
+
+    def drain(self) -> None:
+        self.mover.survey({"a": 30.0})
+
+    def deploy(self) -> None:
+        kv.entities(New, "counters", replace=True)
+
+    def survey_after(self, seconds: float) -> None:
+        self.now_s += seconds
+        self.mover.survey({})
+
+    def before_next(self, step: str, action: Callable[[], object]) -> None:
+        """Runs the action just before the route next takes this step."""
+
+        def once(*arguments: Any) -> Any:
+            delattr(self.route, step)
+            action()
+            return getattr(self.route, step)(*arguments)
+
+        setattr(self.route, step, once)
+
+    def has_only_planned_hosts(self) -> bool:
+        return {host.generation for host in self.route.actors} <= dict(self.plan().generations).keys()
+
+
+@pytest.fixture
+def site(kv_store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> Site:
+    monkeypatch.setattr(advice, "GIVEN", {})
+    return Site(monkeypatch)
+
+
+def test_only_the_drain_of_their_own_node_moves_the_hosts(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+    site.add()
+    site.mover.survey({"b": 30.0})
+    assert site.plan() == site.first
+    site.drain()
+    assert (site.plan().earlier, site.add()) == (((site.first.generation, 2),), ("Old", 2))
+    kv.entities(Old, "counters")
+    assert "other code or settings" not in caplog.text
+
+
+def test_hosts_return_to_the_members_nodes_unless_those_are_back_in_time(site: Site) -> None:
+    for site.preferred in (["b"], ["a", "b"], ["b"], [], ["b"]):
+        site.survey_after(GRACE_S)
+        assert site.plan() == site.first
+    site.survey_after(GRACE_S)
+    assert site.plan() != site.first
+
+
+@pytest.mark.parametrize("step", ["start_hosts", "write_plan"])
+@pytest.mark.parametrize("is_move_faster", [False, True])
+def test_a_deployment_wins_against_a_move(site: Site, step: str, is_move_faster: bool) -> None:
+    slower, faster = (site.deploy, site.drain) if is_move_faster else (site.drain, site.deploy)
+    site.before_next(step, faster)
+    slower()
+    site.drain()  # a replaced host may not know yet that it is replaced
+    assert (site.add(), site.has_only_planned_hosts()) == (("New", 1), True)
+
+
+def test_a_deployment_still_gives_way_to_a_faster_deployment(site: Site) -> None:
+    site.before_next("write_plan", site.deploy)
+    kv.entities(Old, "counters", replace=True)
+    assert (site.add(), site.has_only_planned_hosts()) == (("New", 1), True)
+
+
+@pytest.mark.parametrize("step", ["read_plan", "start_hosts", "write_plan"])
+def test_a_move_does_not_revive_stopped_hosts(site: Site, step: str) -> None:
+    site.before_next(step, site.counters.stop)
+    site.drain()
+    assert (site.plan().hosts, site.route.actors) == (0, {})
+
+
+@pytest.mark.parametrize(("notice_s", "limit_s"), [(30, 30 - MARGIN_S), (math.inf, 120), (-1, 120)])
+def test_a_move_gives_up_before_its_node_stops_and_says_why(
+    site: Site, notice_s: float, limit_s: float, caplog: pytest.LogCaptureFixture
+) -> None:
+    def time_out(plan: object, spec: object, version: int, until_s: float) -> None:
+        raise kv.errors.DurableActorError(f"no GPU until {until_s:g} s", outcome="not_done")
+
+    site.route.start_hosts = time_out
+    site.mover.survey({"a": notice_s})
+    assert f"could not move to other nodes, and try again: no GPU until {limit_s:g} s" in caplog.text
+    assert (site.plan(), site.add()) == (site.first, ("Old", 1))
+
+
+def test_a_replaced_host_that_cannot_restart_is_ended(site: Site) -> None:
+    site.drain()
+    site.mover, lost = site.new_mover(), HostId(site.first.generation, 1)
+    site.restarting += [actor for host, actor in site.route.actors.items() if host.index == 1]
+    site.survey_after(0)
+    assert len(site.route.actors) == 4
+    site.survey_after(GRACE_S)
+    assert (len(site.route.actors), lost in site.route.actors) == (3, False)
+
+
+def node(name: str, **facts: bool) -> RayNode:
+    return RayNode(node_id=name, address=name, labels={}, **facts)  # type: ignore[arg-type]
+
+
+BARE_HEAD = node("head", is_head=True, has_cpu=False)
+
+
+@pytest.mark.parametrize(
+    ("of_members", "options", "expected"),
+    [
+        ([BARE_HEAD, node("a"), node("b")], {}, "a a b b"),
+        ([BARE_HEAD, node("a"), node("b")], {"num_cpus": 0, "runtime_env": {"pip": ["six"]}}, "a a b b"),
+        ([node("head", is_head=True), node("a")], {}, "a a head head"),
+        ([BARE_HEAD, node("a"), node("b", draining=True)], {}, "a a a a"),
+        ([BARE_HEAD, node("b", draining=True)], {}, "head head head head"),
+        ([node("b", draining=True)], {}, "SPREAD SPREAD SPREAD SPREAD"),
+        ([node("a")], {"memory": 100}, "SPREAD SPREAD SPREAD SPREAD"),
+        ([node("a")], {"label_selector": {"rack": "b"}}, "SPREAD SPREAD SPREAD SPREAD"),
+    ],
+)
+def test_hosts_take_turns_on_the_members_nodes_unless_they_ask_for_something(
+    of_members: list[RayNode], options: dict[str, Any], expected: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(placement, "live_nodes", lambda: [node("gpu", has_gpu=True), *of_members])
+    monkeypatch.setattr(placement, "members_with", lambda *_: range(len(of_members)))
+    monkeypatch.setattr(placement, "find_actor", lambda name: of_members[int(name.split(":")[-1])])
+    monkeypatch.setattr(placement, "node_of", lambda found: found.node_id)
+    monkeypatch.setattr(placement, "NodeAffinitySchedulingStrategy", lambda node_id, soft: soft and node_id)
+    placed = placement.placed_options("store", "chat", options, 4)
+    assert " ".join(sorted(each["scheduling_strategy"] for each in placed)) == expected
