@@ -9,7 +9,7 @@ import re
 import sys
 import threading
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -281,6 +281,24 @@ def test_a_herd_of_timers_activates_few_entities_at_a_time_and_delays_no_call(
     GATE.set()
     advancing.join()
     assert [get(bank[each].read.remote()) for each in ids] == [1] * len(ids)
+
+
+@both_kinds
+def test_timers_run_under_steady_calls(cls: type, clock: ManualClock, store: kv.Client) -> None:
+    """One timer belongs to the called entity. The other has to activate its entity, as every second call does."""
+    bank = kv.entities(cls, "bank", hosts=1)
+    for each in ("called", "inactive"):
+        get(bank[each].add_later.remote(1))
+    clock.advance(599)
+    ids = itertools.chain.from_iterable(("called", f"new {number}") for number in itertools.count())
+    calls, until_s = deque(bank[next(ids)].read.remote() for _ in range(32)), time.monotonic() + LONG_S
+    (advancing := threading.Thread(target=clock.advance, args=(1,), daemon=True)).start()
+    while any(kv.read_durable(store, f".entities/bank/{each}")["balance"] == 0 for each in ("called", "inactive")):
+        assert time.monotonic() < until_s
+        for _ in range(8):
+            calls.append(bank[next(ids)].read.remote())
+            get(calls.popleft())
+    advancing.join()
 
 
 @pytest.mark.long
