@@ -16,13 +16,13 @@ from raft_actors import __version__
 from raft_actors.cluster import release
 from raft_actors.cluster.actors import from_fragments, packed
 from raft_actors.network.actors import in_fragments
-from tests.support.cluster.bare_nodes import PREAMBLE, bare_cluster, reported
+from tests.support.cluster.bare_nodes import PREAMBLE, BareCluster, bare_cluster, reported
 from tests.support.cluster.world import PATIENCE_S
 from tests.support.repository.blocks import DOCS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 
-COMMITS = {"1.0.0": "840eff2c", "1.1.0": "85a771dd"}
+COMMITS = {"1.0.0": "840eff2c", "1.1.0": "85a771dd", "2.0.0": "260d569c"}
 
 
 def test_an_actor_replaces_another_release_that_its_process_has_imported(ray_cluster: None, tmp_path: Path) -> None:
@@ -175,27 +175,30 @@ report(counts=[add(each) for each in actors])
 """
 
 
+def shell(cluster: BareCluster, python: Path | str, commands: str) -> str:
+    function = f'raft-kv() {{ {python} -m raft_actors.kv --address {cluster.address} "$@"; }}'
+    commands = commands.replace("s3://bucket/stores", str(cluster.root / "archive"))
+    return cluster.command("bash", "-ec", f"{function}\n{commands}")
+
+
+def steps(*numbers: int) -> str:
+    """Returns the commands of these steps of the manual."""
+    sections = [UPGRADE_PAGE.partition(f"\n## {number}. ")[2].partition("\n## ")[0] for number in numbers]
+    return "".join(re.findall(r"```sh\n(.*?)```", "".join(sections), re.DOTALL))
+
+
 @pytest.mark.slow_cluster
-@pytest.mark.parametrize("old_release", COMMITS)
+@pytest.mark.parametrize("old_release", ["1.0.0", "1.1.0"])
 def test_the_manuals_steps_upgrade_durable_actors_and_find_a_forgotten_one(
     tmp_path: Path, old_python: Path, old_release: str
 ) -> None:
     archive = str(tmp_path / "archive")
-
-    def shell(python: Path | str, commands: str) -> str:
-        function = f'raft-kv() {{ {python} -m raft_actors.kv --address {cluster.address} "$@"; }}'
-        return cluster.command("bash", "-ec", f"{function}\n{commands}".replace("s3://bucket/stores", archive))
-
-    def steps(*numbers: int) -> str:
-        sections = [UPGRADE_PAGE.partition(f"\n## {number}. ")[2].partition("\n## ")[0] for number in numbers]
-        return "".join(re.findall(r"```sh\n(.*?)```", "".join(sections), re.DOTALL))
-
     with bare_cluster(tmp_path) as cluster:
         cluster.add("head", old_python)
         script = f"{PREAMBLE}ray.init({cluster.address!r})\nARCHIVE = {archive!r}{ACTORS}{BEFORE_THE_UPGRADE}"
         assert reported(cluster.command(old_python, "-c", script)) == {"counts": [1, 1, 1]}
-        assert "Its data was kept" in shell(old_python, steps(1, 2))
-        output = shell(sys.executable, steps(4) + "raft-kv --name prod actors; ! raft-kv --name prod doctor")
+        assert "Its data was kept" in shell(cluster, old_python, steps(1, 2))
+        output = shell(cluster, sys.executable, steps(4) + "raft-kv --name prod actors; ! raft-kv --name prod doctor")
         assert output.count("may fail: 'app/forgotten'. End each with ray.kill") == 2, output
 
         found = cluster.run(ACTORS + AFTER_THE_UPGRADE)
@@ -204,5 +207,70 @@ def test_the_manuals_steps_upgrade_durable_actors_and_find_a_forgotten_one(
         assert found["forgotten"] == {"1.0.0": QUOTED, "1.1.0": 2}[old_release]
         assert f"`{QUOTED}`" in UPGRADE_PAGE
         assert found["counts"] == [2, 2, 2 if found["forgotten"] == QUOTED else 3]
-        output = shell(sys.executable, steps(5))
+        output = shell(cluster, sys.executable, steps(5))
         assert ("No problems found." in output, "1" in output.splitlines()) == (True, True), output
+
+
+CLOCKS = """
+import time
+
+@kv.durable(store="prod")
+class Clock:
+    def __init__(self, name):
+        self.ticks, self.paid = [], 0
+        kv.send(self.tick, 0, timer="tick")
+        kv.send(self.pay, "tomorrow", delay_s=86400, timer="tomorrow")
+    def tick(self, number):
+        kv.send(self.tick, number + 1, delay_s=0.5, timer="tick")
+        self.ticks.append([number, kv.__version__])
+    @kv.once(by="order")
+    def pay(self, order):
+        self.paid += 1
+        return self.paid
+
+def ticks_after_three_more(name):
+    # Reads without a call, so only a timer can have activated the entity.
+    def read():
+        with kv.connect("prod", timeout_s=None) as store:
+            return kv.read_durable(store, f".entities/{name}/ann")["ticks"]
+    while [version for _, version in read()].count(kv.__version__) < 3:
+        time.sleep(0.2)
+    return read()
+"""
+CLOCKS_BEFORE = """
+kv.start("prod", members=1, storage_path=ARCHIVE, start_timeout_s=None).put("orders/1", 1, timeout_s=None)
+for name in ("clocks", "forgotten"):
+    ray.get(kv.entities(Clock, name, hosts=1)["ann"].pay.remote("order-1"))
+    ticks_after_three_more(name)
+kv.entities(Clock, "clocks", hosts=1).stop()
+"""
+CLOCKS_AFTER = """
+try:
+    kv.entities(Clock, "forgotten")
+except kv.errors.IncompatibleVersion as error:
+    exec(str(error).partition("end them with ")[2].partition(", and call")[0])
+    report(was_rejected=True)
+for name in ("clocks", "forgotten"):
+    ann, ticks = kv.entities(Clock, name, hosts=1)["ann"], ticks_after_three_more(name)
+    timers = sorted(each.timer for each in kv.admin.list_messages(kv.connect("prod"), f".entities/{name}/ann"))
+    paid = [ray.get(ann.pay.remote(order)) for order in ("order-1", "order-2")]
+    report(**{name: {"ticks": ticks, "timers": timers, "paid": paid}})
+"""
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.parametrize("old_release", ["2.0.0"])
+def test_the_manuals_steps_upgrade_running_entities_with_timers(tmp_path: Path, old_python: Path) -> None:
+    with bare_cluster(tmp_path) as cluster:
+        cluster.add("head", old_python)
+        connect = f"{PREAMBLE}ray.init({cluster.address!r})\nARCHIVE = {str(tmp_path / 'archive')!r}"
+        cluster.command(old_python, "-c", connect + CLOCKS + CLOCKS_BEFORE)
+        assert "Its data was kept" in shell(cluster, old_python, steps(1, 2))
+        shell(cluster, sys.executable, steps(4))
+        found = cluster.run(CLOCKS + CLOCKS_AFTER)
+        assert found.pop("was_rejected")
+        for each in found.values():
+            numbers, versions = zip(*each["ticks"], strict=True)
+            assert (numbers, set(versions)) == (tuple(range(len(numbers))), {"2.0.0", __version__})
+            assert (each["timers"], each["paid"]) == (["tick", "tomorrow"], [1, 2])
+        assert "No problems found." in shell(cluster, sys.executable, steps(5))
