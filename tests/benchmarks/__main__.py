@@ -37,7 +37,14 @@ from tests.benchmarks.durable.comparison import (
     running_sides,
 )
 from tests.benchmarks.durable.rivals.comparison import COUNTER_SHAPES, counter_rows, run_counters
-from tests.benchmarks.entities.comparison import PARTS, bases_of_parts, entity_figures, factor_rows, run_entities
+from tests.benchmarks.entities.comparison import (
+    PARTS,
+    bases_of_parts,
+    capacity_rows,
+    entity_figures,
+    factor_rows,
+    run_entities,
+)
 from tests.benchmarks.failover import run_failover
 from tests.benchmarks.figures import MARKDOWN_HEAD, Figure, busy_cores, machine, markdown_row, table
 from tests.benchmarks.idle import run_idle
@@ -168,6 +175,8 @@ def entities(base: str, speed_base: str, lone_base: str | None, shapes: Sequence
         click.echo(f"\n{table(figures)}")
     if rows := factor_rows(run.results):
         click.echo(f"\nHow many times as good the present files are:\n\n{_text(rows)}")
+    if rows := capacity_rows(run.results):
+        click.echo(f"\n{_text(rows)}")
     click.echo(f"\n{run.conditions}")
     _keep("entities", run, chosen)
 

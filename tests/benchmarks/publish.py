@@ -11,27 +11,31 @@ from pathlib import Path
 from typing import Final
 
 from tests.benchmarks.against import cpu_rows
-from tests.benchmarks.durable.comparison import GOALS, call_rows, cost_rows
+from tests.benchmarks.durable.actors import DURABLE, EVERY_CALL
+from tests.benchmarks.durable.comparison import GOALS, call_rows, cost_rows, rate
 from tests.benchmarks.durable.rivals.comparison import counter_rows
+from tests.benchmarks.durable.table import DURABLE_SHAPES, NOT_SAVED, DurableShape
+from tests.benchmarks.entities import comparison as entities
+from tests.benchmarks.figures import short
 from tests.benchmarks.rivals.comparison import own_rows, rival_rows
 from tests.benchmarks.rivals.figure import draw
-from tests.benchmarks.shapes.side import KINDS, PLAIN, STORE
+from tests.benchmarks.shapes.side import KINDS, PLAIN, STORE, Turn
 from tests.benchmarks.shapes.table import SHAPES
-from tests.benchmarks.shapes.turns import REPOSITORY, Run
+from tests.benchmarks.shapes.turns import REPOSITORY, Results, Run
 
 PUBLISHED: Final = REPOSITORY / "docs" / "results"
-PUBLISHABLE: Final = ("rivals.json", "durable-actors.json", "durable-rivals.json")
+PUBLISHABLE: Final = ("rivals.json", "durable-actors.json", "durable-rivals.json", "entities.json")
 DOCUMENTS: Final = (REPOSITORY / "README.md", REPOSITORY / "docs" / "performance.md")
 PART: Final = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 IN_THE_README: Final = ("far-16-put", "far-16-lease-get", "aio-256", "far-put")
 CPU_SHAPES: Final = ("far-put", "near-put", "near-lease-get", "far-16-put", "near-16-put", "aio-256", "100-kb")
 PICTURE: Final = "![Operations per second of each candidate under four loads](results/rivals.png)"
-DURABLE_IN_THE_README: Final = ("count", "behind", "dict", "replay")
+DURABLE_IN_THE_README: Final = ("count", "behind", "dict")
 
 
 def in_table_order(shapes: Collection[str]) -> list[str]:
     """Sorts the shapes as in their table, where neighbours share their store."""
-    return [name for name in (*SHAPES, *GOALS) if name in shapes]
+    return [name for name in (*SHAPES, *GOALS, *entities.PARTS) if name in shapes]
 
 
 def publish_benchmark(path: Path, published: Path) -> None:
@@ -62,13 +66,48 @@ def filled(text: str, folder: Path) -> str:
         parts["own"] = markdown(own_rows(rivals.results))
         parts["cpu"] = markdown(_cpu(rivals))
     if (durable := Run.read(folder / "durable-actors.json")) is not None:
-        parts["readme_durable"] = markdown(call_rows(durable.results, DURABLE_IN_THE_README))
         parts["durable"] = f"{markdown(call_rows(durable.results))}\n\n{durable.conditions}"
         parts["durable_costs"] = markdown(cost_rows(durable.results))
     if (counters := Run.read(folder / "durable-rivals.json")) is not None:
-        parts["readme_durable_rivals"] = markdown(counter_rows(counters.results))
         parts["durable_rivals"] = f"{markdown(counter_rows(counters.results))}\n\n{counters.conditions}"
+    if (hosts := Run.read(folder / "entities.json")) is not None:
+        rows = [
+            {"measure": x["measure"], "now": x[entities.HERE], "other": x[entities.OTHER], "times as good": x["factor"]}
+            for x in entities.factor_rows(hosts.results)
+        ]
+        parts["entities"] = f"{markdown(rows)}\n\n{hosts.conditions}"
+        parts["capacity"] = markdown(entities.capacity_rows(hosts.results))
+    if durable is not None and counters is not None and hosts is not None:
+        parts["readme_durable"] = markdown(_durable_summary(durable.results, counters.results, hosts.results))
     return PART.sub(lambda part: f"{part[1]}\n{parts.get(part[2], 'No run is published.')}\n\n{part[3]}", text)
+
+
+def _durable_summary(durable: Results, counters: Results, hosts: Results) -> list[dict[str, str]]:
+    """The README's table of calls per second. The cells of a row come from one run."""
+
+    def row(load: str, turns: Mapping[str, Sequence[Turn]], *contenders: str | None) -> dict[str, str]:
+        cells = [short(rate(turns[each])) if each in turns else "-" for each in contenders]
+        return dict(zip(("load", "raft-actors", "plain actor", EVERY_CALL, "Restate"), (load, *cells), strict=True))
+
+    def title(shape: DurableShape) -> str:
+        return shape.title if shape.settings == "default" else f"{shape.title}, {shape.settings}"
+
+    concurrent, restate = "durable actor, `max_concurrency=64`", "Restate's virtual object"
+    return [
+        *(
+            row(title(DURABLE_SHAPES[x]), durable[x], DURABLE, NOT_SAVED, EVERY_CALL, None)
+            for x in DURABLE_IN_THE_README
+        ),
+        row("counter, 16 callers, `max_concurrency=64`", counters["count-16"], concurrent, NOT_SAVED, None, restate),
+        row(
+            "1,000 entities in one host, 64 calls in flight",
+            hosts["restate"],
+            entities.HERE,
+            entities.PLAIN,
+            None,
+            entities.OTHER,
+        ),
+    ]
 
 
 def _cpu(run: Run) -> list[dict[str, str]]:

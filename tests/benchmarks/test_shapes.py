@@ -109,12 +109,16 @@ def test_published_runs_fill_the_documents(tmp_path: Path) -> None:
     durable.write(tmp_path / "durable-actors.json")
     counters = dict.fromkeys(CONTENDERS, fast) | {CONTENDERS[0]: [{"per_s": 1200.0}]}
     Run(dict.fromkeys(COUNTER_SHAPES, counters), "On a Wednesday.").write(tmp_path / "durable-rivals.json")
+    sides = {"here": [{"per_s": 5.0}], "other": [{"per_s": 10.0}], "empty Ray actor": fast}
+    Run({"restate": sides}, "On a Thursday.").write(tmp_path / "entities.json")
     part = publish.filled("<!-- measured: durable_rivals -->\n<!-- end -->", tmp_path)
     assert "| durable actor, default | 1,200 (1.0×) |" in part
     assert "| DBOS on PostgreSQL | 3,000 (2.5×) |" in part
     readme, page = (publish.filled(document.read_text(), tmp_path) for document in publish.DOCUMENTS)
     assert "| 16 processes, far: `put`, per second | 3,000 | 2 | - |" in readme
-    assert "| counter | write-behind | 2 | 3,000 | - | - |" in readme
+    assert "| counter, write-behind | 2 | 3,000 | - | - |" in readme
+    assert "| 1,000 entities in one host, 64 calls in flight | 5 | 3,000 | - | 10 |" in readme
+    assert "| calls a second with one host, against Restate | 5 | 10 | 0.5 |" in page
     assert "| restart with a counter | 0.5 s |" in page
     assert "| `start` of a new store, s | 3,000 |" in page
     assert "On a Monday." in page
