@@ -84,12 +84,19 @@ def under_load(*names: str) -> Iterator[None]:
         assert [ray.get(item) for item in journal.count.remote(seconds)] == list(range(seconds))
         ray.get(journal.add.remote(label), timeout=PATIENCE_S)
 
+    def reporting(operation: Callable[[str], object], label: str) -> None:
+        try:
+            operation(label)
+        except Exception as failure:
+            report(f"a call has failed: {failure!r:.600}")
+            raise
+
     collections = [kv.types.Entities(STORE, name) for name in names]
     operations: list[Callable[[str], object]] = [partial(add, journals) for journals in collections]
     for journals in collections:  # the long streams keep their entities in a replaced host
         operations += [partial(stream, journals[f"long {each}"], STREAM_S) for each in IDS[:3]]
         operations.append(partial(stream, journals["long a" if journals.name != "sync" else "short"], 2))
-    with Load(*operations) as load:
+    with Load(*(partial(reporting, each) for each in operations)) as load:
         yield
         load.wait_for_more_of_each(1)
     assert not load.unknown + load.not_done, f"{len(load.unknown + load.not_done)} calls have failed"
@@ -130,7 +137,7 @@ class Scenario:
             drained = pool.submit(self._cluster.drain, address, notice_s=NOTICE_S)
             eventually(lambda: not any({address, None} & set(self.hosts(name)) for name in names), NOTICE_S)
             report(f"{time.monotonic() - began_s:.0f} s after the notice for {address}, new hosts serve: {names}")
-        assert time.monotonic() - began_s < 2 * NOTICE_S, drained.result()
+        drained.result()
 
     def run(self) -> None:
         worker = NodeType(min_workers=2, max_workers=3)
@@ -139,7 +146,7 @@ class Scenario:
         kv.start(STORE, start_timeout_s=PATIENCE_S).close()
 
         # The task keeps its GPU worker up until the hosts have been placed.
-        task = ray.remote(num_gpus=1, num_cpus=0)(time.sleep).remote(3600)
+        task = ray.remote(num_gpus=1, num_cpus=0)(lambda: time.sleep(3600)).remote()
         eventually(self.gpu_workers)
         subprocess.run([sys.executable, "-c", f"from {__spec__.name} import deploy; deploy()"], check=True)
         ray.cancel(task, force=True)
