@@ -1,6 +1,6 @@
 """Process-level utilities for the actors of a member, mostly to keep their pauses short and their memory small.
 
-The parts are independent. In order: threads and CPU priority; retries in the background (`call_until`);
+The parts are independent. In order: threads and CPU priority; calls in the background (`call_until`, `repeating`);
 garbage collector tuning; returning freed memory to the system; closing sockets in forked children; and two metrics
 (`StallGauge`, `RequestTimes`).
 """
@@ -18,7 +18,7 @@ import threading
 import time
 import weakref
 from bisect import bisect_left
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import psutil
@@ -96,6 +96,24 @@ def call_until(is_done: Callable[[], bool], call: Callable[[], object], *, every
 
     call()
     threading.Thread(target=again, name="call until done", daemon=True).start()
+
+
+@contextlib.contextmanager
+def repeating(call: Callable[[], object], *, every_s: float, thread_name: str) -> Iterator[None]:
+    """Repeats `call` in a thread during the block. The block's end waits for a call that is in progress."""
+    stop = threading.Event()
+
+    def run() -> None:
+        while not stop.wait(every_s):
+            call()
+
+    thread = threading.Thread(target=run, name=thread_name, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
 
 
 def freeze_what_lasts() -> None:

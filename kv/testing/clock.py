@@ -28,6 +28,7 @@ from raft_actors.kv.recipes.lease import HeldLease, Phase, unsettled_leases
 from raft_actors.kv.recipes.renewal import Renewer, interval_s
 from raft_actors.kv.stand_ins import Alarm
 from raft_actors.kv.testing.group import MemoryServers
+from raft_actors.process import repeating
 
 ADVANCE_S_MAX: Final = 10 * 366 * 86_400
 ANSWER_S: Final = 30.0
@@ -112,19 +113,9 @@ class ManualClock:
         """
         if type(plain(speed)) not in (int, float) or not 0 < speed <= 1e6:
             raise ConfigError(f"speed={speed!r:.80} must be a number above 0, at most a million")
-        tick_s, stop = max(TICK_S, 0.001 / speed), threading.Event()
-
-        def run() -> None:
-            while not stop.wait(tick_s):
-                self.advance(tick_s * speed)
-
-        thread = threading.Thread(target=run, name="raft-test-clock", daemon=True)
-        thread.start()
-        try:
+        tick_s = max(TICK_S, 0.001 / speed)
+        with repeating(lambda: self.advance(tick_s * speed), every_s=tick_s, thread_name="raft-test-clock"):
             yield
-        finally:
-            stop.set()
-            thread.join()
 
     @contextlib.contextmanager
     def _driving(self, store: MemoryServers) -> Iterator[None]:

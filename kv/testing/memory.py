@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import threading
 import time
 from collections.abc import Iterator
 from typing import Final
@@ -21,6 +20,7 @@ from raft_actors.kv.server.machine import KVMachine
 from raft_actors.kv.testing.clock import ManualClock
 from raft_actors.kv.testing.group import NO_DEADLINE_MS, MemoryGroup, MemoryServers
 from raft_actors.network.names import check_group
+from raft_actors.process import repeating
 from raft_actors.protocol.batches import join_batches, raw_batch
 
 EXPIRE_S: Final = 0.25
@@ -83,19 +83,11 @@ class _MemoryStore(MemoryServers):
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
         """Answers idle watchers during the block. Afterwards ends all leases and watches of its clients."""
-        stop = threading.Event()
-
-        def answer_watchers() -> None:
-            while not stop.wait(EXPIRE_S):
-                self.expire(monotonic_ms())
-
-        thread = threading.Thread(target=answer_watchers, name=f"raft-memory-{self.name}", daemon=True)
-        thread.start()
+        name = f"raft-memory-{self.name}"
         try:
-            yield
+            with repeating(lambda: self.expire(monotonic_ms()), every_s=EXPIRE_S, thread_name=name):
+                yield
         finally:
-            stop.set()
-            thread.join()
             for lease in unsettled_leases():
                 if lease.renewer is self.renewer and lease.leases.group == self.name:
                     lease.cut_off()

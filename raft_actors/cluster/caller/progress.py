@@ -19,6 +19,7 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from raft_actors.cluster.phases import STARTING_KEEPER, phase_of
+from raft_actors.process import repeating
 
 REFRESH_S: Final = 0.1
 QUIET_S: Final = 3.0
@@ -52,7 +53,7 @@ def refreshing(show: Callable[[str, float], None]) -> Iterator[Callable[[str], N
     """Yields an `on_progress` callback. During the block, `show` gets the latest report and the elapsed seconds: at
     each report, and every `REFRESH_S`, because a stalled operation sends no reports."""
     began_s, latest = time.monotonic(), ""
-    lock, finished = threading.Lock(), threading.Event()
+    lock = threading.Lock()
 
     def on_progress(report: str | None = None) -> None:
         nonlocal latest
@@ -60,17 +61,8 @@ def refreshing(show: Callable[[str, float], None]) -> Iterator[Callable[[str], N
             latest = report or latest
             show(latest, time.monotonic() - began_s)
 
-    def refresh() -> None:
-        while not finished.wait(REFRESH_S):
-            on_progress()
-
-    thread = threading.Thread(target=refresh, name="progress", daemon=True)
-    thread.start()
-    try:
+    with repeating(on_progress, every_s=REFRESH_S, thread_name="progress"):
         yield on_progress
-    finally:
-        finished.set()
-        thread.join()
 
 
 @contextmanager
