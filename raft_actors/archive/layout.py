@@ -280,10 +280,6 @@ class Listing:
         """Returns the generation's latest change of the settings, or None."""
         return max((name for name in self.settings if name.generation == generation), default=None)
 
-    def is_complete(self, snapshot: ManifestName) -> bool:
-        """Whether the manifest and all its parts are listed."""
-        return snapshot in self and all(part in self for part in snapshot.parts())
-
     def size_bytes(self, names: Iterable[Name]) -> int:
         """Returns the total size of these objects, which must be listed."""
         return sum(self.objects[name].size_bytes for name in names)

@@ -51,6 +51,7 @@ LOG: Final = logging.getLogger("raft_actors.cluster")
 
 POLL_S: Final = 0.05
 ASK_TIMEOUT_S: Final = 5.0
+STEP_TIMEOUT_S: Final = 30.0
 STAMP_S: Final = 1.0
 """Seconds that the leader gets to append an entry with the current log time. Without that entry, deadlines such as TTLs
 are extended after a restart by the time that had passed since the last entry."""
@@ -74,20 +75,13 @@ Unflushed: TypeAlias = FlushFailed | Superseded
 
 
 @head_timeout()
-def stop_group(
-    group: str,
-    *,
-    delete_data: bool,
-    flush: bool = True,
-    flush_timeout_s: float = FLUSH_TIMEOUT_S,
-    timeout_s: float = 30.0,
-) -> None:
+def stop_group(group: str, *, delete_data: bool, flush: bool = True, flush_timeout_s: float = FLUSH_TIMEOUT_S) -> None:
     """Shuts every member down by calling its peer's `kill()`.
 
     The keeper is told to stop first, or it would restart the members. The keeper's actor is killed last: while it holds
     the group's name, no start can succeed and adopt members that are shutting down.
 
-    `timeout_s` limits each step except the flush, which `flush_timeout_s` limits.
+    `STEP_TIMEOUT_S` limits each step except the flush, which `flush_timeout_s` limits.
 
     An actor that is already dead is not an error. Raises `UnknownStore`, `HeadUnreachable`, or `PeerFailed` with the
     failures that members recorded. Raises `FlushFailed` or `Superseded` if `flush` is set and the last writes could not
@@ -104,7 +98,7 @@ def stop_group(
     note_change()
     try:
         member_failures, unflushed = _stop_keeper_and_members(
-            group, keeper, delete_data=delete_data, flush_s=flush_timeout_s if flush else None, timeout_s=timeout_s
+            group, keeper, delete_data=delete_data, flush_s=flush_timeout_s if flush else None
         )
         failures += member_failures
         if find_actor(keeper_name(group)) in (None, keeper):  # no new group has taken the name
@@ -144,7 +138,7 @@ def _stopped_without_flush(group: str, cause: Unflushed) -> Unflushed:
 
 
 def _stop_keeper_and_members(
-    group: str, keeper: Any, *, delete_data: bool, flush_s: float | None, timeout_s: float
+    group: str, keeper: Any, *, delete_data: bool, flush_s: float | None
 ) -> tuple[list[str], Unflushed | None]:
     """Stops the keeper (if any), flushes to the archive, kills the members, and deletes their data if requested.
 
@@ -160,10 +154,10 @@ def _stop_keeper_and_members(
     def delete() -> list[str]:
         if not delete_data:
             return []
-        return [NOT_DELETED] if paths is None else _delete(group, paths["data_dir"], timeout_s)
+        return [NOT_DELETED] if paths is None else _delete(group, paths["data_dir"], STEP_TIMEOUT_S)
 
     # None if there is no keeper, or if the keeper did not stop in time. Such a keeper is killed at once.
-    process_id = None if keeper is None else answer_of(keeper.stop.remote(), timeout_s)
+    process_id = None if keeper is None else answer_of(keeper.stop.remote(), STEP_TIMEOUT_S)
     if keeper is not None and process_id is None:
         end_keeper(group, keeper)
     unflushed = None
@@ -172,14 +166,14 @@ def _stop_keeper_and_members(
     if unflushed is not None and process_id is not None and not _has_its_name(group, keeper):
         return [], unflushed  # another shutdown finished first; the members may belong to a new group
     delete_data = delete_data and unflushed is None
-    failures = _end_members(group, timeout_s, with_snapshots=not delete_data)
+    failures = _end_members(group, STEP_TIMEOUT_S, with_snapshots=not delete_data)
     deletion_failures = delete()
     # `stop` returns an id of the keeper's process. Another id means a restart, and no answer leaves a restart possible.
-    may_have_restarted = process_id is not None and answer_of(keeper.stop.remote(), timeout_s) != process_id
+    may_have_restarted = process_id is not None and answer_of(keeper.stop.remote(), STEP_TIMEOUT_S) != process_id
     # If another keeper holds the name, another process has shut this group down, and the members are a new group's.
     if may_have_restarted and _has_its_name(group, keeper):
         end_keeper(group, keeper)
-        failures += _end_members(group, timeout_s, with_snapshots=False)
+        failures += _end_members(group, STEP_TIMEOUT_S, with_snapshots=False)
         deletion_failures = delete()
     if delete_data and storage_path:
         LOG.warning(
