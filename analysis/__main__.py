@@ -198,15 +198,10 @@ def compare_command(one: Path, other: Path, output: str) -> None:
     for path, run in runs.items():
         for sentence in _warnings(run):
             click.echo(f"warning: {path}: {sentence}", err=True)
-    click.echo(
-        _text(table, "The two runs have no kind of operation in common.")
-        if output == "table"
-        else _dump_rows(output, table)
-    )
-
-
-def _dump_rows(output: str, table: pd.DataFrame) -> str:
-    return _dump(output, {"differences": _plain_rows(table)})
+    if output == "table":
+        click.echo(_text(table, "The two runs have no kind of operation in common."))
+    else:
+        click.echo(_dump(output, {"differences": _plain_rows(table)}))
 
 
 def _load_and_check(

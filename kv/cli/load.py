@@ -183,17 +183,8 @@ class _Pipeline:
     def _one_by_one(self, batch: Mapping[str, InputItem]) -> None:
         """Retries a rejected batch item by item, to find the line that caused the rejection."""
         for item in batch.values():
-            if self.failure is not None:
-                return
-            try:
-                self._store.put(item.key, item.value, ttl_s=item.ttl_s, timeout_s=self._timeout_s)
-            except OperationError as rejection:
-                self._count_failed([item], rejection)
-            except KeyboardInterrupt:
-                self.counts["unknown"] += 1
-                raise
-            else:
-                self._count_written([item])
+            put = partial(self._store.put, item.key, item.value, ttl_s=item.ttl_s, timeout_s=self._timeout_s)
+            self._send_now([item], put)
 
     def _count_written(self, items: Sequence[InputItem]) -> None:
         self.counts["written"] += len(items)

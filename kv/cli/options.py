@@ -158,36 +158,30 @@ def _timeout(context: click.Context, parameter: click.Parameter, value: float | 
 
 def _options(expose_value: bool) -> tuple[Callable[[Any], Any], ...]:
     """Returns the global options as decorators. With `expose_value`, click also passes their values as arguments."""
+    option = functools.partial(click.option, expose_value=expose_value, callback=_remember)
     return (
-        click.option(
+        option(
             "--address",
             metavar="HOST:PORT",
             help="Address of the Ray cluster's head node. [default: $RAY_ADDRESS, or else the cluster on this machine]",
-            expose_value=expose_value,
-            callback=_remember,
         ),
-        click.option(
+        option(
             "--name",
             metavar="NAME",
             help="Name of the store to use. One Ray cluster can run several stores. [default: default]",
-            expose_value=expose_value,
-            callback=_remember,
         ),
-        click.option(
+        option(
             "--timeout",
             type=float,
             metavar="SECONDS",
             help="Give up on an operation after this many seconds. [default: 5; longer for commands that start "
             "members or transfer all data]",
-            expose_value=expose_value,
             callback=_timeout,
         ),
-        click.option(
+        option(
             "--format",
             type=click.Choice(FORMATS),
             help="Output format: a table for people, or JSON or YAML with all fields for scripts. [default: table]",
-            expose_value=expose_value,
-            callback=_remember,
         ),
     )
 

@@ -11,7 +11,7 @@ A *dirty check* pickles the actor's state to find the changes. A *checkpoint* ho
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from time import perf_counter
 from typing import Any, Final, Literal, Protocol, TypeAlias
@@ -242,10 +242,7 @@ class ActorMeter:
         """Sends the recorded rows now. An actor calls this when it ends in an orderly way, because an `atexit` handler
         would send its last rows too late."""
         if self._recording is not None:
-            try:
-                self._recording.flush()
-            except Exception as error:
-                warn_of_lost_measurement(error)
+            _observe(self._recording.flush)
 
     def call_arrived(self, method: str, *, is_starting: bool) -> CallEvents:
         """Returns the object to which a new call reports its events. `is_starting`: the user's object has not been
@@ -254,33 +251,29 @@ class ActorMeter:
 
     def call_began(self, call: CallMeasurement) -> None:
         if self._recording is not None:
-            try:
-                self._recording.call_began(call)
-            except Exception as error:
-                warn_of_lost_measurement(error)
+            _observe(self._recording.call_began, call)
 
     def call_ended(self, call: CallMeasurement) -> None:
         for observer in self.observers:
-            try:
-                observer.call_ended(call)
-            except Exception as error:
-                warn_of_lost_measurement(error)
+            _observe(observer.call_ended, call)
 
     def committed(self, commit: CommitMeasurement) -> None:
         for observer in self.observers:
-            try:
-                observer.committed(commit)
-            except Exception as error:
-                warn_of_lost_measurement(error)
+            _observe(observer.committed, commit)
 
     def loaded(self, took_s: float, is_first: bool) -> None:
         # Skip a number. Calls of a discarded object may carry it, and must not seem to belong to a later commit.
         self.next_checkpoint += 1
         for observer in self.observers:
-            try:
-                observer.loaded(took_s, is_first)
-            except Exception as error:
-                warn_of_lost_measurement(error)
+            _observe(observer.loaded, took_s, is_first)
+
+
+def _observe(method: Callable[..., object], *arguments: object) -> None:
+    """Calls an observer's method. A failing observer must not fail the actor's call or commit."""
+    try:
+        method(*arguments)
+    except Exception as error:
+        warn_of_lost_measurement(error)
 
 
 def warn_of_lost_measurement(error: Exception) -> None:
