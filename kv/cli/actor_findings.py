@@ -192,6 +192,12 @@ def _add_collection_findings(collection: ListedCollection, problems: list[str], 
         for host in collection.hosts
         for entity_id, method in host.hanging
     )
+    risks += (
+        f"{name} has {count:,} open calls of the entity {entity_id!r}. If that entity cannot keep up, spread its work "
+        "over several entities, or limit each caller with kv.entities(..., max_pending_calls=, replace=True)"
+        for host in collection.hosts
+        for entity_id, count in host.overloaded
+    )
     if collection.overdue:
         problems.append(
             f"{name} has messages that have been due for over a minute, {collection.overdue} in all: {cure}"

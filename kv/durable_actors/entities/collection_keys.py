@@ -65,6 +65,8 @@ class CollectionPlan:
     """The number of entities in memory above which idle entities are removed before `idle_s` has passed."""
     graceful_shutdown_timeout_s: float | None = 60.0
     """Seconds for which an open call may keep its entity in a host of an earlier generation. None: no limit."""
+    max_pending_calls: int = -1
+    """The most unfinished calls that one caller may have of one entity. -1: no limit."""
     earlier: tuple[tuple[str, int], ...] = ()
     """The earlier generations that had running hosts at this deployment, each with its number of hosts."""
     protocol: int = 0
@@ -124,16 +126,18 @@ class HostStatus(NamedTuple):
     """The latest warnings of the host."""
     hanging: tuple[tuple[str, str], ...] = ()
     """The ids and methods of a few entities whose call has given no answer or item for over a minute."""
+    overloaded: tuple[tuple[str, int], ...] = ()
+    """The ids of a few entities with very many open calls, each with the number of those calls."""
 
     def encode(self) -> list[Any]:
-        return [*self[:5], self.notes.encode(self.actor), self.hanging]
+        return [*self[:5], self.notes.encode(self.actor), *self[6:]]
 
     @staticmethod
     def decode(value: Any) -> HostStatus | None:
         """Returns None for a damaged value: a status must never fail a listing."""
         match value:
             case [str(generation), str(actor), int(live), int(overdue), int(failing), notes, *rest]:
-                hanging = rest[0] if rest and isinstance(rest[0], tuple) else ()
-                return HostStatus(generation, actor, live, overdue, failing, ActorNotes.of_actor(actor, notes), hanging)
+                named = (each if isinstance(each, tuple) else () for each in rest[:2])
+                return HostStatus(generation, actor, live, overdue, failing, ActorNotes.of_actor(actor, notes), *named)
             case _:
                 return None

@@ -41,6 +41,7 @@ def entities(
     hosts: int = 2,
     idle_s: float = 300,
     live_max: int = 10_000,
+    max_pending_calls: int = -1,
     replace: bool = False,
     graceful_shutdown_timeout_s: float | None = 60,
 ) -> Entities:
@@ -58,6 +59,8 @@ def entities(
         hosts: The number of hosts.
         idle_s: Seconds without a call after which an entity is deactivated: it leaves memory, and stays stored.
         live_max: The most entities in each host's memory. Entities with a call, a task or a thread may exceed it.
+        max_pending_calls: The most unfinished calls and streams that one process or entity may have of one entity. A
+            further `.remote()` raises Ray's `PendingCallsLimitExceeded`. Messages do not count. -1: no limit.
         replace: Whether to deploy this class and these settings in place of running hosts. Calls continue meanwhile.
             Without it, running hosts keep their class and settings, and a difference is logged.
         graceful_shutdown_timeout_s: Seconds for which an open call may keep its entity in a host that this deployment
@@ -86,9 +89,12 @@ def entities(
     """
     settings = _checked_settings(durable_class)
     _require_valid(name, hosts, idle_s, live_max, graceful_shutdown_timeout_s)
+    if type(limit := max_pending_calls) is not int or (limit < 1 and limit != -1):
+        raise ConfigError(f"kv.entities: max_pending_calls={limit!r:.80} must be -1, or a whole number above 0")
     if not is_in_a_host():
         stand_ins.reject_in_crash_test("kv.entities")
         plan = _new_plan(durable_class, hosts, idle_s, live_max, graceful_shutdown_timeout_s)
+        plan = with_fields(plan, max_pending_calls=max_pending_calls)
         blocking(lambda: _deploy(route_to(settings.store, name), durable_class, plan, replaces=replace))
     return Entities(settings.store, name)
 

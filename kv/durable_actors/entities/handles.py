@@ -311,6 +311,8 @@ class EntityMethod(Addressed):
             InvalidArgument: The deployed class has no such method.
             DurableActorError: The hosts are not running.
             IncompatibleVersion: The hosts run a release that cannot work with this one.
+            ray.exceptions.PendingCallsLimitExceeded: This caller has `max_pending_calls` unfinished calls of the
+                entity. Nothing was sent.
         """
         # Try with the cached plan first. If that plan's hosts are gone, newer hosts may have started, so read the plan
         # again.

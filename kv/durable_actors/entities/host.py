@@ -94,6 +94,7 @@ class Host(ABC):
         self._cls, self.name, self._process, self._clock = cls, name, process, clock
         self._activations = Activations(cls, name, plan, process, clock)
         self._reporter = HostReporter(self._activations, name, plan, index, process)
+        self._open_counts = self._reporter.open_counts
         self._dispatcher: Dispatcher | None = None
         self._plans = PlanReader(name, plan, self._activations.shared, clock, self._follow_plan)
         self._loop, self._slots = asyncio.get_running_loop(), asyncio.Semaphore(ACTIVATIONS_BY_MESSAGES)
@@ -103,7 +104,6 @@ class Host(ABC):
         """The open requests to earlier hosts. All calls that wait for one entity and method share a request."""
         self._queued = Counter[str]()
         """By entity: the calls that wait for their caller's earlier calls."""
-        self._open_count = 0
         self._needed_s = clock()
         """When this host was last known to be named, or had an open call."""
         self._is_needless = False
@@ -134,7 +134,7 @@ class Host(ABC):
     async def call(self, _kv_envelope: Sequence[Any], *args: Any, **kwargs: Any) -> Any:
         """Runs a call of an entity's method here, or forwards it to another host. The odd name `_kv_envelope` cannot
         collide with a keyword argument of the user's method."""
-        with self._counting():
+        with self._counting(_kv_envelope[0]):
             arrival = await self._receive(envelope := CallEnvelope(*_kv_envelope), (args, kwargs), is_stream=False)
             while (other := await self._destination_of(arrival)) is None:
                 with arrival.trying() as call, self._answering(call, is_forwarded=envelope.call_id is not None):
@@ -147,7 +147,7 @@ class Host(ABC):
     async def stream(self, _kv_envelope: Sequence[Any], *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
         """Like `call`, for a generator method. A second try leaves out the items that were sent, as Ray does after a
         crash."""
-        with self._counting(), self._failing_the_stream():
+        with self._counting(_kv_envelope[0]), self._failing_the_stream():
             arrival, sent_count = await self._receive(CallEnvelope(*_kv_envelope), (args, kwargs), is_stream=True), 0
             while True:
                 other, position = await self._destination_of(arrival), 0
@@ -372,13 +372,15 @@ class Host(ABC):
             raise failed from failure
 
     @contextlib.contextmanager
-    def _counting(self) -> Iterator[None]:
+    def _counting(self, entity_id: str | None = None) -> Iterator[None]:
         """Counts an open call, during which a replaced host must not end."""
-        self._open_count += 1
+        self._open_counts[entity_id] += 1
         try:
             yield
         finally:
-            self._open_count -= 1
+            self._open_counts[entity_id] -= 1
+            if not self._open_counts[entity_id]:
+                del self._open_counts[entity_id]
             self._needed_s = self._clock()
 
     # -- following the plan -------------------------------------------------------------------------------------------
@@ -388,7 +390,7 @@ class Host(ABC):
         self._activations.is_replaced = self._plans.is_replaced
         if not self._plans.is_named or self._activations.is_closed:
             unused_s_max = FORWARD_S if self._plans.was_deployed else UNNAMED_S
-            self._is_needless = not self._open_count and self._clock() > self._needed_s + unused_s_max
+            self._is_needless = not self._open_counts and self._clock() > self._needed_s + unused_s_max
             self._stop_delivering()
             return
         self._needed_s, self._is_needless = self._clock(), False

@@ -9,6 +9,8 @@ for it raise without running.
 
 A fold serves every later call of the process, so no task may own it. `ray.cancel` also cancels what the cancelled task
 has submitted, as when a client of Ray Serve hangs up. So a thread that runs no task submits the folds.
+
+The same references count a caller's unfinished calls for `max_pending_calls`, also for an async class.
 """
 
 from __future__ import annotations
@@ -75,6 +77,8 @@ class _Line:
     folded: deque[Any] = field(default_factory=deque)
     """The calls for which `fold` stands. If the fold fails, the next one is made from them."""
     recent: list[Any] = field(default_factory=list)
+    count_at: int = 0
+    """The number of references at which `OpenCalls.is_full` next looks for the finished calls."""
 
     def prune(self, unfinished_of: _Unfinished) -> None:
         oldest = list(islice(self.folded, FOLD_AT))  # a few are enough, because each call adds only one
@@ -110,6 +114,19 @@ class OpenCalls:
                 line.folded += line.recent
                 line.recent = []
         return EarlierCalls(line.fold, tuple(line.recent))
+
+    def is_full(self, line_key: Hashable, limit: int) -> bool:
+        """Whether the caller has at least `limit` unfinished calls of the entity.
+
+        The line may still hold finished calls, so only a fresh count says yes. Below the limit, the calls are counted
+        whenever the line has doubled. That frees their results, at a constant cost for each call."""
+        line = self._lines.get(line_key)
+        if line is None or len(line.folded) + len(line.recent) < min(limit, line.count_at):
+            return False
+        unfinished = self._unfinished([*line.folded, *line.recent])
+        line.folded = deque(each for each in line.folded if each in unfinished)
+        line.recent, line.count_at = [each for each in line.recent if each in unfinished], 2 * len(unfinished)
+        return len(unfinished) >= limit
 
     def add(self, line_key: Hashable, reference: Any) -> None:
         if len(self._lines) >= self._sweep_at_count or time.monotonic() >= self._sweep_at_s:

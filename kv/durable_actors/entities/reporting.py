@@ -14,6 +14,7 @@ import logging
 import math
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
@@ -38,6 +39,9 @@ from raft_actors.kv.protocol.conditions import value_of
 LOG: Final = logging.getLogger("raft_actors.kv")
 
 CHECK_EVERY_S: Final = 1.0
+OVERLOADED_ABOVE: Final = 1000
+"""The number of open calls above which an entity is reported."""
+OVERLOADED_MAX: Final = 3
 
 
 class HostReporter:
@@ -46,6 +50,8 @@ class HostReporter:
     def __init__(self, activations: Activations, name: str, plan: CollectionPlan, index: int, process: Process) -> None:
         self.dispatcher: Dispatcher | None = None
         """The host's dispatcher. Without one, the plan does not name the host, which then reports nothing."""
+        self.open_counts: Final = Counter[str | None]()
+        """The host counts its open calls here, wherever they wait: by entity, and under None its folds and messages."""
         self._activations, self._name, self._plan = activations, name, plan
         self._index, self._actor_id = index, process.actor_id
         self._lock, self._closed = threading.Lock(), threading.Event()
@@ -79,7 +85,9 @@ class HostReporter:
         """Exports the host's metrics, and updates its status key. Blocks, and raises the store's errors."""
         store, notes = self._activations.shared.connection().store, ActorNotes({}, latest_warnings())
         counts, hanging = (len(self._activations), *dispatcher.counts()), tuple(self._activations.hanging_calls())
-        status = HostStatus(self._plan.generation, self._actor_id, *counts, notes, hanging)
+        most = Counter(dict(self.open_counts)).most_common()  # `dict` copies at once, while the event loop counts
+        overloaded = tuple((x, count) for x, count in most if x and count > OVERLOADED_ABOVE)[:OVERLOADED_MAX]
+        status = HostStatus(self._plan.generation, self._actor_id, *counts, notes, hanging, overloaded)
         if self._metrics is not None:  # before any request, so that an outage does not hide the overdue messages
             # An entity never answers before its commit, so it has no unsaved answers.
             self._metrics.export(unsaved_age_s=0)

@@ -24,6 +24,8 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Any, Final
 
+from ray.exceptions import PendingCallsLimitExceeded
+
 from raft_actors.client.timeouts import finite_s
 from raft_actors.errors import HeadUnreachable, IncompatibleVersion, RaftActorsError
 from raft_actors.kv import discovery
@@ -150,12 +152,13 @@ class CollectionRoute(ABC):
     # -- calls --------------------------------------------------------------------------------------------------------
 
     def submit(self, plan: CollectionPlan, entity_id: str, method: str, arguments: Arguments) -> Any:
-        """Begins a call, and returns what `.remote()` returns. Raises `DurableActorError` if its host is gone."""
+        """Begins a call, and returns what `.remote()` returns. Raises `DurableActorError` if its host is gone, and
+        `PendingCallsLimitExceeded`."""
         if plan.protocol != PROTOCOL:
             raise self.other_release()
         host, is_stream = self._host_of(plan, entity_id), plan.methods[method] == "stream"
         envelope = CallEnvelope(entity_id, method, time_of_day_ms(self.store) / 1000, callers=present_callers())
-        if plan.is_async:
+        if plan.is_async and plan.max_pending_calls < 0:
             return envelope.send(host, arguments, is_stream=is_stream)
         # A sync class runs one caller's calls in order, but a host is an async actor, for which Ray keeps no order. So
         # each call carries references to the caller's unfinished calls of that entity, and the host waits for those. If
@@ -165,9 +168,16 @@ class CollectionRoute(ABC):
         calling_entity = caller.current.key if caller is not None and caller.current.key.startswith(ENTITIES) else None
         line_key = calling_entity, entity_id
         with self._lock:
-            # `fold` is an empty task that waits for several calls. Its one reference replaces theirs in a long list.
-            earlier = self._open_calls.earlier(line_key, host.fold.remote)
-            answer = envelope._replace(earlier=earlier).send(host, arguments, is_stream=is_stream)
+            # The caller rejects, because a host cannot tell a new call from the retry of one that has taken effect.
+            if plan.max_pending_calls > 0 and self._open_calls.is_full(line_key, plan.max_pending_calls):
+                raise PendingCallsLimitExceeded(
+                    f"this caller has reached max_pending_calls={plan.max_pending_calls} for the entity {entity_id!r} "
+                    f"of {self.name!r}, so {method} was not called: wait for an earlier call, and call again"
+                )
+            if not plan.is_async:
+                # `fold` is an empty task that waits for several calls. Its reference replaces theirs in a long list.
+                envelope = envelope._replace(earlier=self._open_calls.earlier(line_key, host.fold.remote))
+            answer = envelope.send(host, arguments, is_stream=is_stream)
             self._open_calls.add(line_key, answer.completed() if is_stream else answer)
         return answer
 

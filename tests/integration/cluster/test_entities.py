@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 import ray
-from ray.exceptions import RayTaskError, TaskCancelledError
+from ray.exceptions import PendingCallsLimitExceeded, RayTaskError, TaskCancelledError
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, HostId, HostStatus, status_prefix
@@ -192,6 +192,52 @@ def test_a_cancelled_fold_lets_no_call_overtake(journals: Any, tmp_path: Path) -
     lines = journal.read.remote()
     gate.touch()
     assert get(lines) == [0, 1, 2, 3]
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.parametrize("is_async", [False, True])
+def test_max_pending_calls_counts_exactly_the_unfinished_calls(is_async: bool, name: str, tmp_path: Path) -> None:
+    class Waiting(journal_class(is_async=True)):  # type: ignore[misc]
+        async def add(self, line: Any, gate: Path | None = None) -> int:
+            while gate is not None and not gate.exists():  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+            self.lines.append(line)
+            return len(self.lines)
+
+        def add_each(self, lines: Any) -> Iterator[Any]:
+            yield from lines
+
+    journals = kv.entities(Waiting if is_async else journal_class(), name, hosts=1, max_pending_calls=6)
+    journal, gate = journals["ann"], tmp_path / "gate"
+
+    def accepted_calls() -> list[Any]:
+        calls: list[Any] = []
+        with pytest.raises(PendingCallsLimitExceeded):
+            calls.extend(journal.add.remote(0, gate) for _ in range(20))
+        return calls
+
+    get(list(journal.add_each.remote([1, 2])))
+    with pytest.raises(TypeError):
+        get(list(journal.add_each.remote(7)))
+    with pytest.raises(TypeError):
+        get(journal.add.remote())
+    journal.add.remote(0, gate)  # its reference is dropped
+    calls = accepted_calls()
+    assert len(calls) == 5
+    ray.cancel(cancelled := calls.pop(1))
+    with pytest.raises(TaskCancelledError):
+        get(cancelled)
+    calls += accepted_calls()
+    assert len(calls) == 5
+    ray.kill(host_of(journals), no_restart=False)
+    assert not accepted_calls()
+    other_caller = ray.remote(num_cpus=0)(lambda: [journal.add.remote(0, gate.with_name("shut")) for _ in range(7)])
+    gate.touch()
+    get(calls)
+    eventually(lambda: len(get(journal.read.remote())) == 6 + 2 * (not is_async))
+    with pytest.raises(PendingCallsLimitExceeded, match="max_pending_calls=6"):
+        get(other_caller.remote())
+    gate.with_name("shut").touch()
 
 
 def test_no_thread_of_a_host_starts_hosts(journals: Any, store: kv.Client) -> None:

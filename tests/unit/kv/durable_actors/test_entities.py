@@ -16,6 +16,7 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
+from ray.exceptions import PendingCallsLimitExceeded
 
 from raft_actors import analysis, kv
 from raft_actors.errors import HeadUnreachable
@@ -24,7 +25,7 @@ from raft_actors.kv.durable_actors.admin.removal import StateRemoval
 from raft_actors.kv.durable_actors.calls import watchdog
 from raft_actors.kv.durable_actors.commit import live as live_objects
 from raft_actors.kv.durable_actors.commit import staging
-from raft_actors.kv.durable_actors.entities import deletion, deployment, host, in_memory, routes
+from raft_actors.kv.durable_actors.entities import deletion, deployment, host, in_memory, reporting, routes
 from raft_actors.kv.durable_actors.entities.collection_keys import PLANS
 from raft_actors.kv.durable_actors.entities.expiring_calls import RECORD_TTL_S
 from raft_actors.kv.durable_actors.entities.group_read import GroupReader
@@ -41,6 +42,8 @@ from tests.support.kv.waiters import LONG_S, until
 STARTS = Counter[str]()
 """How often `__init__` has run, by id."""
 GATE = threading.Event()
+OPENED = set[str]()
+"""The names of further gates that are open."""
 
 
 @pytest.fixture
@@ -52,8 +55,10 @@ def clock(kv_clock: ManualClock) -> ManualClock:
 def store(kv_store: kv.Client) -> Iterator[kv.Client]:
     STARTS.clear()
     GATE.clear()
+    OPENED.clear()
     yield kv_store
     GATE.set()
+    OPENED.update(["first", "stream", "end"])
 
 
 @kv.durable
@@ -703,6 +708,106 @@ def test_the_doctor_names_a_call_that_hangs_and_its_advice_ends_the_call(
     assert not doctor_of(bank)
 
 
+class Overloaded(Account):
+    def add_after(self, gate: str) -> Any:
+        until(lambda: gate in OPENED)
+        return self.add()
+
+    def stream_after(self, gate: str) -> Iterator[int]:
+        yield self.add_after(gate)
+
+    def call_twice(self, user: str) -> None:
+        for _ in range(2):
+            kv.entities(type(self), "bank")[user].add_after.remote("end")
+
+
+class AsyncOverloaded(Overloaded):
+    async def add_after(self, gate: str) -> Any:
+        await asyncio.to_thread(until, lambda: gate in OPENED)
+        return self.add()
+
+    async def stream_after(self, gate: str) -> AsyncIterator[int]:  # type: ignore[override]
+        yield await self.add_after(gate)
+
+
+def accepted_calls(entity: Any, gate: str = "end") -> list[Any]:
+    """Calls until a call is rejected."""
+    calls: list[Any] = []
+    with pytest.raises(PendingCallsLimitExceeded, match=r"max_pending_calls=\d+ for the entity .* wait for an earlier"):
+        calls.extend(entity.add_after.remote(gate) for _ in range(20))
+    return calls
+
+
+@pytest.mark.parametrize("cls", [Overloaded, AsyncOverloaded])
+def test_each_ending_of_a_call_frees_one_place_below_max_pending_calls(cls: type) -> None:
+    """The limit is large enough for folds. The calls in `accepted_calls` stay open until the end."""
+    ann = kv.entities(cls, "bank", max_pending_calls=7)["ann"]
+    ann.add_after.remote("first")  # its reference is dropped
+    stream, failing = ann.stream_after.remote("stream"), ann.add_after.remote("stream", "surplus")
+    if cls is AsyncOverloaded:
+        assert isinstance(failing.future().exception(LONG_S), TypeError)
+    calls = accepted_calls(pickle.loads(pickle.dumps(ann)))
+    assert len(calls) == (5 if cls is AsyncOverloaded else 4)
+    with pytest.raises(PendingCallsLimitExceeded):
+        ann.stream_after.remote("end")
+    calls.pop(0).future().cancel()
+    calls += [ann.add_after.remote("end")]
+    assert not accepted_calls(ann)
+    OPENED.add("first")
+    calls += until(lambda: accepted_calls(ann))
+    OPENED.add("stream")
+    assert [get(each) for each in stream] == [2]
+    assert isinstance(failing.future().exception(LONG_S), TypeError)
+    calls += accepted_calls(ann)
+    assert len(calls) == 7
+    OPENED.add("end")
+    assert sorted(map(get, calls)) == list(range(3, 10)), "no rejected call has run"
+
+
+@pytest.mark.parametrize("cls", [Overloaded, AsyncOverloaded])
+def test_the_limit_is_for_one_caller_and_entity_spares_messages_and_outlasts_a_deployment(cls: type) -> None:
+    bank = kv.entities(cls, "bank", max_pending_calls=2)
+    assert [len(accepted_calls(bank[user])) for user in ("ann", "bob")] == [2, 2]
+    get(bank["eve"].call_twice.remote("ann"))
+    with pytest.raises(PendingCallsLimitExceeded):
+        get(bank["eve"].call_twice.remote("ann"))
+    for _ in range(3):
+        get(bank["eve"].pay.remote("ann", 10))
+    kv.entities(cls, "bank", max_pending_calls=3, replace=True)
+    [last] = accepted_calls(bank["ann"])
+    OPENED.add("end")
+    get(last)
+    until(lambda: kv.read_durable(bank._route.store, ".entities/bank/ann")["balance"] == 35)
+
+
+@pytest.mark.parametrize(("limit", "kept_max"), [(-1, 0), (1000, 1)])
+def test_a_caller_of_an_async_entity_keeps_few_finished_results(limit: int, kept_max: int) -> None:
+    bank = kv.entities(AsyncAccount, "bank", max_pending_calls=limit)
+    for _ in range(10):
+        get(bank["ann"].add.remote())
+    assert sum(len(line.recent) for line in bank._route._open_calls._lines.values()) == kept_max
+
+
+@pytest.mark.parametrize("cls", [Overloaded, AsyncOverloaded])
+def test_the_doctor_names_an_entity_with_too_many_calls_and_its_advice_limits_them(
+    cls: type, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """For the sync class, Ann's calls wait for the earlier ones of this caller, and Eve's first call at the mutex."""
+    monkeypatch.setattr(reporting, "OVERLOADED_ABOVE", 8)
+    bank = kv.entities(cls, "bank", hosts=1)
+    calls = [bank[user].add_after.remote("end") for user in ["bob"] * 8 + ["ann"] * 6]
+    calls.append(bank["ann"].stream_after.remote("end").completed())
+    get(bank["eve"].call_twice.remote("ann"))
+    [finding] = until(lambda: doctor_of(bank))
+    assert re.search(r"'bank' .* has 9 open calls of the entity 'ann'.* max_pending_calls=, replace=True", finding)
+    OPENED.add("end")
+    for call in calls:
+        get(call)
+    until(lambda: not doctor_of(bank))
+    kv.entities(cls, "bank", hosts=1, max_pending_calls=2, replace=True)
+    assert len(accepted_calls(bank["ann"], "stream")) == 2
+
+
 def test_a_lost_host_comes_back_only_with_the_running_code_or_a_deployment(caplog: pytest.LogCaptureFixture) -> None:
     changed = type("Account", (Account,), {"read": lambda _: 7})
     route: Any = kv.entities(Account, "bank")._route
@@ -893,6 +998,9 @@ def with_options(**options: Any) -> type:
         ({"name": "a/b"}, "name="),
         ({"hosts": 0}, "hosts="),
         ({"live_max": 1.5}, "live_max="),
+        ({"max_pending_calls": 0}, "max_pending_calls="),
+        ({"max_pending_calls": -2}, "max_pending_calls="),
+        ({"max_pending_calls": True}, "max_pending_calls="),
         ({"idle_s": -1}, "idle_s="),
         ({"graceful_shutdown_timeout_s": -1}, "graceful_shutdown_timeout_s="),
     ],
