@@ -15,12 +15,13 @@ from raft_actors.analysis.checker.search import Judgement
 from raft_actors.analysis.checker.verdict import RunVerdict
 from raft_actors.analysis.frames import is_of_actors
 from raft_actors.analysis.run import Run, processes_with_gaps, trimmed_until_ns
-from raft_actors.analysis.stats.actors import actor_crashes, by_collection, call_times, unconfirmed_calls
+from raft_actors.analysis.stats.actors import actor_crashes, by_collection, call_times, host_deaths, unconfirmed_calls
 from raft_actors.analysis.stats.outages import longest_gap, unavailability
 from raft_actors.analysis.wording import actor_name, counted, duration, fault_name, left_out, main_phase
-from raft_actors.recording.schema import ACTIVATION, DURABLE_KEYS
+from raft_actors.recording.schema import ACTIVATION, DURABLE_KEYS, HOST_START
 
 SLOW_MS: Final = 1000
+HOSTS_NAMED_MAX: Final = 3
 AT_ONCE_S: Final = 0.1
 """A gap that begins less than this many seconds after a fault is reported at the fault's time."""
 HISTORY: Final = {
@@ -95,6 +96,7 @@ def _failures(run: Run) -> Iterator[Finding]:
 def was_anything_slow(run: Run) -> list[Finding]:
     """Returns the longest wait as the headline, then the longest of each other kind, and what the run cannot show."""
     waits = [*_longest_crash(run), *_slowest_load(run), *_slowest_call(run), *_slowest_operation(run)]
+    waits += _dead_hosts(run)
     doubts = [*_unmeasured(run)]
     if _lacks_operations(run):
         doubts.append(Finding("open", "The longest gap in the store's answers is not known: rows are missing."))
@@ -116,6 +118,20 @@ def _longest_crash(run: Run) -> Iterator[tuple[float, str]]:
         text = f"{actor_name(row['key'], row['class_name'])} was down for up to {duration(row['gap_ms'])}"
         among = f"the longest of {len(crashes):,} crashes" if len(crashes) > 1 else "a crash"
         yield row["gap_ms"], f"{text} after {among}, at {row['t_last_seen'] / 1e9:,.1f} s."
+
+
+def _dead_hosts(run: Run) -> Iterator[tuple[float, str]]:
+    """Names the hosts of entities that were down for longest, and counts the others."""
+    deaths = host_deaths(run).sort_values("down_ms", ascending=False)
+    hosts = [rows for _, rows in deaths.groupby(["key", "host"], sort=False)]
+    for rows in hosts[:HOSTS_NAMED_MAX]:
+        row = rows.iloc[0]
+        text = f"Host {row['host']} of {actor_name(row['key'], row['class_name'])} died"
+        text += f" {len(rows):,} times, and was down longest" if len(rows) > 1 else ", and was down"
+        until = ", until the run ended" if rows["t_next_start"].isna().iloc[0] else ""
+        yield row["down_ms"], f"{text} at {row['t_last_seen'] / 1e9:,.1f} s: up to {duration(row['down_ms'])}{until}."
+    if others := hosts[HOSTS_NAMED_MAX:]:
+        yield 0, f"{counted(len(others), 'more host')} of entities died."
 
 
 def _slowest_load(run: Run) -> Iterator[tuple[float, str]]:
@@ -176,7 +192,8 @@ def _unmeasured(run: Run) -> Iterator[Finding]:
     if len(unfinished := run.calls[run.calls["outcome"] == "unfinished"]):
         name = actor_name(*unfinished.iloc[0][["key", "class_name", "method"]])
         yield Finding("open", f"Calls without a recorded answer: {len(unfinished):,}. The first is of {name}.")
-    if (run.calls["method"] == ACTIVATION).any() and (count := run.meta.get("clients_cut_off")):
+    lacks_hosts = (run.calls["method"] == ACTIVATION).any() and not (run.events["kind"] == HOST_START).any()
+    if lacks_hosts and (count := run.meta.get("clients_cut_off")):  # as in a run of release 2.0.0
         text = f"Processes that were killed, or still at work at the end: {count:,}."
         yield Finding("open", f"{text} The time in which a host of entities was down is not recorded.")
     if any(trimmed_until_ns(run, frame) is not None for frame in ("ops", "calls")):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 import pandas as pd
@@ -13,6 +13,10 @@ from raft_actors.analysis.arguments import frame_of, require_run
 from raft_actors.analysis.run import Run, entry
 from raft_actors.errors import ConfigError, WrongArgumentType
 from raft_actors.recording.schema import DURABLE_KEYS, FRAMES
+
+_ONLY_OF_ACTORS: Final = ("measure", "expiries", "scan_many")
+"""The operations for which a client has no public method."""
+_MAY_NAME_NO_KEY: Final = ("commit", "compare", "count", "get_many", "scan")
 
 
 def concat(runs: Mapping[str, Run], frame: str = "ops") -> pd.DataFrame:
@@ -62,7 +66,8 @@ def detail(frame: Run | pd.DataFrame, name: str, *, column: str | None = None) -
 def is_of_actors(ops: pd.DataFrame) -> pd.Series[bool]:
     """Marks the operations with which durable actors load and save their state. The program has called the others.
 
-    A `count`, or a `commit` of too many keys, names no key. It is marked if its client has made commits for an actor.
+    Some rows name no key: a read that has failed or has too many keys, or a commit whose condition does not hold. An
+    actor has a client object of its own, so such a row is marked if its client has named only the keys of actors.
     """
     nothing = pd.Series(False, index=ops.index)
     is_marked, names_keys = nothing, nothing
@@ -74,6 +79,7 @@ def is_of_actors(ops: pd.DataFrame) -> pd.Series[bool]:
             if column == "key"
             else texts.str.contains(f'"{DURABLE_KEYS}', regex=False)
         )
-        is_marked, names_keys = is_marked | found.fillna(False).astype(bool), names_keys | texts.notna()
-    actors = ops.loc[is_marked & (ops["op"] == "commit"), "client"].unique()
-    return is_marked | (~names_keys & ops["op"].isin(["commit", "count"]) & ops["client"].isin(actors))
+        is_marked, names_keys = is_marked | found.fillna(False).astype(bool), names_keys | (texts.fillna("{}") != "{}")
+    clients = ops["op_id"].astype("string").str.replace(r"-[^-]*$", "", regex=True)
+    of_actors = clients.isin(clients[is_marked].unique()) & ~clients.isin(clients[names_keys & ~is_marked].unique())
+    return (is_marked | ops["op"].isin(_ONLY_OF_ACTORS) | (of_actors & ops["op"].isin(_MAY_NAME_NO_KEY))).astype(bool)

@@ -36,7 +36,7 @@ from raft_actors.analysis.plots.page import answers, headline, picture, table, w
 from raft_actors.analysis.plots.time_axis import end_ns
 from raft_actors.analysis.plots.violation import timeline_of
 from raft_actors.analysis.run import Run
-from raft_actors.analysis.stats.actors import actor_crashes, attribute_writes, call_times
+from raft_actors.analysis.stats.actors import actor_crashes, attribute_writes, call_times, host_deaths
 from raft_actors.analysis.stats.comparison import compare
 from raft_actors.analysis.stats.outages import leader_gaps, unavailability
 from raft_actors.analysis.stats.replication import elections, rpc_latency
@@ -175,11 +175,12 @@ def _store(run: Run) -> Iterator[str]:
 
 
 def _collections(run: Run) -> Iterator[str]:
-    """Renders one line for each collection of entities."""
+    """Renders one line for each collection of entities, and for each death of a host."""
     if len(events := run.events[run.events["kind"] == "collection"]):
         columns = ("key", "class_name", "live", "sleeping", "overdue", "failing")
         counts = pd.DataFrame({name: detail(events, name) for name in columns})
         yield table("Collections of entities", counts.drop_duplicates("key", keep="last"), COLLECTIONS_NOTE)
+    yield table("Deaths of hosts", host_deaths(run))
 
 
 def _slowest_method(times: pd.DataFrame) -> str:

@@ -11,7 +11,7 @@ import pandas as pd
 from raft_actors.analysis.actor_processes import actor_processes
 from raft_actors.analysis.arguments import columns_of, frame_of, require_run
 from raft_actors.analysis.run import Run
-from raft_actors.recording.schema import CALL_PHASES
+from raft_actors.recording.schema import CALL_PHASES, HOST_START, HOST_STOP
 
 RESULTS: Final = "(results)"
 OTHERS: Final = "(other attributes)"
@@ -19,6 +19,8 @@ OTHERS: Final = "(other attributes)"
 _ENTITY_KEY: Final = r"(?s)^(\.entities/[^/]+)/.*"
 """Matches the key of an entity. The first group is the key of its collection."""
 P99_CALLS_MIN: Final = 100
+SILENT_NS: Final = 5_000_000_000
+"""A host without a heartbeat for this long before the end of its run has died."""
 _CRASH_TYPES: Final = {
     **dict.fromkeys(["key", "class_name", "process"], "string"),
     **dict.fromkeys(["t_last_seen", "t_next_start"], "Int64"),
@@ -109,6 +111,33 @@ def unconfirmed_calls(run: Run) -> pd.Series[int]:
     return write_behind.loc[
         write_behind["checkpoint"] > write_behind["process"].map(last_committed).fillna(0), "process"
     ].value_counts()
+
+
+def host_deaths(run: Run) -> pd.DataFrame:
+    """Returns a row for each process that has died while it served as a host of entities, in the order of time.
+
+    Such a process has recorded a start and no stop. Then either the same host has started in another process, or the
+    heartbeats have ended before the run did. In the second case `t_next_start` is null, and `down_ms` lasts until the
+    run's end."""
+    events = run.events[run.events["kind"].isin([HOST_START, HOST_STOP, "actor_last_seen"])]
+    seen_ns: dict[str, int] = {}
+    serving: dict[tuple[str, str, int, str], str] = {}  # for each host, the name of its process
+    dead: list[tuple[tuple[str, str, int, str], str, int | None]] = []
+    for at_ns, kind, details in zip(events["t_event"], events["kind"], map(json.loads, events["details"]), strict=True):
+        seen_ns[details["sender"]] = at_ns
+        if kind != "actor_last_seen":
+            host = details["key"], details["class_name"], details["host"], details["generation"]
+            earlier = serving.pop(host, None)
+            if kind == HOST_START:
+                serving[host] = details["sender"]
+                dead += [] if earlier is None else [(host, earlier, at_ns)]
+    end_ns = run.meta.get("t_end") or 0  # an open run has no end, and lacks the last heartbeats of living hosts
+    dead += [(host, sender, None) for host, sender in serving.items() if seen_ns[sender] < end_ns - SILENT_NS]
+    rows = [(*host[:3], min(seen_ns[sender], next_ns or end_ns), next_ns) for host, sender, next_ns in dead]
+    table = pd.DataFrame(rows, columns=["key", "class_name", "host", "t_last_seen", "t_next_start"])
+    table = table.astype({"t_last_seen": "Int64", "t_next_start": "Int64"})
+    down_ms = (table["t_next_start"].fillna(end_ns) - table["t_last_seen"]).astype("float64") / 1e6
+    return table.assign(down_ms=down_ms).sort_values("t_last_seen", ignore_index=True)
 
 
 def actor_crashes(run: Run) -> pd.DataFrame:

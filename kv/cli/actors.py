@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+from contextlib import suppress
 from dataclasses import asdict, replace
 from typing import Any, Final
 
@@ -9,16 +11,25 @@ import click
 
 from raft_actors import kv
 from raft_actors.analysis.exit_codes import No
+from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.cli.actor_findings import current_warnings, other_release_problems
 from raft_actors.kv.cli.keys import YesNoDataCommand, pickle_option
 from raft_actors.kv.cli.options import Common, DataCommand, command_options, say
 from raft_actors.kv.cli.render import ago, cell, document_text, rows_text, size_text, to_json_types
-from raft_actors.kv.durable_actors.admin.inspection import read_with_sizes
-from raft_actors.kv.durable_actors.admin.listing import describe_actors, listed_actors
+from raft_actors.kv.durable_actors.admin.inspection import is_collection, read_with_sizes
+from raft_actors.kv.durable_actors.admin.listing import HEAD_SILENCE_S, describe_actors, listed_actors
+from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, CollectionPlan, state_prefix
+from raft_actors.kv.durable_actors.entities.handles import route_to
+from raft_actors.kv.durable_actors.layout import ENTITIES
+from raft_actors.network.actors import head_timeout
 
 COLUMNS: Final = ("key", "class_name", "version", "status", "restarts", "size", "quota_use", "last_commit")
 COLLECTION_COLUMNS: Final = ("live", "sleeping", "overdue", "failing")
 MESSAGE_COLUMNS: Final = ("target", "id", "method", "timer", "status", "count", "due", "attempts", "last_error")
+TIMER_COLUMNS: Final = ("timer", "method", "status", "due", "attempts")
+TIMERS_MAX: Final = 20
+HOSTS_S: Final = 3.0
+"""Seconds after which the entities of a host that has not answered get the status "unknown"."""
 
 
 @click.command(cls=DataCommand)
@@ -32,14 +43,39 @@ def actors(common: Common, prefix: str) -> None:
     the store's quota it uses, and its last commit. With PREFIX, only actors whose keys start with PREFIX are listed.
 
     A collection of entities is one row, which also counts its live and sleeping entities, and its overdue and failing
-    messages. The PREFIX .entities/NAME/ lists its entities one by one.
+    messages. The PREFIX .entities/NAME/ lists its entities one by one, each as active or sleeping.
     """
     with common.store() as store:
         states = kv.list_durable(store, prefix)
-    has_collections = any(state.live is not None for state in states)
-    common.show([_row(state, common.format) for state in states], COLUMNS + COLLECTION_COLUMNS * has_collections)
+        rows = _rows(store, states, _plan_of(store, prefix), common.format)
+    common.show(rows, COLUMNS + COLLECTION_COLUMNS * any(state.live is not None for state in states))
     for problem in other_release_problems([state.key for state in states if state.runs_other_release]):
         say(problem)
+
+
+def _plan_of(store: kv.Client, key: str) -> CollectionPlan | None:
+    """Returns the plan of the collection to which a key, or the prefix ".entities/NAME/", belongs, if there is one."""
+    is_in_collection = key.startswith(ENTITIES) and key.count("/") > 1
+    stored = store.get(PLANS + key.split("/")[1], None) if is_in_collection else None
+    return None if stored is None else CollectionPlan.decode(stored)
+
+
+def _rows(
+    store: kv.Client, states: list[kv.types.DurableState], plan: CollectionPlan | None, output: str
+) -> list[dict[str, Any]]:
+    """`plan`: that of the states' collection, if they are entities. Only a host knows which of its entities are active,
+    because the store hears nothing of a deactivation."""
+    rows = [_row(state, output) for state in states]
+    if plan is not None and rows:
+        name = states[0].key.split("/")[1]
+        with suppress(HeadUnreachable), head_timeout(silence_s=HEAD_SILENCE_S):
+            active = route_to(store.group, name).active_ids(plan, HOSTS_S)
+            for row in rows:
+                entity_id = row["key"].removeprefix(state_prefix(name))
+                answers = [active[host] for host in plan.hosts_of(entity_id) if host in active]
+                is_active = any(entity_id in ids for ids in answers if ids)
+                row["status"] = "active" if is_active else "unknown" if None in answers else "sleeping"
+    return rows
 
 
 def _row(state: kv.types.DurableState, output: str) -> dict[str, Any]:
@@ -53,6 +89,7 @@ def _row(state: kv.types.DurableState, output: str) -> dict[str, Any]:
 @click.command(cls=YesNoDataCommand)
 @command_options
 @click.argument("key")
+@click.argument("entity_id", metavar="[ID]", required=False)
 @click.option(
     "--delete",
     "deletes",
@@ -62,18 +99,27 @@ def _row(state: kv.types.DurableState, output: str) -> dict[str, Any]:
 )
 @click.option("--values", "shows_values", is_flag=True, help="Print only the saved attributes' whole values, as JSON.")
 @pickle_option
-def actor(common: Common, key: str, deletes: bool, shows_values: bool, allow_pickle: bool) -> None:
-    """Show or delete the stored state of a durable actor.
+def actor(
+    common: Common, key: str, entity_id: str | None, deletes: bool, shows_values: bool, allow_pickle: bool
+) -> None:
+    """Show or delete the stored state of a durable actor or entity.
 
     KEY is the actor's key, as listed by `raft-kv actors`. The command shows the type and size of each saved attribute,
-    largest first, then the attributes that are not saved, and the warnings that the actor has logged. Values may be
-    secrets, so only --values prints them. The command downloads the state, and does not call the actor.
+    largest first, then the attributes that are not saved, the timers and other messages, and the warnings that the
+    actor has logged. Values may be secrets, so only --values prints them. The command downloads the state, and does not
+    call the actor.
+
+    For an entity, KEY is the name or key of its collection, and ID is its id, as in `raft-kv actor chat ann`. Its whole
+    key, .entities/chat/ann, works too. The command does not activate the entity. The key of a collection alone shows
+    that collection's row.
 
     Exit code: 0 on success, 1 if there is no such actor, 2 after any other error.
     """
-    missing = No(
-        f"Store {common.name!r} has no durable actor {key!r}. Run `raft-kv actors` to list its durable actors."
-    )
+    if entity_id is not None:
+        key = state_prefix(key.removeprefix(ENTITIES).removesuffix("/")) + entity_id
+    if is_collection(key) and (deletes or shows_values):
+        raise click.UsageError(f"{key!r} is a whole collection. Pass the ID of one of its entities too.")
+    missing = No(f"Store {common.name!r} has no durable actor or entity {key!r}. Run `raft-kv actors` to list them.")
     with common.store(allow_pickle=allow_pickle) as store:
         if deletes:
             if not kv.delete_durable(store, key):
@@ -93,21 +139,34 @@ def actor(common: Common, key: str, deletes: bool, shows_values: bool, allow_pic
 
 def _description(store: kv.Client, key: str, output: str) -> str:
     """Renders the actor's summary, attributes and warnings. Raises `NotFound` if there is no such actor."""
-    # The listing is by prefix, so its first actor may have a longer key.
+    # A listing is by prefix, so its first row may have a longer key.
+    if is_collection(key):
+        if not (states := kv.list_durable(store, key := key.removesuffix("/"))) or states[0].key != key:
+            raise kv.errors.NotFound(key)
+        say(f"Add an id to show one entity. `raft-kv actors {shlex.quote(key + '/')}` lists the entities.")
+        row, columns = _row(states[0], output), COLUMNS + COLLECTION_COLUMNS
+        return rows_text([row], output, columns) if output == "table" else document_text(row, output)
     if (listed := next(listed_actors(store, key), None)) is None or listed.key != key:
         raise kv.errors.NotFound(key)
     values, sizes = read_with_sizes(store, key)
     sizes = {name: sizes.get(name, 0) for name in sorted(values, key=lambda name: -sizes.get(name, 0))}
     types = {name: "<pickle>" if isinstance(x, kv.types.Encoded) else type(x).__name__ for name, x in values.items()}
-    unsaved = {name: reason for name, reason in listed.notes.unsaved.items() if name not in values}
+    plan = _plan_of(store, key)
+    reasons = listed.notes.unsaved if plan is None else dict.fromkeys(plan.transient, "listed in transient=")
+    unsaved = {name: reason for name, reason in reasons.items() if name not in values}
     warnings = current_warnings(listed.notes).values()
-    summary = _row(describe_actors(store, [listed])[0], output)
+    [summary] = _rows(store, describe_actors(store, [listed]), plan, output)
+    stored = kv.admin.list_messages(store, key)
+    timers = [{name: row[name] for name in TIMER_COLUMNS} for row in map(_message_row, stored[:TIMERS_MAX])]
+    if len(stored) > TIMERS_MAX:
+        say(f"Of {len(stored):,} messages, the first are shown. `raft-kv messages {shlex.quote(key)}` lists all.")
     if output != "table":
         details = {"attribute_bytes": sizes, "not_saved": unsaved, "warnings": [each.text for each in warnings]}
-        return document_text(summary | {"attribute_types": types} | details, output)
+        return document_text(summary | {"attribute_types": types, "messages": timers} | details, output)
     rows = [{"attribute": name, "size": size_text(size), "type": types[name]} for name, size in sizes.items()]
     rows += [{"attribute": name, "size": "not saved", "type": f"({reason})"} for name, reason in unsaved.items()]
-    tables = rows_text([summary], output, COLUMNS), rows_text(rows, output, ("attribute", "size", "type"))
+    tables = [rows_text([summary], output, COLUMNS), rows_text(rows, output, ("attribute", "size", "type"))]
+    tables += [rows_text(timers, output, TIMER_COLUMNS)] if timers else []
     return "\n\n".join([*tables, *(f"Logged {ago(each.time_s)}: {cell(each.text)}" for each in warnings)])
 
 

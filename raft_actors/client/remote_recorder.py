@@ -102,10 +102,10 @@ class RemoteRecorder:
     def now_ns(self) -> int:
         return self._clock.now_ns()
 
-    def begin_heartbeats(self, work: OpenWork) -> str:
+    def begin_heartbeats(self, *work: OpenWork) -> str:
         """From now on sends a message every second, even without rows, so that the run shows until when this process
         has lived. Returns the process's name in those messages. `work` is asked before each batch."""
-        self._open_work = [*(each for each in self._open_work if each() is not None), ref(work)]
+        self._open_work = [*(each for each in self._open_work if each() is not None), *map(ref, work)]
         if hasattr(self._actor, "append_with_heartbeat"):  # a running store of release 1.0.0 lacks it
             self._heartbeat_at_s = 0.0
         return self._name

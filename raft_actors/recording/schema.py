@@ -33,6 +33,9 @@ UNKNOWN_WRITE: Final = "unknown_write"
 """The kind of an event whose details are a deleted row of `ops`: a write that may still take effect."""
 ACTIVATION: Final = "(wake)"
 """The `method` in the row of `calls` that an entity's load gets."""
+HOST_START: Final = "host_start"
+HOST_STOP: Final = "host_stop"
+"""The kinds of the events with which a process begins and ends to serve as a host of entities."""
 DURABLE_KEYS: Final = ".durable/"
 """The prefix of the keys that hold the state of durable actors."""
 
@@ -172,7 +175,7 @@ OPS: Final = FrameSchema(
         _details(
             "scanned",
             "where a scan looked: `prefix`, `start_after`, and whether there was `more` after its last key;"
-            " of a step of delete_prefix, `until` is its last key",
+            " of a step of delete_prefix, `until` is its last key; a count has only `prefix`",
         ),
         Column(
             "verdict",

@@ -31,7 +31,7 @@ from typing import Final
 
 from raft_actors.errors import NotFound, OperationError
 from raft_actors.kv.client import Client
-from raft_actors.kv.durable_actors.admin.inspection import checked_key, read_state
+from raft_actors.kv.durable_actors.admin.inspection import checked_key, is_collection, read_state
 from raft_actors.kv.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
 from raft_actors.kv.durable_actors.commit.reading import read_manifest
 from raft_actors.kv.durable_actors.commit.staging import in_steps
@@ -90,7 +90,7 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
 
     Raises:
         NotFound: There is no state with the key `source`, or that state was deleted or replaced during the copy.
-        InvalidArgument: The source is the target.
+        InvalidArgument: The source is the target, or a key names a whole collection of entities.
         DurableActorError: The source has a lower version than the target, and the target's actor is running. Or a
             message of another sender waits for the source or the target.
         StoreFull: The store has no space for the copy beside the target's present state.
@@ -99,6 +99,8 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
     origin = store if from_store is None else from_store
     if (origin.group, checked_key(source)) == (store.group, checked_key(target)):
         raise InvalidArgument(f"the state {source!r:.80} cannot replace itself: give another target, or another store")
+    if is_collection(source) or is_collection(target):
+        raise InvalidArgument("a whole collection cannot be copied: give the key of one entity, .entities/NAME/ID")
     manifest, stored, messages = _read_source(origin, source)
     for _ in range(ATTEMPTS):
         with contextlib.suppress(*INTERFERENCE):

@@ -14,7 +14,7 @@ from typing import Any
 from raft_actors.errors import NotFound
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.commit.reading import StateAtWrite, read_generation, read_manifest
-from raft_actors.kv.durable_actors.layout import ActorKeys
+from raft_actors.kv.durable_actors.layout import ENTITIES, ActorKeys
 from raft_actors.kv.durable_actors.lists import inner_table
 from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
@@ -65,6 +65,11 @@ def read_state(store: Client, key: str, *, with_records: bool = False) -> StateA
         if (state := read_generation(store, keys, manifest, with_records=with_records)) is not None:
             return state
     raise NotFound(f"the store has no durable actor {key!r:.80}: `raft-kv actors` and kv.list_durable show the keys")
+
+
+def is_collection(key: str) -> bool:
+    """Whether the key names a whole collection, like ".entities/wallets", and not one of its entities."""
+    return checked_key(key).startswith(ENTITIES) and not key.removeprefix(ENTITIES).partition("/")[2]
 
 
 def checked_key(key: str) -> str:

@@ -88,7 +88,7 @@ class DurableState:
     """The names of the saved attributes."""
     status: Literal["running", "restarting", "dead", "unknown"] = field(default="unknown", compare=False)
     """What Ray says of the actor that most recently started with this state. "unknown": Ray's head node does not
-    answer, or the state may belong to an object outside Ray."""
+    answer, the state may belong to an object outside Ray, or it is one entity's."""
     restarts: int | None = field(default=None, compare=False)
     """How often Ray has restarted that actor. None: Ray does not know the actor, as on a new cluster."""
     size_bytes: int = field(default=0, compare=False)

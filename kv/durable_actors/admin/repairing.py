@@ -23,8 +23,8 @@ from typing import Any, Final
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.errors import NotFound, OperationError
 from raft_actors.kv.client import Client
-from raft_actors.kv.durable_actors.admin.inspection import checked_key
-from raft_actors.kv.durable_actors.layout import ENTITIES, KEYS_AT_ONCE, MESSAGES, ActorKeys, Changes, messages_prefix
+from raft_actors.kv.durable_actors.admin.inspection import is_collection
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MESSAGES, ActorKeys, Changes, messages_prefix
 from raft_actors.kv.durable_actors.messages.stored import (
     StoredMessage,
     id_of_message,
@@ -96,7 +96,7 @@ def scan_messages(
     """Yields what `list_messages` returns, by target. `timeout_s`: for each page."""
     if key is None:
         prefix = MESSAGES
-    elif _is_collection(key):
+    elif is_collection(key):
         prefix = messages_prefix(key.removesuffix("/") + "/")
     else:
         prefix = ActorKeys(key).messages
@@ -174,7 +174,7 @@ def _change(store: Client, target: str, message_id: str, changes: Callable[[str,
     unchanged. Starts over if the message has changed."""
     if not isinstance(message_id, str):
         raise InvalidArgument(f"the id of a message is a str, not {type(message_id).__name__}: pass message.id")
-    if _is_collection(target):
+    if is_collection(target):
         raise InvalidArgument(
             f"{target!r:.80} is a collection, so nothing was done: pass the message's target, which is one entity"
         )
@@ -195,11 +195,6 @@ def _change(store: Client, target: str, message_id: str, changes: Callable[[str,
         f"the message {message_id!r:.80} has changed {ATTEMPTS} times during this call, so nothing was done: try again",
         outcome="not_done",
     )
-
-
-def _is_collection(key: str) -> bool:
-    """Whether the key names a whole collection, like ".entities/wallets", and not one of its entities."""
-    return checked_key(key).startswith(ENTITIES) and not key.removeprefix(ENTITIES).partition("/")[2]
 
 
 def _without_one(key: str, stored: StoredMessage) -> Changes:

@@ -89,6 +89,9 @@ class Activations:
     def __len__(self) -> int:
         return len(self._activations)
 
+    def ids(self) -> list[str]:
+        return list(self._activations)
+
     def find(self, entity_id: str) -> Activation | None:
         """Returns the activation on which the entity's next call would run, if there is one."""
         if (activation := self._activations.get(entity_id)) is None:

@@ -59,6 +59,8 @@ class CollectionPlan:
     is_async: bool
     methods: dict[str, MethodKind]
     """The methods that a handle may call."""
+    transient: tuple[str, ...] = ()
+    """The names in the class's `transient=`, for `raft-kv actor`."""
     idle_s: float
     """Seconds without a call after which a host removes an entity from its memory."""
     live_max: int

@@ -109,6 +109,7 @@ def _new_plan(cls: Any, hosts: int, idle_s: float, live_max: int, graceful_s: fl
         code=fingerprint([_bytecode(cls.__init__), *(_bytecode(method.function) for method in methods.values())]),
         is_async=is_async_class(cls),
         methods={name: _kind(method) for name, method in methods.items() if not name.startswith("_")},
+        transient=tuple(sorted(getattr(cls, SETTINGS).transient)),
         idle_s=idle_s,
         live_max=live_max,
         graceful_shutdown_timeout_s=graceful_s,

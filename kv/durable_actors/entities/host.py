@@ -55,6 +55,7 @@ from raft_actors.kv.durable_actors.messages.stored import target_of_message
 from raft_actors.kv.durable_actors.process.advice import log_error, warn_once
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
+from raft_actors.recording.schema import HOST_START, HOST_STOP
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
@@ -181,6 +182,10 @@ class Host(ABC):
         """Reads the plan now, and reports if the plan names this host. A deployment calls this after its write."""
         await self._plans.read()
         await asyncio.to_thread(self._reporter.report_if_due)
+
+    async def active_ids(self) -> list[str]:
+        """Returns the ids of the entities in memory, for the command line. Counts as no use of an entity."""
+        return self._activations.ids()
 
     async def note_deletion(self, entity_id: str, version: int) -> None:
         """Does what `Activations.note_deletion` describes, without suspending."""
@@ -396,6 +401,7 @@ class Host(ABC):
         self._needed_s, self._is_needless = self._clock(), False
         if self._dispatcher is None:
             self._dispatcher = self._reporter.dispatcher = self._start_dispatcher()
+            self._reporter.record_service(HOST_START)
         if self._dispatcher.is_synced:
             # For some seconds after a restart, the host notes which entities run, to find one that keeps killing it
             # (suspects.py). Those seconds begin only once the stored messages are read, since a message may be the
@@ -416,6 +422,7 @@ class Host(ABC):
         if self._dispatcher is not None:
             self._dispatcher.close()
             self._dispatcher = self._reporter.dispatcher = None
+            self._reporter.record_service(HOST_STOP)
 
     async def _keep_reading_plan(self) -> None:
         while True:

@@ -5,7 +5,8 @@ and warnings with its status key (`HostStatus` in collection_keys.py), and rewri
 actors` adds up the status keys of all hosts.
 
 Host 0 also reports on the whole collection. It counts the sleeping entities, which are stored but in no host's memory,
-and writes the collection's totals into the recorded run, if there is one.
+and writes the collection's totals into the recorded run, if there is one. Each host records there when it begins and
+ends to serve, and sends heartbeats. A beginning without an end is how the run's report finds a death.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
+from raft_actors.client.remote_recorder import RemoteRecorder
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.entities.activations import Activations
 from raft_actors.kv.durable_actors.entities.collection_keys import (
@@ -32,6 +34,7 @@ from raft_actors.kv.durable_actors.messages.dispatcher import Dispatcher
 from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics, are_served
 from raft_actors.kv.durable_actors.monitoring.monitor import PERIOD_S
 from raft_actors.kv.durable_actors.monitoring.notes import latest_warnings
+from raft_actors.kv.durable_actors.monitoring.recording import WAIT_S_MAX
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.store import recorder_of
 from raft_actors.kv.protocol.conditions import value_of
@@ -54,6 +57,7 @@ class HostReporter:
         """The host counts its open calls here, wherever they wait: by entity, and under None its folds and messages."""
         self._activations, self._name, self._plan = activations, name, plan
         self._index, self._actor_id = index, process.actor_id
+        self._names: dict[str, object] = {"key": ENTITIES + name, "class_name": plan.class_name}
         self._lock, self._closed = threading.Lock(), threading.Event()
         self._reported_s = -math.inf
         self._recorded: dict[str, int] = {}
@@ -66,6 +70,17 @@ class HostReporter:
 
     def close(self) -> None:
         self._closed.set()
+
+    def record_service(self, kind: str) -> None:
+        """Records that the plan has begun or ceased to name the host, which has just read that plan or is closing.
+        Waits briefly for the recorder, because the process may be killed next: by its first call, or by `stop`."""
+        if (recorder := recorder_of(self._activations.shared.connection().store)).enabled:
+            remote = recorder if isinstance(recorder, RemoteRecorder) else None
+            details = self._names | {"generation": self._plan.generation, "host": self._index}
+            details["sender"] = remote.begin_heartbeats() if remote else self._actor_id
+            recorder.record("events", {"time": recorder.now_ns(), "kind": kind, "details": details})
+            if remote:
+                remote.send_now(WAIT_S_MAX)
 
     def _keep_reporting(self) -> None:
         while not self._closed.wait(CHECK_EVERY_S):
@@ -109,8 +124,8 @@ class HostReporter:
         if self._metrics is not None:
             self._metrics.export_collection(self._name, {"sleeping": counts["sleeping"]})
         if recorder.enabled and counts != self._recorded:
-            self._recorded, details = counts, {"key": ENTITIES + self._name, "class_name": self._plan.class_name}
-            recorder.record("events", {"time": recorder.now_ns(), "kind": "collection", "details": details | counts})
+            self._recorded, details = counts, self._names | counts
+            recorder.record("events", {"time": recorder.now_ns(), "kind": "collection", "details": details})
 
 
 def _sums(statuses: list[HostStatus]) -> dict[str, int]:

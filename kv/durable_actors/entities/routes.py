@@ -19,7 +19,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from dataclasses import replace
 from functools import cached_property
 from typing import Any, Final
@@ -235,6 +235,15 @@ class CollectionRoute(ABC):
         Ignores their errors, and the hosts of a release without that method. Raises `HeadUnreachable`."""
         calls = [getattr(handle, method).remote(*args) for handle in self._running(hosts) if hasattr(handle, method)]
         self._unfinished(calls, finite_s(timeout_of(self.store)))
+
+    def active_ids(self, plan: CollectionPlan, timeout_s: float) -> dict[HostId, set[str] | None]:
+        """Asks the running hosts of all generations for the ids in their memory. None: that host has not answered in
+        time. Raises `HeadUnreachable`."""
+        hosts = {host: handle for host in hosts_in(*plan.generations) if (handle := self.find(host)) is not None}
+        calls = {host: x.active_ids.remote().future() for host, x in hosts.items() if hasattr(x, "active_ids")}
+        wait(calls.values(), timeout_s)
+        answers = {host: set(x.result()) for host, x in calls.items() if x.done() and x.exception() is None}
+        return {host: answers.get(host) for host in hosts}
 
     def stop(self) -> None:
         """Writes a plan without hosts, and then ends the hosts of all generations. That plan lists them, so a second

@@ -17,7 +17,9 @@ import pytest
 import ray
 from ray.exceptions import PendingCallsLimitExceeded, RayTaskError, TaskCancelledError
 
-from raft_actors import kv
+from raft_actors import analysis, kv
+from raft_actors.analysis.frames import is_of_actors
+from raft_actors.analysis.stats.actors import SILENT_NS, host_deaths
 from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, HostId, HostStatus, status_prefix
 from raft_actors.kv.durable_actors.entities.handles import route_to
 from raft_actors.kv.durable_actors.entities.host_actor import NAMESPACE, host_name
@@ -199,7 +201,7 @@ def test_a_cancelled_fold_lets_no_call_overtake(journals: Any, tmp_path: Path) -
 def test_max_pending_calls_counts_exactly_the_unfinished_calls(is_async: bool, name: str, tmp_path: Path) -> None:
     class Waiting(journal_class(is_async=True)):  # type: ignore[misc]
         async def add(self, line: Any, gate: Path | None = None) -> int:
-            while gate is not None and not gate.exists():  # noqa: ASYNC110
+            while gate is not None and not gate.exists():
                 await asyncio.sleep(0.01)
             self.lines.append(line)
             return len(self.lines)
@@ -472,15 +474,33 @@ def test_the_commands_show_a_collection_and_their_advice_brings_a_lost_host_back
     eventually(lambda: row() == ["running", 2, 3, 1])
     assert "have raised and will run again, 1 in all" in eventually(lambda: findings("risks"))[0]
     assert not findings("problems")
+    assert [each["status"] for each in shell.rows("actors", f".entities/{name}/")].count("active") == 2
 
     ray.kill(host_of(journals))
     eventually(lambda: row() == ["dead", 0, 5, 0])
+    assert json.loads(shell.run("actor", name, "e", "--format", "json").stdout)["status"] == "sleeping"
     assert "has lost 1 of its 1 hosts (host 0): call kv.entities" in findings("problems")[0]
     gate.touch()
     kv.entities(journal_class(), name, hosts=1, live_max=2)
     eventually(lambda: row() == ["running", 1, 4, 0])
     assert get(journals["e"].read.remote()) == ["tea"]
     assert not findings("problems") + findings("risks")
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.timeout(4 * PATIENCE_S)
+def test_a_recorded_run_has_each_death_of_a_host(group_name: str, data_dir: str, tmp_path: Path) -> None:
+    kv.start(group_name, members=1, data_dir=data_dir, record_dir=str(tmp_path), start_timeout_s=PATIENCE_S)
+    journals = kv.entities(journal_class(store=group_name), "recorded", hosts=1)
+    with pytest.raises(kv.errors.DurableActorError, match="3 deaths of its host"):
+        ray.get(journals["poison"].die.remote(), timeout=3 * PATIENCE_S)
+    kv.entities(journal_class(store=group_name), "recorded", hosts=1, replace=True)  # neither this nor `stop` is one
+    journals.stop()
+    kv.shutdown(group_name)
+    run = analysis.load_run(next(tmp_path.rglob("meta.json")).parent)
+    run.meta["t_end"] += 2 * SILENT_NS
+    assert list(host_deaths(run)["t_next_start"].notna()) == [True] * 4
+    assert is_of_actors(run.ops).all()
 
 
 def test_a_deactivation_a_deployment_and_a_stop_each_run_the_hook(name: str, tmp_path: Path) -> None:

@@ -152,7 +152,49 @@ def test_the_longest_wait_is_the_headline_and_a_call_without_an_answer_is_a_doub
 
 def test_what_an_actor_sends_to_the_store_is_not_the_programs_load() -> None:
     scan = op(2, "scan", parts={}, scanned={"prefix": ".durable/data/cart/", "start_after": None, "more": False})
-    of_actor = [get(0, HEAD, 0, value_size=83), commit(1, 1, 0), scan, op(3, "count")]
-    own = [put(4, "my.durable/key", 2), op(5, "count", client="driver"), op(6, "commit", parts={"a": [3, X]})]
-    assert list(is_of_actors(run_of([*of_actor, *own]).ops)) == [True] * 4 + [False] * 3
-    assert conditions(run_of(of_actor)) == "made"
+    nameless = [op(3, "count"), op(3, "get_many"), op(3, "scan", status="not_done")]
+    nameless += [op(3, name, conditions={}, parts={}, found=False) for name in ("compare", "commit")]
+    of_actor = [get(0, HEAD, 0, value_size=83), commit(1, 1, 0), scan, *nameless]
+    of_listing = [scan, op(3, "measure"), op(3, "expiries"), op(3, "scan_many")]
+    own = [put(4, "my.durable/key", 2), op(6, "commit", parts={"a": [3, X]}), *nameless]
+    # One process has both clients, and the program lists the actors with its own.
+    rows = {"actor": of_actor, "own": own + of_listing}
+    ops = run_of([row | {"op_id": f"{who}-7-{n}"} for who in rows for n, row in enumerate(rows[who], 1)]).ops
+    assert set(ops.loc[~is_of_actors(ops), "op_id"]) == {f"own-7-{n + 1}" for n in range(len(own))}
+    assert conditions(run_of(of_actor[:3])) == "made"
+
+
+def host_event(at_s: float, kind: str, sender: str, host: int = 0, generation: str = "g") -> dict[str, Any]:
+    details = {"key": ".entities/chat", "class_name": "Session", "host": host, "generation": generation}
+    if kind == "actor_last_seen":
+        details = {"has_unsent_rows": False}
+    return {"time": round(at_s * S), "kind": kind, "details": details | {"sender": sender}}
+
+
+START, STOP, SEEN = "host_start", "host_stop", "actor_last_seen"
+DIED = "Host 0 of Session (chat) died"
+
+
+@pytest.mark.parametrize(
+    ("events", "t_end", "expected"),
+    [
+        ([(3, SEEN, "a"), (5, START, "b"), (19, SEEN, "b")], 20, [f"Yes. {DIED}, and was down at 3.0 s: up to 2 s."]),
+        (
+            [(2, START, "b"), (3, SEEN, "b")],
+            20,
+            [f"Yes. {DIED} 2 times, and was down longest at 3.0 s: up to 17 s, until the run ended."],
+        ),
+        ([(3, SEEN, "a"), (19, SEEN, "a")], 20, []),  # it was only silent
+        ([(3, SEEN, "a")], None, []),  # it may have continued, in a run that is still open
+        ([(2, START, "b", 0, "new"), (3, STOP, "a"), (4, SEEN, "a"), (19, SEEN, "b")], 20, []),  # a deployment
+    ],
+)
+def test_the_first_screen_names_the_death_of_a_host(events: list[Any], t_end: int | None, expected: list[str]) -> None:
+    run = run_of([], {"t_end": t_end and t_end * S}, events=[host_event(*x) for x in [(1, START, "a"), *events]])
+    assert [each.text for each in was_anything_slow(run) if "died" in each.text] == expected
+
+
+def test_the_first_screen_names_three_dead_hosts_and_counts_the_others() -> None:
+    run = run_of([], {"t_end": 20 * S}, events=[host_event(5 - host, START, f"{host}", host) for host in range(5)])
+    said = [each.text.partition(" of ")[0] for each in was_anything_slow(run)]
+    assert said == ["Yes. Host 4", "Host 3", "Host 2", "2 more hosts"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import threading
 from contextlib import nullcontext
 from fractions import Fraction
 from typing import Any
@@ -11,10 +12,12 @@ import pytest
 from click.testing import CliRunner
 
 from raft_actors import kv
+from raft_actors.kv.cli import actors
 from raft_actors.kv.cli.demo_actor import TicketsOutcome
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.cli.options import Common
 from raft_actors.kv.testing import ManualClock, memory_store
+from tests.support.kv.waiters import LONG_S
 
 
 @kv.durable(key="app/tracker", version=3)
@@ -80,6 +83,90 @@ def test_only_the_option_values_prints_a_value(monkeypatch: pytest.MonkeyPatch, 
 def test_the_demo_reports_a_missing_or_duplicate_ticket_as_a_fault(tickets: list[int], stored: int) -> None:
     assert list(TicketsOutcome(tickets=tickets, stored=stored, killed_after=1).faults())
     assert not list(TicketsOutcome(tickets=[2, 1, 3], stored=3, killed_after=1).faults())
+
+
+BLOCKS, UNBLOCKED = threading.Event(), threading.Event()
+
+
+@kv.durable(transient=("client",))
+class Chat:
+    def __init__(self, user: str) -> None:
+        self.user, self.client = user, object()
+
+    async def remind(self, *timers: str) -> None:
+        for name in timers:
+            kv.send(self.remind, delay_s=3600, timer=name)
+
+    def block(self) -> None:
+        BLOCKS.set()
+        UNBLOCKED.wait(LONG_S)
+
+
+@pytest.fixture
+def chats(kv_store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> kv.types.Entities:
+    monkeypatch.setattr(Common, "connected", lambda _: nullcontext())
+    (chats := kv.entities(Chat, "chat", hosts=2, idle_s=60))["ann"].remind.remote("idle").result(LONG_S)
+    return chats
+
+
+def document_of(*words: str) -> Any:
+    return json.loads(CliRunner().invoke(cli, [*words, "--format=json"]).stdout)
+
+
+@pytest.mark.parametrize("words", ["chat ann", ".entities/chat ann", ".entities/chat/ ann", ".entities/chat/ann"])
+@pytest.mark.usefixtures("chats")
+def test_an_entity_is_shown_with_its_timers_and_transient_attributes_and_deleted(words: str) -> None:
+    command = ["actor", *words.split()]
+    summary, attributes, timers = CliRunner().invoke(cli, command).stdout.split("\n\n")
+    assert summary.splitlines()[1].split()[:4] == [".entities/chat/ann", "Chat", "1", "active"]
+    assert attributes.splitlines()[-1].split() == ["client", "not", "saved", "(listed", "in", "transient=)"]
+    assert timers.splitlines()[1].split()[:3] == ["idle", "remind", "waiting"]
+    assert document_of(*command, "--values") == {"user": "ann"}
+    assert [CliRunner().invoke(cli, [*command, *more]).exit_code for more in (["--delete"], [])] == [0, 1]
+
+
+def test_an_entity_is_active_sleeping_or_unknown_and_no_command_activates_it(
+    chats: kv.types.Entities, kv_clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def statuses() -> list[str]:
+        listed = [row["status"] for row in document_of("actors", ".entities/chat/")]
+        assert listed == [document_of("actor", "chat", each)["status"] for each in chats.ids()]
+        return listed
+
+    plan = chats._route.plan()
+    other = next(x for x in ["b/1", "b/2", "b/3", "b/4", "b/5"] if plan.host_of(x) != plan.host_of("ann"))
+    kv_clock.advance(40)
+    chats[other].remind.remote().result(LONG_S)
+    assert statuses() == ["active", "active"]
+    kv_clock.advance(40)
+    assert statuses() == ["sleeping", "active"]
+    monkeypatch.setattr(actors, "HOSTS_S", 0.5)
+    chats[other].block.remote()
+    assert BLOCKS.wait(LONG_S)
+    assert [row["status"] for row in document_of("actors", ".entities/chat/")] == ["sleeping", "unknown"]
+    UNBLOCKED.set()
+    chats.stop()
+    assert statuses() == ["sleeping", "sleeping"]
+
+
+def test_the_key_of_a_collection_shows_its_row_and_changes_nothing(chats: kv.types.Entities) -> None:
+    def exit_code(*words: str) -> int:
+        return CliRunner().invoke(cli, words).exit_code
+
+    [row] = document_of("actors")
+    shown = CliRunner().invoke(cli, ["actor", key := row["key"]])
+    assert (shown.stdout.split()[8], "`raft-kv actors .entities/chat/`" in shown.stderr) == ("live", True)
+    assert (document_of("actor", key + "/")["key"], exit_code("actor", ".entities/cha")) == (key, 1)
+    assert exit_code("actor", key, "--delete") == exit_code("actor", key, "--values") == 2
+    assert exit_code("copy-actor", f"{key}/ann", key) == exit_code("copy-actor", key, "saved") == 2
+    assert (exit_code("copy-actor", f"{key}/ann", f"{key}/bob"), chats.ids()) == (0, ["ann", "bob"])
+
+
+def test_many_timers_are_left_to_the_command_messages(chats: kv.types.Entities) -> None:
+    chats["ann"].remind.remote(*map(str, range(20))).result(LONG_S)
+    shown = CliRunner().invoke(cli, ["actor", "chat", "ann", "--format=json"])
+    assert len(json.loads(shown.stdout)["messages"]) == 20
+    assert len(document_of(*shown.stderr.split("`")[1].split()[1:])) == 21
 
 
 def test_a_rejected_credit_is_listed_repeated_and_removed(

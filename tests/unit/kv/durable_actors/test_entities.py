@@ -19,6 +19,7 @@ import pytest
 from ray.exceptions import PendingCallsLimitExceeded
 
 from raft_actors import analysis, kv
+from raft_actors.analysis.frames import is_of_actors
 from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.cli.actor_findings import stored_findings
 from raft_actors.kv.durable_actors.admin.removal import StateRemoval
@@ -289,6 +290,24 @@ def test_a_herd_of_timers_activates_few_entities_at_a_time_and_delays_no_call(
 
 
 @pytest.mark.long
+def test_a_recorded_run_has_the_hosts_starts_and_stops_and_only_the_programs_own_operations(tmp_path: Path) -> None:
+    with RunWriter(tmp_path / "run", RunFacts(cluster_size=1, began="created")) as writer, recording_into(writer):
+        bank, store = kv.entities(Account, "bank", hosts=1), kv.connect()
+        get(bank["ann"].add_later.remote(1))
+        kv.entities(Account, "bank", hosts=1, replace=True)
+        get(bank["ann"].pay.remote("bob", 1))
+        bank.wait_until_delivered()
+        store.put("mine", 1)
+        assert ("mine" in store, store.count("m"), len(kv.list_durable(store))) == (True, 1, 1)
+        kv.admin.copy_durable(store, ".entities/bank/ann", ".entities/bank/eve")
+        assert bank.prune(unchanged_s=0) == 3
+        bank.stop()
+    run = analysis.load_run(writer.directory)
+    assert sorted(run.ops.loc[~is_of_actors(run.ops), "op"]) == ["compare", "count", "put"]
+    kinds = [kind for kind in run.events["kind"] if kind.startswith("host")]
+    assert sorted(kinds) == ["host_start"] * 2 + ["host_stop"] * 2
+
+
 def test_a_recorded_run_has_messages_and_the_activations_that_they_cause(clock: ManualClock, tmp_path: Path) -> None:
     with RunWriter(tmp_path / "run", RunFacts(cluster_size=1, began="created")) as writer, recording_into(writer):
         get(kv.entities(Account, "bank")["ann"].pay.remote("bob", 10))
@@ -742,7 +761,7 @@ def accepted_calls(entity: Any, gate: str = "end") -> list[Any]:
 def test_each_ending_of_a_call_frees_one_place_below_max_pending_calls(cls: type) -> None:
     """The limit is large enough for folds. The calls in `accepted_calls` stay open until the end."""
     ann = kv.entities(cls, "bank", max_pending_calls=7)["ann"]
-    ann.add_after.remote("first")  # its reference is dropped
+    first = ann.add_after.remote("first")
     stream, failing = ann.stream_after.remote("stream"), ann.add_after.remote("stream", "surplus")
     if cls is AsyncOverloaded:
         assert isinstance(failing.future().exception(LONG_S), TypeError)
@@ -754,7 +773,9 @@ def test_each_ending_of_a_call_frees_one_place_below_max_pending_calls(cls: type
     calls += [ann.add_after.remote("end")]
     assert not accepted_calls(ann)
     OPENED.add("first")
-    calls += until(lambda: accepted_calls(ann))
+    assert get(first) == 1
+    calls += [ann.add_after.remote("end")]
+    assert not accepted_calls(ann)
     OPENED.add("stream")
     assert [get(each) for each in stream] == [2]
     assert isinstance(failing.future().exception(LONG_S), TypeError)
@@ -798,7 +819,8 @@ def test_the_doctor_names_an_entity_with_too_many_calls_and_its_advice_limits_th
     calls = [bank[user].add_after.remote("end") for user in ["bob"] * 8 + ["ann"] * 6]
     calls.append(bank["ann"].stream_after.remote("end").completed())
     get(bank["eve"].call_twice.remote("ann"))
-    [finding] = until(lambda: doctor_of(bank))
+    until(lambda: bool(doctor_of(bank)))
+    [finding] = doctor_of(bank)
     assert re.search(r"'bank' .* has 9 open calls of the entity 'ann'.* max_pending_calls=, replace=True", finding)
     OPENED.add("end")
     for call in calls:
