@@ -80,6 +80,7 @@ def is_of_actors(ops: pd.DataFrame) -> pd.Series[bool]:
             else texts.str.contains(f'"{DURABLE_KEYS}', regex=False)
         )
         is_marked, names_keys = is_marked | found.fillna(False).astype(bool), names_keys | (texts.fillna("{}") != "{}")
-    clients = ops["op_id"].astype("string").str.replace(r"-[^-]*$", "", regex=True)
+    # An `op_id` names the client object, and ends with a counter. The column `client` usually names a whole process.
+    clients = ops["op_id"].astype("string").str.replace(r"-[^-]*$", "", regex=True) if "op_id" in ops else ops["client"]
     of_actors = clients.isin(clients[is_marked].unique()) & ~clients.isin(clients[names_keys & ~is_marked].unique())
     return (is_marked | ops["op"].isin(_ONLY_OF_ACTORS) | (of_actors & ops["op"].isin(_MAY_NAME_NO_KEY))).astype(bool)

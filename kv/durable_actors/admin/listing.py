@@ -172,9 +172,8 @@ def listed_actors(store: Client, prefix: str = "", until_s: float | None = None)
             after = max(after, _AFTER_ENTITIES)
         every = (name.removeprefix(MANIFESTS) for name in manifests)
         page = {key: ActorKeys(key) for key in every if has_entities or not key.startswith(ENTITIES)}
-        found = store.get_many(
-            [name for keys in page.values() for name in (keys.head, keys.notes)], timeout_s=_left_s(until_s)
-        )
+        names = [name for keys in page.values() for name in (keys.head, keys.notes)]
+        found = store.get_many(names, timeout_s=_left_s(until_s)) if names else {}
         for key, keys in page.items():
             head = ActorHead.decode(Versioned(found[keys.head], 0)) if keys.head in found else None
             notes = ActorNotes.of_actor(head and head.actor, found.get(keys.notes))

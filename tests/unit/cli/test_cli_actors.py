@@ -158,7 +158,8 @@ def test_the_key_of_a_collection_shows_its_row_and_changes_nothing(chats: kv.typ
     assert (shown.stdout.split()[8], "`raft-kv actors .entities/chat/`" in shown.stderr) == ("live", True)
     assert (document_of("actor", key + "/")["key"], exit_code("actor", ".entities/cha")) == (key, 1)
     assert exit_code("actor", key, "--delete") == exit_code("actor", key, "--values") == 2
-    assert exit_code("copy-actor", f"{key}/ann", key) == exit_code("copy-actor", key, "saved") == 2
+    for pair in ((f"{key}/ann", key), (key, "saved")):
+        assert "give the key of one entity" in CliRunner().invoke(cli, ["copy-actor", *pair]).stderr
     assert (exit_code("copy-actor", f"{key}/ann", f"{key}/bob"), chats.ids()) == (0, ["ann", "bob"])
 
 

@@ -308,6 +308,7 @@ def test_a_recorded_run_has_the_hosts_starts_and_stops_and_only_the_programs_own
     assert sorted(kinds) == ["host_start"] * 2 + ["host_stop"] * 2
 
 
+@pytest.mark.long
 def test_a_recorded_run_has_messages_and_the_activations_that_they_cause(clock: ManualClock, tmp_path: Path) -> None:
     with RunWriter(tmp_path / "run", RunFacts(cluster_size=1, began="created")) as writer, recording_into(writer):
         get(kv.entities(Account, "bank")["ann"].pay.remote("bob", 10))
