@@ -262,7 +262,7 @@ class Requests:
     def count_keys(self, prefix: str, consistency: Consistency | None) -> StoreRequest[int]:
         consistency = self._consistency_or_default(consistency)
         query = commands.encode_count(plain(prefix), limits=self.limits)
-        row = partial(dict, consistency=consistency, scanned={"prefix": plain(prefix)})
+        row: Callable[[], Any] = partial(dict, consistency=consistency, scanned={"prefix": plain(prefix)})
         return StoreRequest("count", query, results.decode_number, consistency, row)
 
     def measure_page(self, prefixes: Sequence[str], start_after: str | None) -> StoreRequest[results.PageSize]:

@@ -25,7 +25,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from ray.exceptions import OwnerDiedError, RayError, RayTaskError
+from ray.exceptions import OwnerDiedError, PendingCallsLimitExceeded, RayError, RayTaskError
 
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
@@ -78,7 +78,7 @@ class _Line:
     """The calls for which `fold` stands. If the fold fails, the next one is made from them."""
     recent: list[Any] = field(default_factory=list)
     count_at: int = 0
-    """The number of references at which `OpenCalls.is_full` next looks for the finished calls."""
+    """The number of references at which `OpenCalls.require_below` next looks for the finished calls."""
 
     def prune(self, unfinished_of: _Unfinished) -> None:
         oldest = list(islice(self.folded, FOLD_AT))  # a few are enough, because each call adds only one
@@ -115,18 +115,23 @@ class OpenCalls:
                 line.recent = []
         return EarlierCalls(line.fold, tuple(line.recent))
 
-    def is_full(self, line_key: Hashable, limit: int) -> bool:
-        """Whether the caller has at least `limit` unfinished calls of the entity.
+    def require_below(self, line_key: Hashable, limit: int, entity_name: str) -> None:
+        """Raises `PendingCallsLimitExceeded` if the caller has at least `limit` unfinished calls of the entity. The
+        caller checks this, because a host cannot tell a new call from the retry of one that has taken effect.
 
-        The line may still hold finished calls, so only a fresh count says yes. Below the limit, the calls are counted
+        The line may still hold finished calls, so only a fresh count rejects. Below the limit, the calls are counted
         whenever the line has doubled. That frees their results, at a constant cost for each call."""
         line = self._lines.get(line_key)
         if line is None or len(line.folded) + len(line.recent) < min(limit, line.count_at):
-            return False
+            return
         unfinished = self._unfinished([*line.folded, *line.recent])
         line.folded = deque(each for each in line.folded if each in unfinished)
         line.recent, line.count_at = [each for each in line.recent if each in unfinished], 2 * len(unfinished)
-        return len(unfinished) >= limit
+        if len(unfinished) >= limit:
+            raise PendingCallsLimitExceeded(
+                f"this caller has reached max_pending_calls={limit} for the entity {entity_name}, so nothing was sent: "
+                "wait for an earlier call, and call again"
+            )
 
     def add(self, line_key: Hashable, reference: Any) -> None:
         if len(self._lines) >= self._sweep_at_count or time.monotonic() >= self._sweep_at_s:

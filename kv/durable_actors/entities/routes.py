@@ -24,8 +24,6 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Any, Final
 
-from ray.exceptions import PendingCallsLimitExceeded
-
 from raft_actors.client.timeouts import finite_s
 from raft_actors.errors import HeadUnreachable, IncompatibleVersion, RaftActorsError
 from raft_actors.kv import discovery
@@ -168,12 +166,8 @@ class CollectionRoute(ABC):
         calling_entity = caller.current.key if caller is not None and caller.current.key.startswith(ENTITIES) else None
         line_key = calling_entity, entity_id
         with self._lock:
-            # The caller rejects, because a host cannot tell a new call from the retry of one that has taken effect.
-            if plan.max_pending_calls > 0 and self._open_calls.is_full(line_key, plan.max_pending_calls):
-                raise PendingCallsLimitExceeded(
-                    f"this caller has reached max_pending_calls={plan.max_pending_calls} for the entity {entity_id!r} "
-                    f"of {self.name!r}, so {method} was not called: wait for an earlier call, and call again"
-                )
+            if plan.max_pending_calls > 0:
+                self._open_calls.require_below(line_key, plan.max_pending_calls, f"{entity_id!r} of {self.name!r}")
             if not plan.is_async:
                 # `fold` is an empty task that waits for several calls. Its reference replaces theirs in a long list.
                 envelope = envelope._replace(earlier=self._open_calls.earlier(line_key, host.fold.remote))
