@@ -127,9 +127,9 @@ def _dead_hosts(run: Run) -> Iterator[tuple[float, str]]:
     for rows in hosts[:HOSTS_NAMED_MAX]:
         row = rows.iloc[0]
         text = f"Host {row['host']} of {actor_name(row['key'], row['class_name'])} died"
-        text += f" {len(rows):,} times, and was down longest" if len(rows) > 1 else ", and was down"
-        until = ", until the run ended" if rows["t_next_start"].isna().iloc[0] else ""
-        yield row["down_ms"], f"{text} at {row['t_last_seen'] / 1e9:,.1f} s: up to {duration(row['down_ms'])}{until}."
+        text += f" {len(rows):,} times, once" if len(rows) > 1 else ""
+        text += f" at {row['t_last_seen'] / 1e9:,.1f} s, and was then down for up to {duration(row['down_ms'])}"
+        yield row["down_ms"], f"{text}, until the run ended." if rows["t_next_start"].isna().iloc[0] else f"{text}."
     if others := hosts[HOSTS_NAMED_MAX:]:
         yield 0, f"{counted(len(others), 'more host')} of entities died."
 

@@ -178,11 +178,15 @@ DIED = "Host 0 of Session (chat) died"
 @pytest.mark.parametrize(
     ("events", "t_end", "expected"),
     [
-        ([(3, SEEN, "a"), (5, START, "b"), (19, SEEN, "b")], 20, [f"Yes. {DIED}, and was down at 3.0 s: up to 2 s."]),
+        (
+            [(3, SEEN, "a"), (5, START, "b"), (19, SEEN, "b")],
+            20,
+            [f"Yes. {DIED} at 3.0 s, and was then down for up to 2 s."],
+        ),
         (
             [(2, START, "b"), (3, SEEN, "b")],
             20,
-            [f"Yes. {DIED} 2 times, and was down longest at 3.0 s: up to 17 s, until the run ended."],
+            [f"Yes. {DIED} 2 times, once at 3.0 s, and was then down for up to 17 s, until the run ended."],
         ),
         ([(3, SEEN, "a"), (19, SEEN, "a")], 20, []),  # it was only silent
         ([(3, SEEN, "a")], None, []),  # it may have continued, in a run that is still open
