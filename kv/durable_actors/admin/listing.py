@@ -88,7 +88,7 @@ class DurableState:
     """The names of the saved attributes."""
     status: Literal["running", "restarting", "dead", "unknown"] = field(default="unknown", compare=False)
     """What Ray says of the actor that most recently started with this state. "unknown": Ray's head node does not
-    answer, or the state may belong to an object outside Ray."""
+    answer, the state may belong to an object outside Ray, or it is one entity's."""
     restarts: int | None = field(default=None, compare=False)
     """How often Ray has restarted that actor. None: Ray does not know the actor, as on a new cluster."""
     size_bytes: int = field(default=0, compare=False)
@@ -172,9 +172,8 @@ def listed_actors(store: Client, prefix: str = "", until_s: float | None = None)
             after = max(after, _AFTER_ENTITIES)
         every = (name.removeprefix(MANIFESTS) for name in manifests)
         page = {key: ActorKeys(key) for key in every if has_entities or not key.startswith(ENTITIES)}
-        found = store.get_many(
-            [name for keys in page.values() for name in (keys.head, keys.notes)], timeout_s=_left_s(until_s)
-        )
+        names = [name for keys in page.values() for name in (keys.head, keys.notes)]
+        found = store.get_many(names, timeout_s=_left_s(until_s)) if names else {}
         for key, keys in page.items():
             head = ActorHead.decode(Versioned(found[keys.head], 0)) if keys.head in found else None
             notes = ActorNotes.of_actor(head and head.actor, found.get(keys.notes))

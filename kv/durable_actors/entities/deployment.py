@@ -48,6 +48,7 @@ def entities(
     hosts: int = 2,
     idle_s: float = 300,
     live_max: int = 10_000,
+    max_pending_calls: int = -1,
     replace: bool = False,
     graceful_shutdown_timeout_s: float | None = 60,
     ray_actor_options: Mapping[str, Any] | None = None,
@@ -67,6 +68,8 @@ def entities(
         hosts: The number of hosts.
         idle_s: Seconds without a call after which an entity is deactivated: it leaves memory, and stays stored.
         live_max: The most entities in each host's memory. Entities with a call, a task or a thread may exceed it.
+        max_pending_calls: The most unfinished calls and streams that one process or entity may have of one entity. A
+            further `.remote()` raises Ray's `PendingCallsLimitExceeded`. Messages do not count. -1: no limit.
         replace: Whether to deploy this class and these settings in place of running hosts. Calls continue meanwhile.
             Without it, running hosts keep their class and settings, and a difference is logged.
         graceful_shutdown_timeout_s: Seconds for which an open call may keep its entity in a host that this deployment
@@ -97,33 +100,35 @@ def entities(
         ray.get(sessions["ann"].say.remote("hi"))
     """
     settings = _checked_settings(durable_class)
-    _require_valid(name, hosts, idle_s, live_max, graceful_shutdown_timeout_s, start_timeout_s)
-    options = _checked_options({} if ray_actor_options is None else ray_actor_options)
+    limits = {
+        "hosts": hosts,
+        "idle_s": idle_s,
+        "live_max": live_max,
+        "max_pending_calls": max_pending_calls,
+        "graceful_shutdown_timeout_s": graceful_shutdown_timeout_s,
+    }
+    _require_valid(name, limits | {"start_timeout_s": start_timeout_s})
     if not is_in_a_host():
         stand_ins.reject_in_crash_test("kv.entities")
-        plan = _new_plan(durable_class, hosts, idle_s, live_max, graceful_shutdown_timeout_s, options)
-        spec = HostSpec(durable_class, options, start_timeout_s)
+        options = _checked_options(ray_actor_options) if ray_actor_options else {}
+        plan, spec = _new_plan(durable_class, options, **limits), HostSpec(durable_class, options, start_timeout_s)
         blocking(lambda: _deploy(route_to(settings.store, name), plan, spec, replaces=replace))
     return Entities(settings.store, name)
 
 
-def _new_plan(
-    cls: Any, hosts: int, idle_s: float, live_max: int, graceful_s: float | None = 60, options: object = None
-) -> CollectionPlan:
+def _new_plan(cls: Any, options: object = None, **limits: Any) -> CollectionPlan:
     methods = methods_of(cls)
     return CollectionPlan(
         generation="",  # each attempt gets its own
         deployment=new_generation(),
-        hosts=hosts,
         class_name=cls.__name__,
         version=getattr(cls, SETTINGS).version,
         code=fingerprint([options, _bytecode(cls.__init__), *(_bytecode(each.function) for each in methods.values())]),
         is_async=is_async_class(cls),
         methods={name: _kind(method) for name, method in methods.items() if not name.startswith("_")},
-        idle_s=idle_s,
-        live_max=live_max,
-        graceful_shutdown_timeout_s=graceful_s,
+        transient=tuple(sorted(getattr(cls, SETTINGS).transient)),
         protocol=PROTOCOL,
+        **limits,
     )
 
 
@@ -199,21 +204,16 @@ def _checked_settings(cls: Any) -> DurableSettings:
     return settings
 
 
-def _require_valid(
-    name: str, hosts: int, idle_s: float, live_max: int, graceful_s: float | None, start_s: float | None
-) -> None:
+def _require_valid(name: str, limits: dict[str, Any]) -> None:
     if not is_valid_id(name) or "/" in name:
         raise ConfigError(f'kv.entities: name={name!r:.80} must be a str of 1 to {ID_BYTES_MAX} bytes, without "/"')
-    for option, count in (("hosts", hosts), ("live_max", live_max)):
-        if type(count) is not int or count < 1:
-            raise ConfigError(f"kv.entities: {option}={count!r:.80} must be a whole number above 0")
-    for option, seconds in (
-        ("idle_s", idle_s),
-        ("graceful_shutdown_timeout_s", 0 if graceful_s is None else graceful_s),
-        ("start_timeout_s", 0 if start_s is None else start_s),
-    ):
-        if type(seconds) not in (int, float) or not 0 <= seconds < math.inf:
-            raise ConfigError(f"kv.entities: {option}={seconds!r:.80} must be seconds, finite and at least 0")
+    for option, value in limits.items():
+        if option.endswith("_s"):
+            is_valid = type(value) in (int, float) and 0 <= value < math.inf
+            if not is_valid and not (value is None and option.endswith("timeout_s")):
+                raise ConfigError(f"kv.entities: {option}={value!r:.80} must be seconds, finite and at least 0")
+        elif type(value) is not int or (value < 1 and (option, value) != ("max_pending_calls", -1)):
+            raise ConfigError(f"kv.entities: {option}={value!r:.80} must be a whole number above 0")
 
 
 def _checked_options(options: Mapping[str, Any]) -> dict[str, Any]:

@@ -55,6 +55,7 @@ from raft_actors.kv.durable_actors.messages.stored import target_of_message
 from raft_actors.kv.durable_actors.process.advice import log_error, warn_once
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
+from raft_actors.recording.schema import HOST_START, HOST_STOP
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
@@ -94,6 +95,7 @@ class Host(ABC):
         self._cls, self.name, self._process, self._clock = cls, name, process, clock
         self._activations = Activations(cls, name, plan, process, clock)
         self._reporter = HostReporter(self._activations, name, plan, index, process)
+        self._open_counts = self._reporter.open_counts
         self._dispatcher: Dispatcher | None = None
         self._plans = PlanReader(name, plan, self._activations.shared, clock, self._follow_plan)
         self._loop, self._slots = asyncio.get_running_loop(), asyncio.Semaphore(ACTIVATIONS_BY_MESSAGES)
@@ -103,7 +105,6 @@ class Host(ABC):
         """The open requests to earlier hosts. All calls that wait for one entity and method share a request."""
         self._queued = Counter[str]()
         """By entity: the calls that wait for their caller's earlier calls."""
-        self._open_count = 0
         self._needed_s = clock()
         """When this host was last known to be named, or had an open call."""
         self._forward_s, self._is_needless = FORWARD_S, False
@@ -138,7 +139,7 @@ class Host(ABC):
     async def call(self, _kv_envelope: Sequence[Any], *args: Any, **kwargs: Any) -> Any:
         """Runs a call of an entity's method here, or forwards it to another host. The odd name `_kv_envelope` cannot
         collide with a keyword argument of the user's method."""
-        with self._counting():
+        with self._counting(_kv_envelope[0]):
             arrival = await self._receive(envelope := CallEnvelope(*_kv_envelope), (args, kwargs), is_stream=False)
             while (other := await self._destination_of(arrival)) is None:
                 with arrival.trying() as call, self._answering(call, is_forwarded=envelope.call_id is not None):
@@ -151,7 +152,7 @@ class Host(ABC):
     async def stream(self, _kv_envelope: Sequence[Any], *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
         """Like `call`, for a generator method. A second try leaves out the items that were sent, as Ray does after a
         crash."""
-        with self._counting(), self._failing_the_stream():
+        with self._counting(_kv_envelope[0]), self._failing_the_stream():
             arrival, sent_count = await self._receive(CallEnvelope(*_kv_envelope), (args, kwargs), is_stream=True), 0
             while True:
                 other, position = await self._destination_of(arrival), 0
@@ -185,6 +186,10 @@ class Host(ABC):
         """Reads the plan now, and reports if the plan names this host. A deployment calls this after its write."""
         await self._plans.read()
         await asyncio.to_thread(self._reporter.report_if_due)
+
+    async def active_ids(self) -> list[str]:
+        """Returns the ids of the entities in memory, for the command line. Counts as no use of an entity."""
+        return self._activations.ids()
 
     async def note_deletion(self, entity_id: str, version: int) -> None:
         """Does what `Activations.note_deletion` describes, without suspending."""
@@ -379,13 +384,15 @@ class Host(ABC):
             raise failed from failure
 
     @contextlib.contextmanager
-    def _counting(self) -> Iterator[None]:
+    def _counting(self, entity_id: str | None = None) -> Iterator[None]:
         """Counts an open call, during which a replaced host must not end."""
-        self._open_count += 1
+        self._open_counts[entity_id] += 1
         try:
             yield
         finally:
-            self._open_count -= 1
+            self._open_counts[entity_id] -= 1
+            if not self._open_counts[entity_id]:
+                del self._open_counts[entity_id]
             self._needed_s = self._clock()
 
     # -- following the plan -------------------------------------------------------------------------------------------
@@ -395,12 +402,13 @@ class Host(ABC):
         self._activations.is_replaced = self._plans.is_replaced
         if not self._plans.is_named or self._activations.is_closed:
             unused_s_max = self._forward_s if self._plans.was_deployed else UNNAMED_S
-            self._is_needless = not self._open_count and self._clock() > self._needed_s + unused_s_max
+            self._is_needless = not self._open_counts and self._clock() > self._needed_s + unused_s_max
             self._stop_delivering()
             return
         self._needed_s, self._is_needless = self._clock(), False
         if self._dispatcher is None:
             self._dispatcher = self._reporter.dispatcher = self._start_dispatcher()
+            self._reporter.record_service(HOST_START)
         if self._dispatcher.is_synced:
             # For some seconds after a restart, the host notes which entities run, to find one that keeps killing it
             # (suspects.py). Those seconds begin only once the stored messages are read, since a message may be the
@@ -421,6 +429,7 @@ class Host(ABC):
         if self._dispatcher is not None:
             self._dispatcher.close()
             self._dispatcher = self._reporter.dispatcher = None
+            self._reporter.record_service(HOST_STOP)
 
     async def _keep_reading_plan(self) -> None:
         while True:

@@ -20,7 +20,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any, Final, NamedTuple
@@ -169,12 +169,13 @@ class CollectionRoute(ABC):
     # -- calls --------------------------------------------------------------------------------------------------------
 
     def submit(self, plan: CollectionPlan, entity_id: str, method: str, arguments: Arguments) -> Any:
-        """Begins a call, and returns what `.remote()` returns. Raises `DurableActorError` if its host is gone."""
+        """Begins a call, and returns what `.remote()` returns. Raises `DurableActorError` if its host is gone, and
+        `PendingCallsLimitExceeded`."""
         if plan.protocol != PROTOCOL:
             raise self.other_release()
         host, is_stream = self._host_of(plan, entity_id), plan.methods[method] == "stream"
         envelope = CallEnvelope(entity_id, method, time_of_day_ms(self.store) / 1000, callers=present_callers())
-        if plan.is_async:
+        if plan.is_async and plan.max_pending_calls < 0:
             return envelope.send(host, arguments, is_stream=is_stream)
         # A sync class runs one caller's calls in order, but a host is an async actor, for which Ray keeps no order. So
         # each call carries references to the caller's unfinished calls of that entity, and the host waits for those. If
@@ -184,9 +185,12 @@ class CollectionRoute(ABC):
         calling_entity = caller.current.key if caller is not None and caller.current.key.startswith(ENTITIES) else None
         line_key = calling_entity, entity_id
         with self._lock:
-            # `fold` is an empty task that waits for several calls. Its one reference replaces theirs in a long list.
-            earlier = self._open_calls.earlier(line_key, host.fold.remote)
-            answer = envelope._replace(earlier=earlier).send(host, arguments, is_stream=is_stream)
+            if plan.max_pending_calls > 0:
+                self._open_calls.require_below(line_key, plan.max_pending_calls, f"{entity_id!r} of {self.name!r}")
+            if not plan.is_async:
+                # `fold` is an empty task that waits for several calls. Its reference replaces theirs in a long list.
+                envelope = envelope._replace(earlier=self._open_calls.earlier(line_key, host.fold.remote))
+            answer = envelope.send(host, arguments, is_stream=is_stream)
             self._open_calls.add(line_key, answer.completed() if is_stream else answer)
         return answer
 
@@ -278,6 +282,15 @@ class CollectionRoute(ABC):
         Ignores their errors, and the hosts of a release without that method. Raises `HeadUnreachable`."""
         calls = [getattr(handle, method).remote(*args) for handle in self._running(hosts) if hasattr(handle, method)]
         self._unfinished(calls, finite_s(timeout_of(self.store)))
+
+    def active_ids(self, plan: CollectionPlan, timeout_s: float) -> dict[HostId, set[str] | None]:
+        """Asks the running hosts of all generations for the ids in their memory. None: that host has not answered in
+        time. Raises `HeadUnreachable`."""
+        hosts = {host: handle for host in hosts_in(*plan.generations) if (handle := self.find(host)) is not None}
+        calls = {host: x.active_ids.remote().future() for host, x in hosts.items() if hasattr(x, "active_ids")}
+        wait(calls.values(), timeout_s)
+        answers = {host: set(x.result()) for host, x in calls.items() if x.done() and x.exception() is None}
+        return {host: answers.get(host) for host in hosts}
 
     def stop(self) -> None:
         """Writes a plan without hosts, and then ends the hosts of all generations. That plan lists them, so a second
