@@ -69,7 +69,7 @@ ray.init()
 store = kv.start("chat")
 sessions = kv.entities(Session, "sessions", replace=True)  # deploys this file's code
 serve.run(Chat.bind(store, sessions))
-print("serving; stored sessions:", len(sessions.ids()))  # one page: at most 1,000
+print("serving; stored sessions:", len(list(sessions)))
 while True:  # deletes old sessions
     sessions.prune(unchanged_s=EXPIRE_S)
     time.sleep(EXPIRE_S / 10)

@@ -9,12 +9,13 @@ meanwhile.
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Any
 
 from raft_actors.errors import NotFound
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.commit.reading import StateAtWrite, read_generation, read_manifest
-from raft_actors.kv.durable_actors.layout import ActorKeys
+from raft_actors.kv.durable_actors.layout import ActorKeys, ActorManifest
 from raft_actors.kv.durable_actors.lists import inner_table
 from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
@@ -37,23 +38,33 @@ def read_durable(store: Client, key: str) -> dict[str, Any]:
     Raises:
         NotFound: The store has no state with this key.
     """
-    attributes, tracker, _ = _read(store, key)
+    manifest, stored, _ = read_state(store, key)
+    return plain_attributes(manifest, stored, allow_pickle=allows_pickle(store))
+
+
+def plain_attributes(
+    manifest: ActorManifest, stored: dict[str, Any], *, allow_pickle: bool, names: Container[str] | None = None
+) -> dict[str, Any]:
+    """Decodes the stored keys, by path, to what `read_durable` returns. `names`: returns only these attributes."""
+    loaded, tracker = _load(manifest, stored, allow_pickle)
+    attributes = {name: value for name, value in loaded.items() if names is None or name in names}
     # Replace each `Table` and `List` by its plain contents. A `List` keeps its items in an inner table.
-    tables = {id(entries.table): entries.readable() for entries in tracker.tables()}
+    held = {id(inner_table(value)) for value in attributes.values()}
+    tables = {id(entries.table): entries.readable() for entries in tracker.tables() if id(entries.table) in held}
     return {name: tables.get(id(inner_table(value)), value) for name, value in attributes.items()}
 
 
 def read_with_sizes(store: Client, key: str) -> tuple[dict[str, Any], dict[str, int]]:
     """Like `read_durable`, but leaves tables and lists unread, and also returns each attribute's stored bytes."""
-    values, tracker, stored = _read(store, key)
+    manifest, stored, _ = read_state(store, key)
+    values, tracker = _load(manifest, stored, allows_pickle(store))
     return values, tracker.bytes_by_attribute(stored)
 
 
-def _read(store: Client, key: str) -> tuple[dict[str, Any], ChangeTracker, dict[str, Any]]:
-    """Returns the attributes, the `ChangeTracker` that has loaded them, and the stored keys by path."""
-    (manifest, stored, _), allow_pickle = read_state(store, key), allows_pickle(store)
+def _load(manifest: ActorManifest, stored: dict[str, Any], allow_pickle: bool) -> tuple[dict[str, Any], ChangeTracker]:
+    """Returns the attributes, and the `ChangeTracker` that has loaded them."""
     tracker = ChangeTracker(manifest.class_name, StateCodec(None, allow_pickle=allow_pickle, timeout_s=0), stored)
-    return readable_attributes(tracker, allow_pickle=allow_pickle), tracker, stored
+    return readable_attributes(tracker, allow_pickle=allow_pickle), tracker
 
 
 def read_state(store: Client, key: str, *, with_records: bool = False) -> StateAtWrite:

@@ -42,10 +42,14 @@ def read_generation(
         stored, write_number = read.values(), read.write_number
     if read_manifest(store, keys) != manifest:
         return None
+    return StateAtWrite(manifest, committed_paths(keys, manifest, stored, prefix), write_number)
+
+
+def committed_paths(keys: ActorKeys, manifest: ActorManifest, stored: dict[str, Any], prefix: str) -> dict[str, Any]:
+    """Completes or drops a half-written change in `stored`, and returns the keys under the prefix, without it."""
     for step in StagingArea(keys, manifest.fields_generation).remaining_steps(stored):
         apply_changes(stored, step)
-    by_path = {key.removeprefix(prefix): value for key, value in stored.items() if key.startswith(prefix)}
-    return StateAtWrite(manifest, by_path, write_number)
+    return {key.removeprefix(prefix): value for key, value in stored.items() if key.startswith(prefix)}
 
 
 def read_manifest(store: Client, keys: ActorKeys) -> ActorManifest | None:

@@ -10,6 +10,7 @@ In the caller's process:
 
 - deployment.py: `kv.entities`, which starts or replaces the hosts.
 - handles.py: `sessions["ann"].say.remote(...)`.
+- data_frame.py: `sessions.to_frame(...)`, which reads the stored states into pandas.
 - routes.py: how a handle finds the plan and the hosts. ray_route.py does that on Ray, in_memory.py in a test.
 - order.py: keeps each caller's calls in order. The waiting runs in the host.
 - deletion.py: deletes an entity's state. An entity that deletes itself runs this in its host.

@@ -16,10 +16,10 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raft_actors.errors import IncompatibleVersion, RaftActorsError, Timeout
 from raft_actors.kv import stand_ins
@@ -44,6 +44,9 @@ from raft_actors.kv.durable_actors.store import deadline_of
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.protocol.values import plain
 from raft_actors.network.actors import connection
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 T = TypeVar("T")
 
@@ -136,15 +139,14 @@ class Entities:
     """A collection of entities, as `kv.entities` returns it. `sessions["ann"]` is the handle of one entity.
 
     The collection and its handles can be pickled, passed to tasks and actors, and saved in a durable state.
-    The methods below block, so in a coroutine pass them to `asyncio.to_thread`.
+    The methods below block, so in a coroutine pass them to `asyncio.to_thread`. So do `in` and iteration.
+    A collection has no `len`, and is always true: `len(list(sessions))` counts the entities.
     """
 
     store: str
     """The name of the store."""
     name: str
     """The name of the collection."""
-
-    __iter__ = None  # or Python would ask for the entities 0, 1, 2 and so on
 
     def __getitem__(self, entity_id: str) -> Entity:
         """Returns the handle of an entity, without any request. The entity's first call creates it.
@@ -156,6 +158,26 @@ class Entities:
             InvalidArgument: The id is no such str.
         """
         return Entity(self, _checked_id(entity_id))
+
+    def __contains__(self, entity_id: str) -> bool:
+        """Returns whether the entity is stored, as in `"ann" in sessions`. Creates and activates nothing.
+
+        Args:
+            entity_id: The entity's id.
+
+        Raises:
+            InvalidArgument: The id is invalid, as the int 42 is, even if "42" is stored.
+        """
+        store, key = self._route.store, MANIFESTS + state_prefix(self.name) + _checked_id(entity_id)
+        return blocking(lambda: key in store)
+
+    def __iter__(self) -> Iterator[str]:
+        """Yields the ids of all stored entities, in ascending order. The ids are read by pages, so an entity that is
+        created or deleted meanwhile may be included or not."""
+        page = self.ids()
+        while page:
+            yield from page
+            page = self.ids(start_after=page[-1])
 
     def ids(self, *, start_after: str | None = None, limit: int = 1000) -> list[str]:
         """Returns a page of the ids of the stored entities, in memory or not, in ascending order.
@@ -173,6 +195,40 @@ class Entities:
         after = None if start_after is None else prefix + _checked_id(start_after)
         found = self._route.store.scan_iter(prefix, start_after=after, limit=min(limit, KEYS_AT_ONCE))
         return blocking(lambda: [key.removeprefix(prefix) for key, _ in islice(found, limit)])
+
+    def to_frame(
+        self, *attributes: str, allow_pickle: bool = True, on_progress: Callable[[str], None] | None = None
+    ) -> pd.DataFrame:
+        """Returns a pandas `DataFrame` with a row for each stored entity, sorted and indexed by `id`.
+
+        The columns are the attributes, then `size_bytes`, the stored size of all attributes, and `last_change`, the
+        time from which `prune` counts. If you ask for an attribute with one of these three names, the attribute keeps
+        the name, and the index or the added column gets a trailing "_".
+
+        The call reads only the store, so it creates, activates and migrates nothing. Each row is one committed state,
+        but two rows may show different moments. An entity that is created or deleted meanwhile may have a row or not.
+
+        The values are those of `kv.read_durable`, so one whose class cannot be imported is a `kv.types.Encoded`. An
+        attribute that an entity has not saved is a missing value, for which pandas turns a column of ints into floats.
+        A damaged entity has only missing values, and a warning is logged.
+
+        Args:
+            *attributes: The names of saved attributes.
+            allow_pickle: Whether stored values may be unpickled, which runs their writer's code. With False, any
+                attribute that is not built-in data is an `Encoded`.
+            on_progress: Called with a line such as "reading the entities 'chat': 250 of 1,200" after each page. By
+                default, a call that takes over 3 s prints such lines to stderr.
+
+        Raises:
+            ImportError: pandas is not installed.
+            InvalidArgument: A name is no str.
+        """
+        from raft_actors.kv.durable_actors.entities.data_frame import read_frame  # noqa: PLC0415 - pandas is optional
+
+        if not all(isinstance(each, str) for each in attributes):
+            raise InvalidArgument(f'{attributes!r:.80} must be names of attributes, as in to_frame("tokens", "plan")')
+        store = self._route.store
+        return blocking(lambda: read_frame(store, self.name, attributes, allow_pickle, on_progress))
 
     def delete(self, entity_id: str, *, unchanged_s: float | None = None) -> bool:
         """Deletes an entity's state, its timers and the messages that wait for it. Its next call creates it anew.
@@ -222,12 +278,11 @@ class Entities:
             Timeout: Some entities were not checked within `timeout_s`. The deletions so far remain in effect.
         """
         unchanged_s, store = _checked_age_s(unchanged_s), self._route.store
-        until_s, count, last = deadline_of(store, timeout_s), 0, None
-        while page := self.ids(start_after=last):
-            for last in page:
-                if time.monotonic() >= until_s:
-                    raise Timeout(f"prune has timed out after deleting {count} entities: pass a larger timeout_s")
-                count += self.delete(last, unchanged_s=unchanged_s)
+        until_s, count = deadline_of(store, timeout_s), 0
+        for entity_id in self:
+            if time.monotonic() >= until_s:
+                raise Timeout(f"prune has timed out after deleting {count} entities: pass a larger timeout_s")
+            count += self.delete(entity_id, unchanged_s=unchanged_s)
         return count
 
     def wait_until_delivered(self, *, timeout_s: float | None = 60.0) -> None:

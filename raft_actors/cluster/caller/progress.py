@@ -1,4 +1,4 @@
-"""Shows that a slow operation is still advancing, for a start in Python and for `raft-kv` (kv/cli/progress.py).
+"""Shows that a slow operation is still advancing, in Python and for `raft-kv` (kv/cli/progress.py).
 
 The operation calls `on_progress` with *reports* of the form "PHASE: DETAIL", such as "starting members: 2 of 3 ready".
 A start without an `on_progress` is silent for `QUIET_S`, and then prints whole lines, which suit a terminal, a log and
@@ -15,14 +15,14 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Final
 
 from raft_actors.cluster.phases import STARTING_KEEPER, phase_of
 
 REFRESH_S: Final = 0.1
 QUIET_S: Final = 3.0
-"""Seconds after which a start prints its progress."""
+"""Seconds after which an operation prints its progress."""
 SLOW_S: Final = 5.0
 """Seconds that a phase must last before a log gets a second line about that phase."""
 REPEAT_S: Final = 15.0
@@ -73,14 +73,21 @@ def refreshing(show: Callable[[str, float], None]) -> Iterator[Callable[[str], N
         thread.join()
 
 
-@contextmanager
 def progress_of_start(
     group: str, on_progress: Callable[[str], None] | None, began: Callable[[], str]
-) -> Iterator[Callable[[str], None]]:
-    """Yields the caller's `on_progress`, or else a callback that prints a slow start's progress to stderr.
+) -> AbstractContextManager[Callable[[str], None]]:
+    """`began` is called after the block. It returns the outcome for the last line, such as "created" or "resumed"."""
+    return printed_progress(group, on_progress, STARTING_KEEPER, lambda: f"ready ({began()})")
 
-    The lines bypass `logging`, which by default shows only warnings, and a slow start is no reason for an alert.
-    `began` is called after the block. It returns the outcome for the last line, such as "created" or "resumed".
+
+@contextmanager
+def printed_progress(
+    group: str, on_progress: Callable[[str], None] | None, first: str, last: Callable[[], str]
+) -> Iterator[Callable[[str], None]]:
+    """Yields the caller's `on_progress`, or else a callback that prints a slow operation's progress to stderr.
+
+    The lines bypass `logging`, which by default shows only warnings, and a slow operation is no reason for an alert.
+    `first` is the report until the callback gets one. `last` is called after the block, and returns the last line.
     """
     if on_progress is not None:
         yield on_progress
@@ -97,7 +104,7 @@ def progress_of_start(
             write(report, elapsed_s)
 
     with refreshing(show) as report:
-        report(STARTING_KEEPER)
+        report(first)
         yield report
     if log.phase:
-        write(f"ready ({began()})", time.monotonic() - began_s)
+        write(last(), time.monotonic() - began_s)

@@ -15,8 +15,10 @@ from tests.benchmarks.durable.actors import DURABLE
 from tests.benchmarks.durable.table import DURABLE_SHAPES
 from tests.benchmarks.entities.workloads import (
     ACTOR,
+    EACH,
     EMPTY,
     ENTITY,
+    FRAME,
     INACTIVE,
     LARGE,
     LIVE,
@@ -27,6 +29,7 @@ from tests.benchmarks.entities.workloads import (
     CallsBesideAnEmptyActor,
     Herd,
     Quotas,
+    Reading,
     Sizes,
     Starts,
 )
@@ -58,7 +61,7 @@ _ON_BOTH_SIDES: Final[dict[str, Callable[[str], object]]] = {
     "results-quota": Quotas,
 }
 """The parts in which the present files and an earlier commit run the same workload."""
-PARTS: Final = ("sizes", "calls", "activation", "starts", *_ON_BOTH_SIDES, "restate")
+PARTS: Final = ("sizes", "calls", "activation", "frame", "starts", *_ON_BOTH_SIDES, "restate")
 _QUOTA_FUNCTIONS: Final = {"calls-quota": "calls_quota_bytes", "results-quota": "results_quota_bytes"}
 RESTATE_SIDE: Final = ("unshare", "--map-root-user", "--net", sys.executable, "-m", f"{__package__}.restate_side")
 LONG_TURN: Final = 2.0
@@ -86,6 +89,7 @@ _RATIOS: Final = (
     _Ratio("calls a second beside Restate", "restate", "per_s", (PLAIN, OTHER)),
     _Ratio("CPU time of a call", "activation", "cpu_ms", (INACTIVE, LIVE), at_most=4),
     _Ratio("wall time of a call", "activation", "wall_ms", (INACTIVE, LIVE), at_most=4),
+    _Ratio("CPU time to read an entity", "frame", "cpu_ms", (EACH, FRAME), at_least=10),
     _Ratio("from a host's death to its first answer", "starts", "answer_s", (LARGE, EMPTY), at_most=3),
     _Ratio("from a host's death to its first timer", "starts", "timer_s", (LARGE, EMPTY)),
     _Ratio("slowest call before that timer", "starts", "slowest_s", (LARGE, EMPTY)),
@@ -169,6 +173,9 @@ def _measure(part: str, sides: Sequence[SideProcess], size: Size) -> dict[str, l
         here.call("prepare_workload", partial(Calls, name="calls"))
         there.call("prepare_durable", DURABLE_SHAPES["count-16"])
         contenders = {ENTITY: Contender(here, ENTITY), BASE: Contender(there, DURABLE)}
+    elif part == "frame":
+        here.call("prepare_workload", Reading)
+        contenders = {name: Contender(here, name) for name in (EACH, FRAME)}
     else:
         here.call("prepare_workload", Activating)
         contenders = {name: Contender(here, name) for name in (LIVE, INACTIVE)}

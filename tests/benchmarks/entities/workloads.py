@@ -31,6 +31,8 @@ LIVE: Final = "live"
 INACTIVE: Final = "inactive"
 EMPTY: Final = "empty"
 LARGE: Final = "large"
+FRAME: Final = "to_frame"
+EACH: Final = "read_durable"
 
 ENTITY_COUNT: Final = 1000
 OPEN_CALLS: Final = 64
@@ -211,6 +213,30 @@ class Activating:
 
     def close(self) -> None:
         self._sessions.stop()
+
+
+class Reading:
+    """Reads an attribute of every entity, with `FRAME` or with `EACH`."""
+
+    def __init__(self, store: str) -> None:
+        self._client, self._sessions = kv.connect(store), _sessions(store, "frame")
+        _call_each(self._sessions, range(ENTITY_COUNT))
+        self._sessions.stop()
+        self._ids = itertools.cycle(range(ENTITY_COUNT))
+
+    def turn(self, candidate: str, seconds: float) -> Turn:
+        """Each counter is 1, so the sum of what was read is the number of entities."""
+        read = self._read_frame if candidate == FRAME else self._read_one
+        return timed(lambda: sum(map(read, during(seconds, self._ids))))
+
+    def _read_frame(self, _: int) -> int:
+        return int(self._sessions.to_frame("count")["count"].sum())
+
+    def _read_one(self, number: int) -> int:
+        return int(kv.read_durable(self._client, f".entities/frame/{number}")["count"])
+
+    def close(self) -> None:
+        self._client.close()
 
 
 class Herd:

@@ -1,0 +1,129 @@
+"""`Entities.to_frame`: reads the stored states of a collection into pandas, without calling a host.
+
+A scan of the manifests gives each entity's generation, the key prefix of its attributes (layout.py). One query then
+reads many entities at one moment: each one's generation, with its head key and, once more, its manifest. If that
+manifest still names the generation, the keys are one committed state. Otherwise a deletion or a copy has replaced the
+state since the scan. Such an entity is read alone, as `kv.read_durable` does, and so is one that is too large for the
+query.
+
+Only `to_frame` imports this module, because pandas is optional.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from datetime import UTC, datetime
+from functools import partial
+from itertools import islice
+from typing import Any, Final, TypeAlias
+
+from raft_actors.cluster.caller.progress import printed_progress
+from raft_actors.errors import NotFound, RaftActorsError
+from raft_actors.failures import describe
+from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.admin.inspection import plain_attributes, read_state
+from raft_actors.kv.durable_actors.commit.reading import committed_paths
+from raft_actors.kv.durable_actors.entities.collection_keys import state_prefix
+from raft_actors.kv.durable_actors.layout import MANIFESTS, ActorHead, ActorKeys, ActorManifest
+from raft_actors.kv.durable_actors.process.advice import LOG
+from raft_actors.kv.durable_actors.state.changes.chunks import sizes_by_path
+from raft_actors.kv.durable_actors.store import read_at_one_moment, read_ranges
+from raft_actors.kv.errors import HistoryGone, ValueUnreadable
+from raft_actors.kv.protocol.encoded import Encoded, Versioned
+from raft_actors.kv.protocol.values import decode_listed
+
+try:
+    import pandas as pd
+except ModuleNotFoundError as missing:
+    raise ImportError("to_frame needs pandas: pip install pandas", name=missing.name) from missing
+
+ENTITIES_AT_ONCE: Final = 250
+ATTEMPTS: Final = 3
+_DAMAGE: Final = (AttributeError, LookupError, TypeError, ValueError, zlib.error)
+"""What decoding raises if something else has written to an entity's keys."""
+
+_State: TypeAlias = tuple[ActorManifest, dict[str, Any], Any]
+"""An entity at one moment: its manifest, the values of its generation by path, and its head key's value or None."""
+
+
+def read_frame(
+    store: Client, name: str, attributes: Sequence[str], allow_pickle: bool, on_progress: Callable[[str], None] | None
+) -> pd.DataFrame:
+    """Does what `Entities.to_frame` describes, for the collection `name`."""
+    prefix, phase = state_prefix(name), f"reading the entities {name!r}"
+    rows, damaged = dict[str, list[Any]](), dict[str, str]()
+    with printed_progress(store.group, on_progress, phase, lambda: f"{phase}: done") as report:
+        total = store.count(MANIFESTS + prefix)
+        for key, read in _states(store, prefix, lambda: report(f"{phase}: {len(rows):,} of {total:,}")):
+            entity_id = key.removeprefix(prefix)
+            try:
+                rows[entity_id] = _row(read(), attributes, allow_pickle)
+            except NotFound:  # deleted since the scan
+                continue
+            except _DAMAGE as failure:
+                if isinstance(failure, RaftActorsError) and not isinstance(failure, ValueUnreadable):
+                    raise  # some errors of the store are a `ValueError` too
+                rows[entity_id], damaged[entity_id] = [None] * (len(attributes) + 2), describe(failure)
+    if damaged:
+        text = "to_frame has left the rows of %d damaged entities of %r empty, such as %r: %s"
+        LOG.warning(text, len(damaged), name, *min(damaged.items()))
+    index, size, time = (_unused_name(each, attributes) for each in ("id", "size_bytes", "last_change"))
+    frame = pd.DataFrame(list(rows.values()), pd.Index(list(rows), dtype=str, name=index), [*attributes, size, time])
+    return frame.astype({size: "Int64", time: "datetime64[s, UTC]"}).sort_index()
+
+
+def _unused_name(name: str, attributes: Sequence[str]) -> str:
+    return _unused_name(name + "_", attributes) if name in attributes else name
+
+
+def _row(state: _State, attributes: Sequence[str], allow_pickle: bool) -> list[Any]:
+    manifest, stored, head = state
+    values = plain_attributes(manifest, stored, allow_pickle=allow_pickle, names=attributes)
+    # A state that a copy has just created has no head key.
+    changed = None if head is None else datetime.fromtimestamp(ActorHead.decode(Versioned(head, 0)).changed_s, UTC)
+    return [*map(values.get, attributes), sum(sizes_by_path(stored).values()), changed]
+
+
+def _states(store: Client, prefix: str, on_query: Callable[[], None]) -> Iterator[tuple[str, Callable[[], _State]]]:
+    """Yields each entity's key, with a function that returns its state. That function may raise `NotFound` or
+    `_DAMAGE`, which must not end this generator."""
+    manifests = store.scan_iter(MANIFESTS + prefix, limit=ENTITIES_AT_ONCE)
+    scanned = ((key.removeprefix(MANIFESTS), _generation_in(manifest)) for key, manifest in manifests)
+    unread: dict[str, str] = {}
+    while unread := unread | dict(islice(scanned, ENTITIES_AT_ONCE - len(unread))):
+        asked = {key: ActorKeys(key) for key in unread}
+        answers = read_ranges(store, [(x.prefix(unread[key]), x.head, x.manifest) for key, x in asked.items()])
+        for position, (key, found) in enumerate(zip(asked, answers, strict=True)):
+            # An entity without an answer is too large, or those before it have filled the query. So it is asked for
+            # again, until it is the first.
+            if found is not None or position == 0:
+                yield key, partial(_state_of, store, key, unread.pop(key), found or {})
+        on_query()
+
+
+def _generation_in(manifest: Any) -> str:
+    """Accepts a damaged manifest too, which `_state_of` rejects later."""
+    return str(manifest.get("fields_generation") if isinstance(manifest, dict) else None)
+
+
+def _state_of(store: Client, key: str, generation: str, found: dict[str, Versioned[Encoded]]) -> _State:
+    """`found`: what the query for this generation has answered."""
+    keys, stored = ActorKeys(key), {name: decode_listed(each.value, False) for name, each in found.items()}
+    if keys.manifest in stored:
+        manifest = ActorManifest.decode(stored[keys.manifest])
+        if manifest.fields_generation == generation:
+            return manifest, committed_paths(keys, manifest, stored, keys.prefix(generation)), stored.get(keys.head)
+    for _ in range(ATTEMPTS - 1):
+        with contextlib.suppress(HistoryGone):  # the watch of the head key has missed a write
+            return _read_alone(store, key)
+    return _read_alone(store, key)
+
+
+def _read_alone(store: Client, key: str) -> _State:
+    """Follows the head key during the read, to know its value at the very write at which the attributes were read."""
+    with read_at_one_moment(store, head_key := ActorKeys(key).head) as heads:
+        manifest, stored, write_number = read_state(store, key)
+        head = heads.encoded_after(write_number).get(head_key)
+    return manifest, stored, None if head is None else decode_listed(head, False)

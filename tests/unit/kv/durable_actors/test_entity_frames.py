@@ -1,0 +1,283 @@
+"""Looking at a collection without calling it: `to_frame`, `in` and iteration."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import Callable
+from datetime import UTC, date, datetime
+from types import ModuleType
+from typing import Any
+from unittest.mock import Mock
+
+import pandas as pd
+import pytest
+
+from raft_actors import kv
+from raft_actors.cluster.caller import progress
+from raft_actors.errors import Timeout
+from raft_actors.kv.durable_actors.commit.staging import StagingArea
+from raft_actors.kv.durable_actors.entities import data_frame
+from raft_actors.kv.durable_actors.layout import ActorKeys
+from raft_actors.kv.durable_actors.store import time_of_day_s
+from raft_actors.kv.errors import AnswerMalformed, HistoryGone
+from raft_actors.kv.server import machine
+from raft_actors.kv.testing import ManualClock
+from tests.support.kv.waiters import LONG_S
+
+Entities = kv.types.Entities
+
+
+class Profile:
+    def __init__(self, user: str) -> None:
+        self.tokens = 0
+
+    def set(self, **attributes: Any) -> None:
+        vars(self).update(attributes)
+
+    def collect(self, **entries: Any) -> None:
+        self.table, self.items = kv.Table(entries), kv.List(entries.keys())
+
+
+@pytest.fixture
+def chat(kv_store: kv.Client, kv_clock: ManualClock) -> Entities:
+    return kv.entities(kv.durable(type("Profile", (Profile,), {})), "chat", hosts=1)
+
+
+@pytest.fixture
+def is_large(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With the parameter True, no entity fits into a query."""
+    if request.param:
+        monkeypatch.setattr(machine, "RANGE_SHARE", 1e-9)
+
+
+both_ways = pytest.mark.parametrize("is_large", [False, True], ids=["in a query", "alone"], indirect=True)
+
+
+def put(chat: Entities, *ids: str, **attributes: Any) -> None:
+    for each in ids:
+        chat[each].set.remote(**attributes).result(LONG_S)
+
+
+def now(store: kv.Client) -> datetime:
+    return datetime.fromtimestamp(time_of_day_s(store), UTC)
+
+
+def generation_of(store: kv.Client, entity_id: str) -> tuple[ActorKeys, str]:
+    keys = ActorKeys(f".entities/chat/{entity_id}")
+    return keys, store.get(keys.manifest)["fields_generation"]
+
+
+def before_first(monkeypatch: pytest.MonkeyPatch, name: str, event: Callable[[], object]) -> None:
+    """Lets the event happen just before data_frame.py first calls the function `name`."""
+    original = getattr(data_frame, name)
+
+    def interrupted(*arguments: Any) -> Any:
+        monkeypatch.setattr(data_frame, name, original)
+        event()
+        return original(*arguments)
+
+    monkeypatch.setattr(data_frame, name, interrupted)
+
+
+def test_iteration_yields_every_page_and_in_creates_nothing(chat: Entities, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert (list(chat), bool(chat)) == ([], True)
+    put(chat, *"edcba")
+    monkeypatch.setitem(Entities.ids.__kwdefaults__ or {}, "limit", 2)
+    assert ("e" in chat, "f" in chat, list(chat)) == (True, False, list("abcde"))
+    for invalid in (42, ""):
+        with pytest.raises(kv.InvalidArgument, match="is no id"):
+            _ = invalid in chat
+
+
+def test_an_event_loop_may_look_at_a_collection(chat: Entities) -> None:
+    async def look() -> object:
+        return "ann" in chat, list(chat), chat.to_frame("tokens").tokens.to_dict()
+
+    put(chat, "ann")
+    assert asyncio.run(look()) == (True, ["ann"], {"ann": 0})
+
+
+@both_ways
+def test_a_frame_has_each_entitys_attributes_size_and_last_change_and_writes_nothing(
+    is_large: None, chat: Entities, kv_store: kv.Client, kv_clock: ManualClock
+) -> None:
+    put(chat, "ü", tokens=3, plan="free")
+    created = now(kv_store)
+    kv_clock.advance(100)
+    put(chat, "a/b", "a", tokens=5)
+    put(chat, "ü")  # changes nothing
+    put(kv.entities(kv.durable(type("Profile", (Profile,), {})), "chat2"), "x")
+    chat.stop()
+    stored = kv_store.scan(".durable/heads/")
+    frame = chat.to_frame("tokens", "plan")
+    assert (frame.index.name, list(frame)) == ("id", ["tokens", "plan", "size_bytes", "last_change"])
+    assert list(frame.tokens.items()) == [("a", 5), ("a/b", 5), ("ü", 3)]
+    assert frame.plan.dropna().to_dict() == {"ü": "free"}
+    assert list(frame.size_bytes) == [each.size_bytes for each in kv.list_durable(kv_store, ".entities/chat/")]
+    assert list(frame.last_change) == [now(kv_store), now(kv_store), created]
+    assert kv_store.scan(".durable/heads/") == stored
+
+
+def test_an_empty_frame_has_the_same_columns_and_types(chat: Entities) -> None:
+    empty = chat.to_frame()
+    put(chat, "ann")
+    pd.testing.assert_frame_equal(empty, chat.to_frame().iloc[:0])
+    with pytest.raises(kv.InvalidArgument, match="must be names"):
+        chat.to_frame(["tokens"])  # type: ignore[arg-type]
+
+
+def test_an_attribute_keeps_its_name_against_the_index_and_the_added_columns(chat: Entities) -> None:
+    put(chat, "ann", **(own := {"id": 1, "size_bytes": "big", "last_change": "never", "last_change_": 4}))
+    frame = chat.to_frame(*own).reset_index()
+    assert list(frame) == ["id_", *own, "size_bytes_", "last_change__"]
+    assert frame.loc[0, list(own)].to_dict() == own
+
+
+def test_a_frame_shows_an_older_version_unmigrated_and_a_new_copy_without_a_time(
+    chat: Entities, kv_store: kv.Client
+) -> None:
+    put(chat, "ann", "bob", tokens=2)
+    newer = kv.durable(version=2, migrate=lambda old, _: {"tokens": 10 * old["tokens"]})(
+        type("Profile", (Profile,), {})
+    )
+    put(kv.entities(newer, "chat", replace=True), "bob")
+    kv.admin.copy_durable(kv_store, ".entities/chat/ann", ".entities/chat/eve")
+    frame = chat.to_frame("tokens")
+    assert (list(frame.tokens), list(frame.last_change.isna())) == ([2, 20, 2], [False, False, True])
+
+
+def test_a_large_entity_with_a_table_and_a_list_has_plain_values(chat: Entities) -> None:
+    put(chat, "ann", "eve")
+    chat["bob"].collect.remote(**(entries := {"x": [1], "y": os.urandom(1_100_000)})).result(LONG_S)
+    frame = chat.to_frame("table", "items")
+    assert list(frame.index) == ["ann", "bob", "eve"]
+    assert [(type(each), each) for each in frame.loc["bob"].iloc[:2]] == [(dict, entries), (list, ["x", "y"])]
+    assert 1_100_000 < frame.size_bytes["bob"] < 1_110_000
+
+
+def test_entities_beyond_a_full_query_are_read_in_the_next_and_not_alone(
+    chat: Entities, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put(chat, *(ids := "abcdefghijklmnopqrst"))
+    monkeypatch.setattr(data_frame, "ENTITIES_AT_ONCE", 15)
+    monkeypatch.setattr(machine.commands, "SCAN_LIMIT_MAX", 50)  # 12 entities of 4 keys
+    monkeypatch.setattr(data_frame, "read_state", Mock(side_effect=AssertionError))
+    reports: list[str] = []
+    assert list(chat.to_frame(on_progress=reports.append).index) == list(ids)
+    assert reports == [f"reading the entities 'chat': {count} of 20" for count in (12, 20)]
+
+
+def test_only_a_slow_frame_prints_its_progress(
+    chat: Entities, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    put(chat, "ann")
+    monkeypatch.setattr(progress, "time", clock := Mock(monotonic=Mock(return_value=0)))
+    chat.to_frame()
+    assert not capsys.readouterr().err
+    before_first(monkeypatch, "read_ranges", lambda: clock.monotonic.configure_mock(return_value=4))
+    chat.to_frame()
+    first, last = capsys.readouterr().err.splitlines()
+    assert " after 4 s: reading the entities 'chat'" in first
+    assert last.endswith(" after 4 s: reading the entities 'chat': done")
+
+
+@both_ways
+def test_an_entity_may_be_changed_deleted_or_created_anew_after_the_scan(
+    is_large: None, chat: Entities, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def change() -> None:
+        assert chat.delete("bob")
+        assert chat.delete("eve")
+        put(chat, "ann", "eve", tokens=2)
+
+    put(chat, "ann", "bob", "eve", tokens=1)
+    before_first(monkeypatch, "read_ranges", change)
+    assert chat.to_frame("tokens").tokens.to_dict() == {"ann": 2, "eve": 2}
+
+
+@pytest.mark.parametrize("is_large", [True], indirect=True)
+def test_a_large_entitys_time_belongs_to_its_attributes(
+    is_large: None, chat: Entities, kv_store: kv.Client, kv_clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def change(tokens: int) -> None:
+        kv_clock.advance(2)
+        put(chat, "ann", tokens=tokens)
+        times[tokens] = now(kv_store)
+
+    def read_between_changes(*arguments: Any) -> Any:
+        change(2)
+        state = read_state(*arguments)
+        change(3)
+        return state
+
+    times, read_state = dict[int, datetime](), data_frame.read_state
+    change(1)
+    monkeypatch.setattr(data_frame, "read_state", read_between_changes)
+    row = chat.to_frame("tokens").loc["ann"]
+    assert (row.tokens, row.last_change) == (2, times[2])
+
+
+@pytest.mark.parametrize("is_large", [True], indirect=True)
+@pytest.mark.parametrize("error", [HistoryGone, Timeout, AnswerMalformed])
+def test_a_failure_of_the_store_is_raised_and_not_taken_for_damage(
+    is_large: None, error: type[Exception], chat: Entities, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put(chat, "ann")
+    before_first(monkeypatch, "read_state", Mock(side_effect=HistoryGone("one gap does no harm")))
+    assert list(chat.to_frame("tokens").tokens) == [0]
+    monkeypatch.setattr(data_frame, "read_state", Mock(side_effect=error("always")))
+    with pytest.raises(error):
+        chat.to_frame()
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_a_half_written_change_is_shown_whole_or_not_at_all(
+    is_committed: bool, chat: Entities, kv_store: kv.Client
+) -> None:
+    put(chat, "ann", tokens=1, spent=1)
+    put(chat, "bob", tokens=2, spent=2)
+    chat.stop()
+    (keys, generation), (bobs_keys, bobs_generation) = (generation_of(kv_store, each) for each in ("ann", "bob"))
+    area, two = StagingArea(keys, generation), kv_store.get(bobs_keys.prefix(bobs_generation) + "a/tokens")
+    tokens, spent = (f"{keys.prefix(generation)}a/{name}" for name in ("tokens", "spent"))
+    kv_store.put_many({area.staged(spent): two} | ({tokens: two, area.marker: b""} if is_committed else {}))
+    assert list(chat.to_frame("tokens", "spent").loc["ann"].iloc[:2]) == [1 + is_committed] * 2
+
+
+@both_ways
+@pytest.mark.parametrize("part", ["manifest", "head", "index", "a/tokens", "t/no table"])
+def test_a_damaged_entity_has_an_empty_row_and_hides_no_other(
+    is_large: None, part: str, chat: Entities, kv_store: kv.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    put(chat, "ann", "bob")
+    keys, generation = generation_of(kv_store, "ann")
+    kv_store.put(getattr(keys, part, keys.prefix(generation) + part), b"?")
+    frame = chat.to_frame("tokens")
+    assert frame.isna().sum(axis=1).to_dict() == {"ann": 3, "bob": 0}
+    assert "1 damaged entities of 'chat' empty, such as 'ann'" in caplog.text
+    assert chat.delete("ann")
+    assert list(chat.to_frame().index) == ["bob"]
+
+
+def test_a_class_that_cannot_or_may_not_be_imported_hides_no_other_attribute(
+    chat: Entities, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as host:
+        host.setitem(sys.modules, "only_on_hosts", module := ModuleType("only_on_hosts"))
+        vars(module)["Model"] = model = type("Model", (), {"__module__": "only_on_hosts"})
+        put(chat, "ann", model=model(), day=date(2026, 1, 1), tokens=7)
+    rows = [chat.to_frame("model", "day", "tokens", allow_pickle=each).iloc[0] for each in (True, False)]
+    assert [(type(row.model), type(row.day), row.tokens) for row in rows] == [
+        (kv.types.Encoded, date, 7),
+        (kv.types.Encoded, kv.types.Encoded, 7),
+    ]
+
+
+def test_only_a_frame_needs_pandas(chat: Entities, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "pandas", None)
+    monkeypatch.delitem(sys.modules, data_frame.__name__)
+    assert ("ann" in chat, list(chat)) == (False, [])
+    with pytest.raises(ImportError, match="to_frame needs pandas: pip install pandas"):
+        chat.to_frame()
