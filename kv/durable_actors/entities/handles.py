@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from raft_actors.errors import IncompatibleVersion, RaftActorsError, Timeout
 from raft_actors.kv import stand_ins
@@ -47,6 +47,20 @@ from raft_actors.network.actors import connection
 
 if TYPE_CHECKING:
     import pandas as pd
+    import ray
+
+    class _RemoteAnswer(ray.ObjectRef[Any]):  # type: ignore[misc]  # our own check skips Ray's types
+        """What `remote` returns, for type checkers only. They do not know the method, so one type stands for an
+        `ObjectRef`, a generator of them, and their stand-ins in memory. `Any` will not do: Pyright then chooses the
+        first overload of `ray.get`, which returns a list. `remote` adds `| Any`, or mypy would reject a list of answers
+        in `ray.wait`."""
+
+        def __iter__(self) -> Self: ...
+        def __next__(self) -> Self: ...
+        def __aiter__(self) -> Self: ...
+        async def __anext__(self) -> Self: ...
+        def __getattr__(self, name: str) -> Any: ...  # such as `completed`, and `result` in memory
+
 
 T = TypeVar("T")
 
@@ -351,7 +365,7 @@ class EntityMethod(Addressed):
     _entity: Entity
     _name: str
 
-    def remote(self, /, *args: Any, **kwargs: Any) -> Any:
+    def remote(self, /, *args: Any, **kwargs: Any) -> _RemoteAnswer | Any:
         """Calls the method, as `.remote()` calls the method of a Ray actor. The call takes effect at most once.
 
         Args:

@@ -21,12 +21,25 @@ OLDEST, NEWEST = "3.11", "3.14"
 """The versions of Python that this package supports and Ray has wheels for."""
 STEP_S: Final = 900
 NOT_INHERITED: Final = ("RAY_", "RAFT_", "PYTHON", "VIRTUAL_ENV", "CONDA_", "MAMBA_", "XDG_", "MAKE", "MFLAGS")
-CHECKED: Final = """from raft_actors import analysis, kv
+CHECKED: Final = """import ray
+from raft_actors import analysis, kv
 
 reveal_type(kv.connect("jobs").began)
 reveal_type(analysis.load_run("runs/one").ops)
+
+
+async def chat(sessions: kv.types.Entities) -> int:
+    say = sessions["ann"].say
+    total: int = ray.get(sessions["ann"].say.remote("hi")) + 1
+    total += await say.remote("hi") + say.remote("hi").result()
+    total += sum(ray.get(item) + 1 for item in say.remote("hi"))
+    async for item in say.remote("hi"):
+        total += await item
+    answers = [sessions[user].say.remote("hi") for user in sessions]
+    ready, answers = ray.wait(answers)
+    return total + sum(ray.get(answers))
 """
-"""A user's file outside the clone, for type checkers."""
+"""A user's file outside the clone, which mypy and Pyright must accept."""
 
 
 class Skipped(Exception):
