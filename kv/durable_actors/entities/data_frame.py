@@ -90,16 +90,15 @@ def _states(store: Client, prefix: str, on_query: Callable[[], None]) -> Iterato
     """Yields each entity's key, with a function that returns its state. That function may raise `NotFound` or
     `_DAMAGE`, which must not end this generator."""
     manifests = store.scan_iter(MANIFESTS + prefix, limit=ENTITIES_AT_ONCE)
-    scanned = ((key.removeprefix(MANIFESTS), _generation_in(manifest)) for key, manifest in manifests)
-    unread: dict[str, str] = {}
+    scanned = ((key := name.removeprefix(MANIFESTS), (ActorKeys(key), _generation_in(x))) for name, x in manifests)
+    unread: dict[str, tuple[ActorKeys, str]] = {}
     while unread := unread | dict(islice(scanned, ENTITIES_AT_ONCE - len(unread))):
-        asked = {key: ActorKeys(key) for key in unread}
-        answers = read_ranges(store, [(x.prefix(unread[key]), x.head, x.manifest) for key, x in asked.items()])
-        for position, (key, found) in enumerate(zip(asked, answers, strict=True)):
+        answers = read_ranges(store, [(x.prefix(generation), x.head, x.manifest) for x, generation in unread.values()])
+        for position, (asked, found) in enumerate(zip(list(unread), answers, strict=True)):
             # An entity without an answer is too large, or those before it have filled the query. So it is asked for
             # again, until it is the first.
             if found is not None or position == 0:
-                yield key, partial(_state_of, store, key, unread.pop(key), found or {})
+                yield asked, partial(_state_of, store, asked, *unread.pop(asked), found or {})
         on_query()
 
 
@@ -108,9 +107,11 @@ def _generation_in(manifest: Any) -> str:
     return str(manifest.get("fields_generation") if isinstance(manifest, dict) else None)
 
 
-def _state_of(store: Client, key: str, generation: str, found: dict[str, Versioned[Encoded]]) -> _State:
+def _state_of(
+    store: Client, key: str, keys: ActorKeys, generation: str, found: dict[str, Versioned[Encoded]]
+) -> _State:
     """`found`: what the query for this generation has answered."""
-    keys, stored = ActorKeys(key), {name: decode_listed(each.value, False) for name, each in found.items()}
+    stored = {name: decode_listed(each.value, False) for name, each in found.items()}
     if keys.manifest in stored:
         manifest = ActorManifest.decode(stored[keys.manifest])
         if manifest.fields_generation == generation:

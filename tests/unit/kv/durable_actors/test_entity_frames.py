@@ -136,16 +136,19 @@ def test_an_attribute_keeps_its_name_against_the_index_and_the_added_columns(cha
 
 
 def test_a_frame_shows_an_older_version_unmigrated_and_a_new_copy_without_a_time(
-    chat: Entities, kv_store: kv.Client
+    chat: Entities, kv_store: kv.Client, kv_clock: ManualClock
 ) -> None:
     put(chat, "ann", "bob", tokens=2)
+    created = now(kv_store)
+    kv_clock.advance(2)
     newer = kv.durable(version=2, migrate=lambda old, _: {"tokens": 10 * old["tokens"]})(
         type("Profile", (Profile,), {})
     )
     put(kv.entities(newer, "chat", replace=True), "bob")
     kv.admin.copy_durable(kv_store, ".entities/chat/ann", ".entities/chat/eve")
     frame = chat.to_frame("tokens")
-    assert (list(frame.tokens), list(frame.last_change.isna())) == ([2, 20, 2], [False, False, True])
+    assert list(frame.tokens) == [2, 20, 2]
+    assert frame.last_change.dropna().to_dict() == {"ann": created, "bob": created}, "a migration is no change"
 
 
 def test_a_large_entity_with_a_table_and_a_list_has_plain_values(chat: Entities) -> None:
