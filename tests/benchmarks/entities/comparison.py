@@ -16,8 +16,10 @@ from tests.benchmarks.durable.table import DURABLE_SHAPES
 from tests.benchmarks.entities.capacity import ADVISED_GIB, MESSAGE_BYTES, MESSAGE_COUNT, Capacity
 from tests.benchmarks.entities.workloads import (
     ACTOR,
+    EACH,
     EMPTY,
     ENTITY,
+    FRAME,
     INACTIVE,
     LARGE,
     LIVE,
@@ -28,6 +30,7 @@ from tests.benchmarks.entities.workloads import (
     CallsBesideAnEmptyActor,
     Herd,
     Quotas,
+    Reading,
     Sizes,
     Starts,
 )
@@ -59,7 +62,7 @@ _ON_BOTH_SIDES: Final[dict[str, Callable[[str], object]]] = {
     "results-quota": Quotas,
 }
 """The parts in which the present files and an earlier commit run the same workload."""
-PARTS: Final = ("sizes", "calls", "activation", "starts", *_ON_BOTH_SIDES, "restate", "capacity")
+PARTS: Final = ("sizes", "calls", "activation", "frame", "starts", *_ON_BOTH_SIDES, "restate", "capacity")
 _QUOTA_FUNCTIONS: Final = {"calls-quota": "calls_quota_bytes", "results-quota": "results_quota_bytes"}
 RESTATE_SIDE: Final = ("unshare", "--map-root-user", "--net", sys.executable, "-m", f"{__package__}.restate_side")
 LONG_TURN: Final = 2.0
@@ -87,6 +90,7 @@ _RATIOS: Final = (
     _Ratio("calls a second beside Restate", "restate", "per_s", (PLAIN, OTHER)),
     _Ratio("CPU time of a call", "activation", "cpu_ms", (INACTIVE, LIVE), at_most=4),
     _Ratio("wall time of a call", "activation", "wall_ms", (INACTIVE, LIVE), at_most=4),
+    _Ratio("CPU time to read an entity", "frame", "cpu_ms", (EACH, FRAME), at_least=10),
     _Ratio("from a host's death to its first answer", "starts", "answer_s", (LARGE, EMPTY), at_most=3),
     _Ratio("from a host's death to its first timer", "starts", "timer_s", (LARGE, EMPTY)),
     _Ratio("slowest call before that timer", "starts", "slowest_s", (LARGE, EMPTY)),
@@ -173,6 +177,9 @@ def _measure(part: str, sides: Sequence[SideProcess], size: Size) -> dict[str, l
         here.call("prepare_workload", partial(Calls, name="calls"))
         there.call("prepare_durable", DURABLE_SHAPES["count-16"])
         contenders = {ENTITY: Contender(here, ENTITY), BASE: Contender(there, DURABLE)}
+    elif part == "frame":
+        here.call("prepare_workload", Reading)
+        contenders = {name: Contender(here, name) for name in (EACH, FRAME)}
     else:
         here.call("prepare_workload", Activating)
         contenders = {name: Contender(here, name) for name in (LIVE, INACTIVE)}
