@@ -85,12 +85,15 @@ def under_load(*names: str) -> Iterator[None]:
         ray.get(journal.add.remote(label), timeout=PATIENCE_S)
 
     def reporting(operation: Callable[[str], object], label: str) -> None:
+        began_s = time.monotonic()
         try:
             operation(label)
         except Exception as failure:
-            report(f"a call has failed: {failure!r:.600}")
+            report(f"a call from {began_s - _BEGAN_S:.0f} s has failed: {failure!r:.200}")
             raise
+        took_s.append(time.monotonic() - began_s)
 
+    took_s: list[float] = []
     collections = [kv.types.Entities(STORE, name) for name in names]
     operations: list[Callable[[str], object]] = [partial(add, journals) for journals in collections]
     for journals in collections:  # the long streams keep their entities in a replaced host
@@ -106,7 +109,7 @@ def under_load(*names: str) -> Iterator[None]:
             lines.update(ray.get(journals[entity_id].read.remote()))
             journals.delete(entity_id)
     load.check(lines)
-    report(f"{len(load.acknowledged):,} calls and streams of {', '.join(names)}: none has failed or applied twice")
+    report(f"{len(took_s):,} calls and streams of up to {max(took_s):.0f} s: none has failed or applied twice")
 
 
 class Scenario:
