@@ -92,6 +92,8 @@ def under_load(*names: str) -> Iterator[None]:
             report(f"a call from {began_s - _BEGAN_S:.0f} s has failed: {failure!r:.200}")
             raise
         took_s.append(time.monotonic() - began_s)
+        if took_s[-1] > NOTICE_S / 2:
+            report(f"a call from {began_s - _BEGAN_S:.0f} s took {took_s[-1]:.0f} s: {getattr(operation, 'args', ())}")
 
     took_s: list[float] = []
     collections = [kv.types.Entities(STORE, name) for name in names]
