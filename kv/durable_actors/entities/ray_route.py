@@ -14,7 +14,6 @@ from collections.abc import Collection
 from typing import Any, Final
 
 import ray
-from ray import cloudpickle
 from ray.exceptions import RayError
 
 from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId
@@ -23,6 +22,7 @@ from raft_actors.kv.durable_actors.entities.order import EarlierCalls
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.process import package_files
+from raft_actors.kv.durable_actors.process.class_pickle import pickled_class
 from raft_actors.kv.durable_actors.store import scope_of
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection, head_timeout
@@ -60,7 +60,7 @@ class RayRoute(CollectionRoute):
     def _create_hosts(self, plan: CollectionPlan, cls: type, missing: list[HostId]) -> None:
         # The setup is an attribute of the host's class, and no argument of its constructor. Ray keeps a large argument
         # in the object store only while its creator lives, so a detached host could not restart later.
-        setup = HostSetup(self._store_name, self.name, plan, cloudpickle.dumps(cls))
+        setup = HostSetup(self._store_name, self.name, plan, pickled_class(cls))
         factory: Any = ray.remote(type(f"{cls.__name__}Host", (HostActor,), {"setup": setup}))
         # Send raft-actors along with the class, for nodes that do not have it installed.
         ray_internals.export_class(factory, package_files.with_installer)

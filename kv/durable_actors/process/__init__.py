@@ -4,6 +4,7 @@
 - ray_process.py: `RayProcess`, the implementation for a Ray actor.
 - creation.py: what `Actor.remote(...)` adds for a durable class, so that Ray can restart the actor.
 - kept_arguments.py: keeps large constructor arguments in Ray's object store, for the restarts.
+- class_pickle.py: explains why a class cannot be sent to its processes.
 - package_files.py: lets a process without raft-actors load a durable class.
 - placement_groups.py: removes the placement groups of the previous run of `__init__`.
 - ray_objects.py: fetches and rebuilds `ObjectRef`s and actor handles.

@@ -13,7 +13,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.process import kept_arguments, package_files, ray_process
+from raft_actors.kv.durable_actors.process import class_pickle, kept_arguments, package_files, ray_process
 from raft_actors.network import ray_internals
 
 LOG: Final = logging.getLogger("raft_actors.kv")
@@ -53,6 +53,11 @@ def hook_default_retries(cls: type) -> None:
             ray_internals.resolve_default_retries(function, DEFAULT_RETRIES, may_retry=not is_static_generator)
 
 
+def _checked_with_installer(cls: type) -> object:
+    class_pickle.pickled_class(cls)  # only for its errors, which name a cure where Ray's do not
+    return package_files.with_installer(cls)
+
+
 def _create(
     factory: Any, create: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]
 ) -> Any:
@@ -63,7 +68,7 @@ def _create(
     # In these two cases Ray calls this function a second time if it really creates the actor. That call does the rest.
     if options.get("get_if_exists") or ray_internals.is_ray_client():
         return create(args, kwargs, **options)
-    ray_internals.export_class(factory, package_files.with_installer)
+    ray_internals.export_class(factory, _checked_with_installer)
     if options["max_restarts"] == 0:  # no restart will need the arguments again
         return create(args, kwargs, **options)
     values, references = kept_arguments.put_large([*args, *kwargs.values()])

@@ -51,6 +51,7 @@ from raft_actors.kv.durable_actors.state.objects.views import (
     reduce_wrapper,
 )
 from raft_actors.kv.durable_actors.state.warnings.losses import CLASSES_MAX
+from raft_actors.kv.durable_actors.state.warnings.removed_attributes import Watched, is_watched, warn_of_removed, watch
 from raft_actors.kv.durable_actors.stored_names import LOAD_CONTEXT, LoadContext, load_actor, load_list, load_table
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.errors import PickleForbidden
@@ -113,7 +114,10 @@ class _Writing:
     in_place: InPlaceReducer | None = None
     """Is created at the first lock, event or queue in the attributes."""
     reducers: dict[type, pickles.Reducer] = field(default_factory=dict)
-    """The functions for the classes whose objects may share memory. The first object of each class adds its entry."""
+    """The functions for the classes whose objects may share memory, or are watched. The first object of each class adds
+    its entry."""
+    watched: Watched = field(default_factory=list)
+    """The objects with a `__getstate__` of their own (state/warnings/removed_attributes.py)."""
 
 
 _WRITING: Final[ContextVar[_Writing]] = ContextVar("durable pickler")
@@ -207,6 +211,7 @@ class StateCodec:
             raise Unsaveable(len(pickled.values), failure) from failure
         finally:
             _WRITING.reset(token)
+            warn_of_removed(writing.watched)
         # If some views were written as copies although they overlap, pickle everything a second time, with those views
         # as parts of one buffer (views.py).
         if not views.loose or roots or after or not (roots := views.find_roots(pickled.pickler)):
@@ -251,9 +256,11 @@ class StateCodec:
                 return reduce_to_placeholder(obj, is_state=writing.is_state)
             case _:
                 writing.classes.add(cls)
-                if not writing.is_state or (reducers and reducers.is_users) or not (reduce := _sharing_reducer(cls)):
-                    return NotImplemented
-                return writing.reducers.setdefault(cls, partial(reduce, writing.pickled.views))(obj)
+                if writing.is_state and not (reducers and reducers.is_users) and (reduce := _sharing_reducer(cls)):
+                    writing.reducers[cls] = partial(reduce, writing.pickled.views)
+                elif is_watched(cls):
+                    writing.reducers[cls] = partial(watch, writing.watched)
+                return writing.reducers[cls](obj) if cls in writing.reducers else NotImplemented
 
     def _reduce_primitive(self, obj: Any, writing: _Writing) -> Any:
         if writing.number_of is not None:  # only the attributes are loaded during a start

@@ -43,7 +43,7 @@ class Difference(NamedTuple):
     how: str
     """Continues a sentence that begins with the path. It quotes no value, because a value may be a secret."""
     cause: type | None
-    """The nearest class on the path that has pickle methods of its own."""
+    """The nearest class on the path that has pickle methods of its own, or the class of a copied global object."""
 
     def __str__(self) -> str:
         return f"{self.path} {self.how}"

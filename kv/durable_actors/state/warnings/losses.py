@@ -10,11 +10,13 @@ from __future__ import annotations
 import io
 from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
+from itertools import chain
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors.process.advice import warn_once
 from raft_actors.kv.durable_actors.state.objects.finalizers import TrialPlaceholder, has_finalizer
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.warnings import module_globals
 from raft_actors.kv.durable_actors.state.warnings.differences import DATA, Difference, decides_its_pickle, differences
 from raft_actors.kv.pickling import pickles, type_rules
 
@@ -50,12 +52,16 @@ class LossCheck:
 
 
 def warn_of_losses(values: Iterable[tuple[str, Any]], actor: object) -> None:
-    """Warns once for each class whose pickle loses something."""
+    """Warns once for each class whose pickle loses something, and for each attribute that holds a global's copy."""
     for loss in find_losses(values, actor):
         if loss.cause is None:
             # No class on the path has its own pickle methods, so nothing was lost: a thread has changed the live value.
             continue
-        if loss.path.endswith(".grad_fn"):
+        if loss.cause in module_globals.WARNINGS:
+            warn_once(
+                module_globals.WARNINGS[loss.cause], loss.path.partition("[")[0], loss.how
+            )  # without an entry's key
+        elif loss.path.endswith(".grad_fn"):
             warn_once(
                 "a restart of %s would lose the autograd graph of %s: keep the tensor's detach() there, and run the "
                 "forward pass in the call that runs backward()",
@@ -76,12 +82,12 @@ def find_losses(values: Iterable[tuple[str, Any]], actor: object) -> Iterator[Di
     live, copies, copier = {}, {}, _Copier(actor)
     for name, value in values:
         try:
-            copies[name], live[name] = copier.copy(value), value
+            copies[name], live[name] = copier.copy(name, value), value
         except _TooLarge:
             break
         except Exception:  # a `__setstate__` may need the object behind a placeholder
             continue
-    return differences(live, copies)
+    return chain(copier.copied_globals, differences(live, copies))
 
 
 class _TooLarge(Exception):
@@ -95,17 +101,20 @@ class _Copier:
     The copier is both the file of its pickler (`write`), and the pickler's hook for each object (`reduce`)."""
 
     def __init__(self, actor: object) -> None:
+        self.copied_globals: list[Difference] = []
         self._actor = actor
+        self._name = ""
+        """The name of the value that is being copied."""
         self._bytes_left = BYTES_MAX
         self._file = io.BytesIO()
         self._has_own_pickling: dict[type, bool] = {}
         """The classes in the value that is being copied, and whether each has pickle methods of its own."""
 
-    def copy(self, value: Any) -> Any:
+    def copy(self, name: str, value: Any) -> Any:
         """Returns the value after pickling and loading it, or the value itself if its pickle cannot lose anything."""
         if type(value) in SCALARS:
             return value
-        self._file, self._has_own_pickling = io.BytesIO(), {}
+        self._name, self._file, self._has_own_pickling = name, io.BytesIO(), {}
         token = _COPIER.set(self)
         try:
             pickles.pickler(self, _reduce, is_state=True).dump(value)  # type: ignore[arg-type]
@@ -128,6 +137,9 @@ class _Copier:
             if not is_copied or has_finalizer(cls) or not type_rules.is_compared(cls):
                 return TrialPlaceholder, ()
             self._has_own_pickling[cls] = decides_its_pickle(obj)
+        # A definition belongs to the program: the next process normally uses its own class instead.
+        if not pickles.IN_DEFINITION.get() and (how := module_globals.describe(obj, self._actor)):
+            self.copied_globals.append(Difference(self._name, how, cls))
         return NotImplemented
 
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import threading
-from functools import cached_property
+from collections import defaultdict
+from enum import Enum
+from functools import cached_property, wraps
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -12,7 +14,7 @@ import numpy as np
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.state.warnings import differences, losses
+from raft_actors.kv.durable_actors.state.warnings import differences, losses, module_globals
 from tests.support.kv.boxes import Sketch, box
 
 pytestmark = pytest.mark.usefixtures("rig", "own_type_rules")
@@ -121,3 +123,140 @@ class Scratch:
 
     def __del__(self) -> None:
         self.path.unlink(missing_ok=True)
+
+
+# -- copies of a module's global objects ------------------------------------------------------------------------------
+
+REFUNDS: list[int] = []
+UNSET = object()
+
+
+class Marker(Enum):
+    UNSET = 0
+
+
+class Tool:
+    def __init__(self, function: Any) -> None:
+        self.function = function
+
+
+@Tool
+def refund() -> None:
+    REFUNDS.append(1)
+
+
+def logged(function: Any) -> Any:
+    return wraps(function)(lambda: function())  # noqa: PLW0108 - stands for a wrapper
+
+
+@logged
+def wrapped() -> None:
+    """The module has the wrapper under this name, so the wrapper is pickled by name."""
+
+
+def local_class() -> type:
+    class Local:
+        def use(self) -> Any:
+            return refund, UNSET
+
+    return Local
+
+
+@pytest.mark.parametrize(("place", "name"), [("attribute", "Box.attribute"), ("entry", "Box.table")])
+@pytest.mark.parametrize(
+    ("value", "expected"), [(refund, f"the function {__name__}.refund,"), (UNSET, f"the marker {__name__}.UNSET,")]
+)
+def test_the_call_that_saves_a_copy_of_a_global_warns_once(
+    value: Any, expected: str, place: str, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    actor = box()
+    for number in range(5):  # the next commit's number is no power of two
+        actor.keep(number, place)
+    for number in range(9):
+        actor.keep({number: [value]}, place)
+        [warning] = caplog.messages
+        assert warning.startswith(f"{name} holds {expected}")
+
+
+@pytest.mark.parametrize(
+    "value",
+    [defaultdict(lambda: 0), Tool(found), wrapped, logged(found), object(), Marker.UNSET, local_class()()],
+    ids=["lambda", "function", "wrapper", "nested wrapper", "own marker", "enum", "definition"],
+)
+def test_other_functions_and_markers_cause_no_warning(value: Any, caplog: pytest.LogCaptureFixture) -> None:
+    box().keep(value)
+    assert caplog.messages == []
+
+
+def test_the_globals_of_a_script_count_although_no_module_has_them(caplog: pytest.LogCaptureFixture) -> None:
+    script: dict[str, Any] = {"__name__": "__main__", "Tool": Tool}
+    exec("NONE = object()\n@Tool\ndef find(): ...\ndef init(self): self.a, self.b = NONE, find", script)
+    kv.durable(type("Script", (), {"__init__": script["init"]}))()
+    assert sorted(each.partition(",")[0] for each in caplog.messages) == [
+        "Script.a holds the marker __main__.NONE",
+        "Script.b holds the function __main__.find",
+    ]
+
+
+def test_only_an_import_causes_a_new_search_of_the_modules() -> None:
+    found(UNSET)
+    searches = module_globals._markers_of_modules.cache_info().misses
+    assert (found([object(), object()]), module_globals._markers_of_modules.cache_info().misses) == ([], searches)
+
+
+def test_a_transient_tool_and_an_enum_are_the_modules_own_after_a_restart(caplog: pytest.LogCaptureFixture) -> None:
+    @kv.durable(transient=["tools"])
+    class Agent:
+        def __init__(self) -> None:
+            self.tools, self.marker = [refund], Marker.UNSET
+
+        def is_intact(self) -> bool:
+            return self.tools[0] is refund and self.marker is Marker.UNSET
+
+    assert ([Agent().is_intact() for _ in range(2)], caplog.messages) == ([True, True], [])
+
+
+# -- a `__getstate__` that changes the live object --------------------------------------------------------------------
+
+
+class Careless:
+    def __init__(self, removed: str, **attributes: Any) -> None:
+        vars(self).update(attributes, removed=removed)
+
+    def __getstate__(self) -> Any:
+        vars(self).pop(vars(self)["removed"], None)
+        return vars(self)
+
+    @cached_property
+    def cached(self) -> int:
+        return 1
+
+
+REMOVED = f"{__name__}.Careless.__getstate__ has removed the attribute database from the live object"
+
+
+@pytest.mark.parametrize("place", ["attribute", "entry"])
+def test_the_call_whose_pickle_removes_an_attribute_warns(place: str, caplog: pytest.LogCaptureFixture) -> None:
+    actor = box()
+    for count in range(1, 6):  # the class is known, and no comparison is due at the next commit
+        actor.keep([Careless("database") for _ in range(count)], place)
+    assert caplog.messages == []
+    actor.run(lambda self: setattr(self.kept(place)[-1], "database", 1))
+    assert [each.partition(",")[0] for each in caplog.messages] == [REMOVED]
+
+
+def test_a_removal_is_reported_also_if_the_call_fails(caplog: pytest.LogCaptureFixture) -> None:
+    with pytest.raises(kv.errors.TypeMismatch):
+        box().keep([Careless("database", database=1), (x for x in [1])])
+    assert REMOVED in caplog.text
+
+
+def test_the_removal_of_a_cache_causes_no_warning(caplog: pytest.LogCaptureFixture) -> None:
+    box().keep([Careless("_cache", _cache=1), Careless("cached", cached=1)])
+    assert caplog.messages == []
+
+
+def test_a_type_rule_silences_the_warnings_about_its_class(caplog: pytest.LogCaptureFixture) -> None:
+    rules = [kv.TypeRule(cls, compare=False) for cls in (Careless, Tool)]
+    box(types=rules).keep([Careless("database", database=1), refund, Tool(UNSET)])
+    assert caplog.messages == []

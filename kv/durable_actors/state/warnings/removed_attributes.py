@@ -1,0 +1,45 @@
+"""Warns of a `__getstate__` that removes an attribute from the live object, and not only from the pickle.
+
+For example, a method begins with `state = self.__dict__`, without a copy, and then deletes `state["database"]`. The
+comparison in losses.py cannot see that, because the live object and its copy both lack the attribute. Only the first
+pickle shows the removal, so every dump (state/objects/pickling.py) watches the objects that have such a method.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from types import FunctionType
+from typing import Any, TypeAlias
+
+from raft_actors.kv.durable_actors.process.advice import warn_once
+from raft_actors.kv.durable_actors.state.objects.kinds import CLASSES_MAX
+from raft_actors.kv.pickling import type_rules
+
+Watched: TypeAlias = list[tuple[type, dict[str, Any], set[str]]]
+"""For each object: its class, its live `__dict__`, and the keys of that dict before the object was pickled."""
+
+
+@lru_cache(CLASSES_MAX)
+def is_watched(cls: type) -> bool:
+    """Pydantic's own method removes nothing, and a state may hold thousands of models."""
+    method = cls.__getstate__
+    return type(method) is FunctionType and method.__module__ != "pydantic.main" and "__dict__" in dir(cls)
+
+
+def watch(watched: Watched, obj: Any) -> Any:
+    """Notes the object's attributes. As a `pickles.Reducer`, this function leaves the object to the ordinary rules."""
+    watched.append((type(obj), attributes := object.__getattribute__(obj, "__dict__"), set(attributes)))
+    return NotImplemented
+
+
+def warn_of_removed(watched: Watched) -> None:
+    """A private attribute may be a cache. So may an attribute that the class defines too, as a cached property does."""
+    for cls, attributes, names in watched:
+        for name in names.difference(attributes):
+            if not str(name).startswith("_") and name not in dir(cls) and type_rules.is_compared(cls):
+                warn_once(
+                    "%s.__getstate__ has removed the attribute %s from the live object, and a restart loses it too: "
+                    "save only the object's data, and build the object in each call",
+                    f"{cls.__module__}.{cls.__qualname__}",
+                    name,
+                )
