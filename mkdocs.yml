@@ -64,6 +64,7 @@ nav:
       - guide/durable-actors.md
       - guide/durable-recipes.md
       - guide/entities.md
+      - guide/agents.md
       - guide/outliving-the-cluster.md
       - guide/keys-and-values.md
       - guide/expiry-and-quota.md

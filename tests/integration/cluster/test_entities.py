@@ -6,6 +6,8 @@ import asyncio
 import json
 import os
 import signal
+import subprocess
+import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -24,8 +26,10 @@ from raft_actors.kv.durable_actors.entities.host_actor import NAMESPACE, host_na
 from raft_actors.kv.durable_actors.layout import MESSAGES
 from raft_actors.kv.durable_actors.scheduling.pool import EAGER_THREADS
 from raft_actors.network import ray_internals
+from tests.support.cluster.programs import joining_environment
 from tests.support.cluster.shell import Shell
 from tests.support.cluster.world import FAST, PATIENCE_S, Load, eventually, has_ended, shutting_down
+from tests.support.repository.blocks import DOCS, each_block
 
 pytestmark = pytest.mark.cluster
 
@@ -335,6 +339,39 @@ def test_a_deployment_under_load_applies_each_call_once(is_async: bool, name: st
     later = journals["cancelled"].add.remote(1)
     gate.touch()
     assert get(later) == 2
+
+
+SCRIPT_WITH_A_CLIENT = """
+import ray
+from raft_actors import kv, errors
+ray.init(log_to_driver=False)
+for source in {sources!r}:
+    exec(source)
+    @kv.durable(store={store!r})
+    class Chat:
+        def __init__(self, user): ...
+        def client(self): return id(http())
+    for is_actor in (False, True):
+        try:
+            chats = [ray.remote(Chat).remote(0)] * 2 if is_actor else kv.entities(Chat, {name!r}, hosts=1)
+            print(len({{ray.get(chats[x].client.remote()) for x in ((0, 1) if is_actor else "ab")}}), "client")
+        except errors.ConfigError as error:
+            print(error)
+"""
+
+
+@pytest.mark.slow_cluster
+def test_a_scripts_client_is_rejected_and_works_in_a_module(name: str, tmp_path: Path) -> None:
+    """For the hosts of entities, and for a durable actor. The module is the one that the guide shows."""
+    [module] = [each for each in each_block(DOCS / "guide" / "entities.md", "python") if "functools.cache" in each]
+    (tmp_path / "clients.py").write_text(module)
+    sources = [module, "POOL = http(); http = lambda: POOL", "from clients import http"]
+    (script := tmp_path / "script.py").write_text(SCRIPT_WITH_A_CLIENT.format(sources=sources, store=STORE, name=name))
+    printed = subprocess.check_output(
+        [sys.executable, script], env=joining_environment(), text=True, timeout=PATIENCE_S
+    )
+    expected = ["Chat uses the script's cached function 'http'", "Chat uses the global 'POOL'", "1 client"]
+    assert [line.partition(",")[0] for line in printed.splitlines()] == [each for each in expected for _ in range(2)]
 
 
 @pytest.mark.slow_cluster

@@ -8,9 +8,9 @@ from pathlib import Path
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 GUIDE = sorted((DOCS / "guide").glob("*.md"))
 SERVE_PAGE = DOCS / "guide" / "serve-tasks.md"
-RUN_ELSEWHERE = ("analysing-a-run.md", "testing.md", "crash-tests.md", SERVE_PAGE.name)
+RUN_ELSEWHERE = ("analysing-a-run.md", "testing.md", "crash-tests.md", "agents.md", SERVE_PAGE.name)
 """Run by tests/repository/test_analysis_document.py, tests/unit/testing/test_plugin.py,
-tests/integration/cluster/test_survives_crashes.py and `make test-libraries`."""
+tests/integration/cluster/test_survives_crashes.py, `make test-pickles` and `make test-libraries`."""
 PAGES_ON_RAY = [
     DOCS / "quickstart.md",
     DOCS / "concepts.md",
