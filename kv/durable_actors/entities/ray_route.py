@@ -18,7 +18,6 @@ from functools import partial
 from typing import Any, Final
 
 import ray
-from ray import cloudpickle
 from ray.exceptions import RayError
 
 from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId, hosts_in
@@ -28,6 +27,7 @@ from raft_actors.kv.durable_actors.entities.placement import missing_resources, 
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, HostSpec
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.process import package_files
+from raft_actors.kv.durable_actors.process.class_pickle import pickled_class
 from raft_actors.kv.durable_actors.process.ray_process import find_actor
 from raft_actors.kv.durable_actors.store import scope_of
 from raft_actors.network import ray_internals
@@ -98,7 +98,7 @@ class RayRoute(CollectionRoute):
 
     def _submit_hosts(self, plan: CollectionPlan, spec: HostSpec, missing: list[HostId]) -> list[Any]:
         # A move passes the first pickle on, because the globals of a script's class have changed in its host.
-        spec = spec._replace(cls=spec.cls if isinstance(spec.cls, bytes) else cloudpickle.dumps(spec.cls))
+        spec = spec._replace(cls=spec.cls if isinstance(spec.cls, bytes) else pickled_class(spec.cls))
         # The setup is an attribute of the host's class, and no argument of its constructor. Ray keeps a large argument
         # in the object store only while its creator lives, so a detached host could not restart later.
         setup = HostSetup(partial(RayRoute, self._store_name, self.name), plan, spec)
