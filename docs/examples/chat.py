@@ -1,75 +1,118 @@
-"""A chat backend on Ray Serve, with one durable session for each user: python chat.py"""
+"""A support agent on Ray Serve, with one durable session for each user: python chat.py"""
 
 import asyncio
+import json
 import os
-import time
+import signal
+from datetime import datetime, timedelta
+from zoneinfo import ZoneInfo
 
+import chat_agent
 import ray
-from fastapi import FastAPI, HTTPException
+from fastapi import FastAPI
+from fastapi.responses import PlainTextResponse, StreamingResponse
 from ray import serve
 
 from raft_actors import kv
 
-REMIND_S = float(os.environ.get("REMIND_S", "600"))
-EXPIRE_S = float(os.environ.get("EXPIRE_S", "86400"))
-api = FastAPI()
+MODEL = os.environ.get("MODEL")
+INSTRUCTIONS = "You answer the customers of a shop. Be brief."
+EXPIRE_S = 30 * 86400
+
+
+def seconds_until_night():
+    now = datetime.now(ZoneInfo("Europe/Berlin"))
+    night = now.replace(hour=3, minute=0, second=0, microsecond=0)
+    if night <= now:
+        night += timedelta(days=1)
+    return night.timestamp() - now.timestamp()  # night - now would ignore a change of the clocks
+
+
+@kv.durable(store="chat")
+class Account:
+    def __init__(self, user):
+        self.balance = 0
+
+    def credit(self, amount):
+        self.balance += amount
 
 
 @kv.durable(store="chat")
 class Session:
     def __init__(self, user):
-        self.history = kv.List()
+        self.user, self.tokens, self.refunds = user, 0, []
+        self.turns = kv.Table()  # the messages of each turn, by its request id
+        self.lock = asyncio.Lock()
+        kv.send(self.trim, delay_s=seconds_until_night(), timer="night")
+        kv.send(self.expire, delay_s=EXPIRE_S, timer="idle")
 
-    @kv.once(by="request_id")  # a repeated request gets the first one's position
-    def ask(self, request_id, text):
-        self.history.append({"user": text})
-        kv.send(self.remind, delay_s=REMIND_S, timer="idle")  # replaces the earlier timer
-        return len(self.history) - 1
+    async def say(self, request_id, text):
+        async with self.lock:  # one turn at a time
+            if request_id not in self.turns:
+                history, amounts = [message for turn in self.turns.values() for message in turn], []
+                instructions = f"{INSTRUCTIONS} This customer's refunds: {self.refunds}"
+                async with chat_agent.agent(MODEL).run_stream(
+                    text, instructions=instructions, message_history=history, deps=amounts
+                ) as run:
+                    async for token in run.stream_text(delta=True, debounce_by=None):
+                        yield {"token": token}
+                # No await or yield separates these changes, so one commit holds them all.
+                kv.send(self.expire, delay_s=EXPIRE_S, timer="idle")  # replaces the earlier timer
+                self.turns[request_id] = run.new_messages()
+                self.tokens += run.usage.total_tokens
+                self.refunds += [{"amount": amount, "status": "waiting"} for amount in amounts]
+            yield {"answer": self.turns[request_id][-1].text}  # is sent after that commit
 
-    def answer(self, position, text):
-        return self.history[position].setdefault("bot", text)  # the first answer stays
+    def decide(self, number, approve):
+        refund = self.refunds[number]
+        if refund["status"] == "waiting":  # the first decision stays
+            if approve:
+                kv.send(kv.entities(Account, "accounts")[self.user].credit, refund["amount"])
+            refund["status"] = "approved" if approve else "rejected"
+        return refund
 
-    def remind(self):
-        self.history.append({"bot": "Still there?"})
+    def trim(self):
+        kv.send(self.trim, delay_s=seconds_until_night(), timer="night")  # first, in case the work raises
+        for request_id in list(self.turns)[:-20]:
+            del self.turns[request_id]
 
-    def read(self):
-        return self.history
+    async def expire(self):
+        async with self.lock:  # not in mid-turn
+            if any(refund["status"] == "waiting" for refund in self.refunds):
+                kv.send(self.expire, delay_s=EXPIRE_S, timer="idle")
+            else:
+                kv.entities(Session, "sessions").delete(self.user)
 
 
-async def model(history):
-    await asyncio.sleep(len(history[-1]["user"]) / 5)  # stands for a slow model
-    return history[-1]["user"].upper()
+api = FastAPI()
 
 
-@serve.deployment(max_ongoing_requests=100)  # or five slow answers would hold up all reads
+@serve.deployment(max_ongoing_requests=100)  # or five slow answers would hold up all others
 @serve.ingress(api)
 class Chat:
-    def __init__(self, store, sessions):
-        self.store, self.sessions = store, sessions
+    def __init__(self, sessions, accounts):
+        self.sessions, self.accounts = sessions, accounts
 
-    @api.post("/{user}/{request_id}")
+    @api.post("/chat/{user}/{request_id}")
     async def say(self, user: str, request_id: str, text: str):
-        try:
-            await self.store.aio.rate_limiter(user, per_s=0.2, burst=10).take(timeout_s=0)
-        except kv.RateExceeded:
-            raise HTTPException(429) from None
-        session = self.sessions[user]
-        position = await session.ask.remote(request_id, text)
-        history = (await session.read.remote())[: position + 1]
-        if "bot" in history[-1]:
-            return {"bot": history[-1]["bot"], "repeated": True}
-        return {"bot": await session.answer.remote(position, await model(history))}
+        items = self.sessions[user].say.remote(request_id, text)
+        return StreamingResponse(json.dumps(await item) + "\n" async for item in items)
 
-    @api.get("/{user}")
-    async def history(self, user: str):
-        return await self.sessions[user].read.remote()
+    @api.post("/staff/refunds/{user}/{number}")
+    async def decide(self, user: str, number: int, approve: bool):
+        return await self.sessions[user].decide.remote(number, approve)
+
+    @api.get("/staff/report", response_class=PlainTextResponse)
+    def report(self):  # not async, because to_frame blocks
+        frame = self.sessions.to_frame("tokens", "refunds")
+        frame["balance"] = self.accounts.to_frame("balance").balance
+        return frame.to_string(columns=["tokens", "refunds", "balance"])
 
 
 ray.init()
-store = kv.start("chat")
-sessions = kv.entities(Session, "sessions", replace=True)  # deploys this file's code
-serve.run(Chat.bind(store, sessions))
-print("serving; stored sessions:", len(sessions.ids()))  # one page: at most 1,000
-while True:  # deletes old sessions
-    sessions.prune(unchanged_s=EXPIRE_S)
-    time.sleep(EXPIRE_S / 10)
+kv.start("chat", storage_path=os.environ.get("STORAGE_PATH"))
+accounts = kv.entities(Account, "accounts", hosts=1, replace=True)  # replace: deploys this file's code
+sessions = kv.entities(Session, "sessions", replace=True)
+serve.run(Chat.bind(sessions, accounts))
+print("serving")
+signal.pause()  # a cluster that ray.init() has started ends with this script

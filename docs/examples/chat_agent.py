@@ -1,0 +1,31 @@
+"""The agent of chat.py. Each host imports this module, so nothing here is pickled or saved."""
+
+import asyncio
+import functools
+import re
+
+from pydantic import PositiveInt
+from pydantic_ai import Agent, RunContext
+from pydantic_ai.models.function import DeltaToolCall, FunctionModel
+
+
+def refund(context: RunContext[list[int]], amount: PositiveInt) -> str:
+    """Asks our staff to refund this many euros."""
+    context.deps.append(amount)  # only a note: a turn that is interrupted must leave nothing behind
+    return "Awaiting approval."
+
+
+async def fake_model(messages, info):
+    """Calls the tool for a text such as "refund 20", and repeats any other text or result."""
+    text = messages[-1].parts[-1].content
+    if found := re.fullmatch(r"refund ([1-9]\d*)", text):
+        yield {0: DeltaToolCall("refund", f'{{"amount": {found[1]}}}')}
+        return
+    for word in re.findall(r"\S+\s*", text):
+        await asyncio.sleep(0.2)
+        yield word
+
+
+@functools.cache  # one agent for each host, and so one HTTP client
+def agent(model):
+    return Agent(model or FunctionModel(stream_function=fake_model), tools=[refund])
