@@ -125,7 +125,8 @@ test-libraries: build/libraries/.extras ## Test the store in Ray Data, Serve, Tu
 build/libraries/.extras: pyproject.toml constraints.txt tests/integration/libraries/constraints.txt
 	$(MAKE) --no-print-directory VENV=build/libraries build/libraries/.installed
 	build/libraries/bin/python -m pip --disable-pip-version-check --quiet install --constraint constraints.txt \
-		--constraint tests/integration/libraries/constraints.txt 'ray[data,default,serve,train,tune]' ipykernel nbclient
+		--constraint tests/integration/libraries/constraints.txt 'ray[data,default,serve,train,tune]' ipykernel nbclient \
+		'pydantic-ai-slim[openai]'
 	touch $@
 
 test-pickles: $(STAMP) build/pickles/.installed ## Test that the objects of PyTorch, Gymnasium and other libraries survive a restart.

@@ -22,9 +22,7 @@ EXPIRE_S = 30 * 86400
 
 def seconds_until_night():
     now = datetime.now(ZoneInfo("Europe/Berlin"))
-    night = now.replace(hour=3, minute=0, second=0, microsecond=0)
-    if night <= now:
-        night += timedelta(days=1)
+    night = now.replace(hour=3, minute=0, second=0, microsecond=0) + timedelta(days=0 if now.hour < 3 else 1)
     return night.timestamp() - now.timestamp()  # night - now would ignore a change of the clocks
 
 
@@ -51,11 +49,12 @@ class Session:
             if request_id not in self.turns:
                 history, amounts = [message for turn in self.turns.values() for message in turn], []
                 instructions = f"{INSTRUCTIONS} This customer's refunds: {self.refunds}"
-                async with chat_agent.agent(MODEL).run_stream(
+                async with chat_agent.agent(MODEL).run_stream_events(
                     text, instructions=instructions, message_history=history, deps=amounts
                 ) as run:
-                    async for token in run.stream_text(delta=True, debounce_by=None):
-                        yield {"token": token}
+                    async for event in run:
+                        if token := chat_agent.token_in(event):
+                            yield {"token": token}
                 # No await or yield separates these changes, so one commit holds them all.
                 kv.send(self.expire, delay_s=EXPIRE_S, timer="idle")  # replaces the earlier timer
                 self.turns[request_id] = run.new_messages()
@@ -84,35 +83,31 @@ class Session:
                 kv.entities(Session, "sessions").delete(self.user)
 
 
+ray.init()
+kv.start("chat", storage_path=os.environ.get("STORAGE_PATH"))
+accounts = kv.entities(Account, "accounts", hosts=1, replace=True)  # replace: deploys this file's code
+sessions = kv.entities(Session, "sessions", replace=True)
 api = FastAPI()
 
 
 @serve.deployment(max_ongoing_requests=100)  # or five slow answers would hold up all others
 @serve.ingress(api)
 class Chat:
-    def __init__(self, sessions, accounts):
-        self.sessions, self.accounts = sessions, accounts
-
     @api.post("/chat/{user}/{request_id}")
     async def say(self, user: str, request_id: str, text: str):
-        items = self.sessions[user].say.remote(request_id, text)
+        items = sessions[user].say.remote(request_id, text)
         return StreamingResponse(json.dumps(await item) + "\n" async for item in items)
 
     @api.post("/staff/refunds/{user}/{number}")
     async def decide(self, user: str, number: int, approve: bool):
-        return await self.sessions[user].decide.remote(number, approve)
+        return await sessions[user].decide.remote(number, approve)
 
     @api.get("/staff/report", response_class=PlainTextResponse)
     def report(self):  # not async, because to_frame blocks
-        frame = self.sessions.to_frame("tokens", "refunds")
-        frame["balance"] = self.accounts.to_frame("balance").balance
+        frame = sessions.to_frame("tokens", "refunds").assign(balance=accounts.to_frame("balance").balance)
         return frame.to_string(columns=["tokens", "refunds", "balance"])
 
 
-ray.init()
-kv.start("chat", storage_path=os.environ.get("STORAGE_PATH"))
-accounts = kv.entities(Account, "accounts", hosts=1, replace=True)  # replace: deploys this file's code
-sessions = kv.entities(Session, "sessions", replace=True)
-serve.run(Chat.bind(sessions, accounts))
+serve.run(Chat.bind())
 print("serving")
 signal.pause()  # a cluster that ray.init() has started ends with this script

@@ -5,7 +5,7 @@ import functools
 import re
 
 from pydantic import PositiveInt
-from pydantic_ai import Agent, RunContext
+from pydantic_ai import Agent, PartDeltaEvent, PartStartEvent, RunContext, TextPart, TextPartDelta
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
 
@@ -29,3 +29,9 @@ async def fake_model(messages, info):
 @functools.cache  # one agent for each host, and so one HTTP client
 def agent(model):
     return Agent(model or FunctionModel(stream_function=fake_model), tools=[refund])
+
+
+def token_in(event):
+    match event:  # other events, such as the call of a tool, have no token
+        case PartStartEvent(part=TextPart(content=token)) | PartDeltaEvent(delta=TextPartDelta(content_delta=token)):
+            return token

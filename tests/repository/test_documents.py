@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.benchmarks import publish
-from tests.support.repository.blocks import GUIDE, PROGRAM_PAGES
+from tests.support.repository.blocks import CHAT_MODULE, GUIDE, PROGRAM_PAGES
 from tests.support.repository.documents import (
     DOCUMENTS,
     ROOT,
@@ -85,11 +85,12 @@ def test_a_guide_page_has_only_the_kinds_of_code_block_that_the_tests_run(page: 
     assert set(re.findall(r"^```(\w+)", page.read_text(), re.MULTILINE)) <= {"python", "text"}
 
 
-def test_each_complete_program_has_under_80_lines_and_is_shown_by_its_page() -> None:
+def test_each_complete_program_is_short_and_is_shown_by_its_page() -> None:
     assert len(PROGRAM_PAGES) == 5
     for program, page in PROGRAM_PAGES.items():
-        assert len(program.read_text().splitlines()) < 80, program.name
-        assert f"\n[{program.name}](../examples/{program.name})\n" in page.read_text()
+        files, lines_max = ([program, CHAT_MODULE], 150) if program.name == "chat.py" else ([program], 80)
+        assert sum(len(file.read_text().splitlines()) for file in files) < lines_max, program.name
+        assert all(f"\n[{file.name}](../examples/{file.name})\n" in page.read_text() for file in files)
 
 
 @pytest.mark.parametrize("document", publish.DOCUMENTS, ids=ids)

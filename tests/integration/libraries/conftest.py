@@ -24,6 +24,7 @@ def whole_ray(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         patch.setenv("RAFT_ACTORS_HOME", str(tmp_path_factory.mktemp("home")))
         patch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)  # a job's `python` is the node's
         patch.setenv("RAY_DATA_USAGE_CLUSTER_METRICS_DISABLED", "1")  # nothing can end the thread that polls them
+        patch.setenv("DO_NOT_TRACK", "1")  # or pydantic-ai may look for a newer release
         ray.init(
             address="local",
             num_cpus=4,

@@ -10,9 +10,12 @@ import http.client
 import json
 import shutil
 import subprocess
-from collections.abc import Iterator
+import threading
+from collections.abc import Generator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 
@@ -22,9 +25,11 @@ from ray import serve
 
 from raft_actors import kv
 from tests.integration.libraries.guests import PROGRAM_S
+from tests.integration.libraries.model_server import PREAMBLE, USAGE, ModelServer, model_server
 from tests.support.cluster.bare_nodes import free_port
 from tests.support.cluster.programs import Program, empty_store, joining_environment, kill_actors
 from tests.support.cluster.world import eventually
+from tests.support.repository.blocks import CHAT_MODULE
 
 pytestmark = [
     pytest.mark.cluster,
@@ -32,7 +37,7 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::DeprecationWarning:ray"),
 ]
 
-REMINDER = {"bot": "Still there?"}
+ACCOUNTS = kv.types.Entities("chat", "accounts")
 SESSIONS = kv.types.Entities("chat", "sessions")
 
 
@@ -62,34 +67,55 @@ def test_the_pipeline_loses_no_row_of_a_file_that_it_processes_twice(tmp_path: P
 
 
 class Chat:
-    """The chat program, and its HTTP client."""
+    """A copy of the chat program, and its HTTP client."""
 
     def __init__(self, folder: Path, port: int) -> None:
         self.program, self._port = Program("chat.py", folder), port
+        self.program.path = Path(shutil.copy(self.program.path, folder))
+        shutil.copy(CHAT_MODULE, folder)
+        self.responses: list[list[dict[str, str]]] = []
+        """The lines of each response of a turn, complete or not."""
 
     @contextlib.contextmanager
-    def killed_afterwards(self, *, sessions: int, **settings: str) -> Iterator[None]:
-        """Also deletes the replicas afterwards, as the end of a script's own Ray cluster would."""
-        with self.program.killed_afterwards(joining_environment() | settings) as driver:
-            assert driver.read(1) == [f"serving; stored sessions: {sessions}"]
+    def killed_afterwards(self, model: ModelServer | None = None) -> Iterator[None]:
+        environment = joining_environment()
+        if model is not None:  # the job's environment stands for that of the nodes
+            url = f"http://127.0.0.1:{model.server_port}"
+            job = {"runtime_env": {"env_vars": {"OPENAI_BASE_URL": url, "OPENAI_API_KEY": "none", "no_proxy": "*"}}}
+            environment |= {"MODEL": "openai-chat:test", "RAY_JOB_CONFIG_JSON_ENV_VAR": json.dumps(job)}
+        with self.program.killed_afterwards(environment) as driver:
+            assert driver.read(1) == ["serving"]
             yield
-        serve.delete("default")
 
-    def send(self, method: str, path: str) -> http.client.HTTPConnection:
-        connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=PROGRAM_S)
-        connection.request(method, path)
-        return connection
+    def post(self, path: str) -> Generator[dict[str, Any]]:
+        """Yields the lines that arrive. An error ends them."""
+        with (
+            contextlib.closing(http.client.HTTPConnection("127.0.0.1", self._port, timeout=PROGRAM_S)) as connection,
+            contextlib.suppress(ConnectionError, http.client.HTTPException),
+        ):
+            connection.request("POST", path)
+            with connection.getresponse() as response:
+                yield from (json.loads(line) for line in response if response.status == 200 and b"{" in line)
 
-    def ask(self, method: str, path: str) -> Any:
-        """Returns the answer's JSON, or the status of an error."""
-        with contextlib.closing(self.send(method, path)) as connection:
-            response = connection.getresponse()
-            return json.load(response) if response.status == 200 else response.status
+    def stream(self, user: str, text: str) -> Generator[dict[str, str]]:
+        """The text serves as the request's id too."""
+        self.responses.append(lines := [])
+        for line in self.post(f"/chat/{user}/{quote(text)}?text={quote(text)}"):
+            lines.append(line)
+            yield line
+
+    def say(self, user: str, text: str) -> str:
+        """Repeats the request until the answer arrives, as the page advises."""
+        return eventually(lambda: [line["answer"] for line in self.stream(user, text) if "answer" in line])[0]
+
+    def decide(self, user: str, number: int, approve: bool) -> None:
+        eventually(lambda: list(self.post(f"/staff/refunds/{user}/{number}?approve={approve}")))
 
     def curl(self, block: int) -> list[str]:
         """Runs a block of commands of the page."""
         commands = self.program.commands[block].replace(":8000", f":{self._port}").splitlines()
-        return [subprocess.check_output(f"{line} -s --noproxy '*'", shell=True, text=True) for line in commands]
+        outputs = [subprocess.check_output(f"{line} -s --noproxy '*'", shell=True, text=True) for line in commands]
+        return [line.rstrip() for output in outputs for line in output.splitlines()]
 
 
 @pytest.fixture
@@ -102,39 +128,111 @@ def chat(tmp_path: Path) -> Iterator[Chat]:
         finally:
             serve.shutdown()
             SESSIONS.stop()
+            ACCOUNTS.stop()
 
 
-def test_the_chat_applies_each_request_once_reminds_and_expires(chat: Chat) -> None:
-    def say(user: str, number: int) -> Any:
-        return chat.ask("POST", f"/{user}/request-{number}?text=t{number}")
+def test_the_chat_answers_as_its_page_shows(chat: Chat) -> None:
+    first, repeated, decided, report = chat.program.outputs
+    with chat.killed_afterwards():
+        assert chat.curl(0) == first
+    serve.delete("default")  # as the end of the script's own Ray cluster would
+    SESSIONS.stop()
+    with chat.killed_afterwards():
+        assert chat.curl(0) == repeated
+        assert chat.curl(1) == chat.curl(1) == decided
+        ACCOUNTS.wait_until_delivered(timeout_s=PROGRAM_S)
+        assert chat.curl(2) == report
 
-    def turns_of(user: str) -> list[Any]:
-        return [turn for turn in chat.ask("GET", f"/{user}") if turn != REMINDER]
 
-    with chat.killed_afterwards(sessions=0, REMIND_S="10"), contextlib.ExitStack() as open_requests:
-        answers = [say("calm", number) for number in range(4)]
-        uninterrupted = turns_of("calm")
-        assert uninterrupted == [{"user": f"t{number}", "bot": f"T{number}"} for number in range(4)]
+class Customers:
+    """Each customer asks for the refunds 1, 2, 3 and so on. The odd ones are approved. Every request is sent twice."""
 
-        assert say("bob", 0) == answers[0]
-        kill_actors("SessionHost")
-        assert say("bob", 1) == answers[1]
+    def __init__(self, chat: Chat) -> None:
+        self._chat, self._must_stop = chat, threading.Event()
+        self.answers: dict[str, list[str]] = {f"customer-{number}": [] for number in range(4)}
 
-        for number in range(8):  # the model takes 1,000 s for each
-            open_requests.callback(chat.send("POST", f"/slow/request-{number}?text={'x' * 5000}").close)
-        eventually(lambda: turns_of("slow") == [{"user": "x" * 5000}] * 8)
-        eventually(lambda: say("calm", 0) == 429)
+    @contextlib.contextmanager
+    def asking(self) -> Iterator[None]:
+        with ThreadPoolExecutor(len(self.answers)) as pool:
+            self._loops = [pool.submit(self._ask, user) for user in self.answers]
+            try:
+                yield
+            finally:
+                self._must_stop.set()
+        for loop in self._loops:
+            loop.result()
 
-        assert chat.curl(0) == chat.program.outputs[0]
-        SESSIONS.stop()  # so that only the store has Ann's timer
+    def _ask(self, user: str) -> None:
+        while not self._must_stop.wait(0.2):
+            amount = len(self.answers[user]) + 1
+            answer = self._chat.say(user, f"refund {amount}")
+            assert self._chat.say(user, f"refund {amount}") == answer
+            for _ in range(2):
+                self._chat.decide(user, amount - 1, approve=amount % 2 == 1)
+            self.answers[user].append(answer)
 
-    with chat.killed_afterwards(sessions=4):
-        assert [say("bob", number) for number in range(2)] == [each | {"repeated": True} for each in answers[:2]]
-        assert [say("bob", number) for number in range(2, 4)] == answers[2:]
-        assert turns_of("bob") == uninterrupted
-        eventually(lambda: REMINDER in chat.ask("GET", "/ann"))
-        assert chat.curl(1) == chat.program.outputs[1]
+    def wait_for_new_turns(self) -> None:
+        """Waits until each customer has begun and finished another turn, or one has failed."""
+        goals = {user: len(answers) + 2 for user, answers in self.answers.items()}
+        eventually(
+            lambda: any(loop.done() for loop in self._loops) or all(len(self.answers[x]) >= goals[x] for x in goals)
+        )
 
-    with chat.killed_afterwards(sessions=4, EXPIRE_S="1"):
-        eventually(lambda: not SESSIONS.ids())
-        assert turns_of("bob") == []
+
+def test_the_chat_splices_no_answer_and_credits_each_refund_once_through_kills_and_a_deployment(chat: Chat) -> None:
+    def begin(user: str) -> Generator[dict[str, str]]:
+        """Returns a stream whose tool has run, and whose answer has begun."""
+        model.may_finish.clear()
+        stream = chat.stream(user, "refund 50 slowly")
+        assert next(stream) == {"token": PREAMBLE}
+        assert "token" in next(stream)
+        return stream
+
+    def greet(user: str) -> int:
+        """Returns the port of the connection to the model."""
+        return model.runs[chat.say(user, f"hi {len(model.runs)}")].client_port
+
+    customers = Customers(chat)
+    with model_server() as model, contextlib.ExitStack() as load:
+        with chat.killed_afterwards(model):
+            # Eight sessions in two hosts need two connections. A client closes a connection that is idle for 5 s.
+            eventually(lambda: len({greet(f"guest-{number}") for number in range(8)}) <= 2)
+
+            begin("leaves").close()
+            model.may_finish.set()
+            chat.say("leaves", "refund 50 slowly")
+
+            load.enter_context(customers.asking())
+            customers.wait_for_new_turns()
+            stream = begin("killed")
+            kill_actors("SessionHost")
+            kill_actors("AccountHost")
+            model.may_finish.set()
+            assert not list(stream)
+            chat.say("killed", "refund 50 slowly")
+
+        customers.wait_for_new_turns()  # without a driver
+        stream = begin("deployed")
+        chat.program.path.write_text(chat.program.path.read_text().replace("Be brief.", "Be kind."))
+        with chat.killed_afterwards(model):
+            model.may_finish.set()
+            assert "Be brief." in model.runs[list(stream)[-1]["answer"]].instructions
+            customers.wait_for_new_turns()
+
+    for lines in chat.responses:
+        text = "".join(line.get("token", "") for line in lines).removeprefix(PREAMBLE)
+        answers = [line["answer"] for line in lines if "answer" in line]
+        assert any(whole.startswith(text) for whole in answers or model.runs), lines
+
+    ACCOUNTS.wait_until_delivered(timeout_s=PROGRAM_S)
+    sessions, balances = SESSIONS.to_frame("tokens", "refunds"), ACCOUNTS.to_frame("balance").balance
+    for user in ("leaves", "killed", "deployed"):
+        assert sessions.refunds[user] == [{"amount": 50, "status": "waiting"}]
+    assert list(balances.index) == list(customers.answers)
+    for user, answers in customers.answers.items():
+        amounts, last = range(1, len(answers) + 1), model.runs[answers[-1]]
+        assert balances[user] == sum(amounts[::2])
+        assert [refund["amount"] for refund in sessions.refunds[user]] == list(amounts)
+        assert sessions.tokens[user] == 2 * USAGE["total_tokens"] * len(answers)
+        assert "Be kind." in last.instructions
+        assert last.texts[-20:] == [f"refund {amount}" for amount in amounts[-20:]]  # it may be night in Berlin

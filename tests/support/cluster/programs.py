@@ -35,6 +35,7 @@ def print_when_asked(*values):
     print(*values, file=lines, flush=True)
 
 del sys.argv[0]
+sys.path[0] = os.path.dirname(sys.argv[0])  # as for any script
 runpy.run_path(sys.argv[0], {"print": print_when_asked}, "__main__")
 """
 
@@ -80,9 +81,9 @@ class Program:
     """A program with its page. The page's first shell block makes the input, and then has the program's command."""
 
     def __init__(self, name: str, folder: Path) -> None:
-        self._path, self._folder = DOCS / "examples" / name, folder
-        self.commands = each_block(PROGRAM_PAGES[self._path], "sh")
-        self.outputs = [block.splitlines() for block in each_block(PROGRAM_PAGES[self._path], "text")]
+        self.path, self._folder = DOCS / "examples" / name, folder
+        self.commands = each_block(PROGRAM_PAGES[self.path], "sh")
+        self.outputs = [block.splitlines() for block in each_block(PROGRAM_PAGES[self.path], "text")]
         self._arguments: list[str] = []
         if found := re.fullmatch(rf"(.*)python {name}(.*)", self.commands[0], re.DOTALL):
             subprocess.run(["sh", "-ec", found[1]], cwd=folder, check=True)
@@ -92,7 +93,7 @@ class Program:
     def killed_afterwards(self, environment: dict[str, str] | None = None) -> Iterator[Driver]:
         """Starts the program, and sends it SIGKILL at the end of the block. pytest captures its other output."""
         with subprocess.Popen(
-            [sys.executable, "-c", LAUNCHER, self._path, *self._arguments],
+            [sys.executable, "-c", LAUNCHER, self.path, *self._arguments],
             cwd=self._folder,
             env=environment or joining_environment(),
             stdin=subprocess.PIPE,

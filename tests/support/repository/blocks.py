@@ -20,6 +20,8 @@ PROGRAM_PAGES = {
     DOCS / "examples" / f"{page.stem.replace('-', '_')}.py": page for page in sorted((DOCS / "programs").glob("*.md"))
 }
 """The page of each complete program."""
+CHAT_MODULE = DOCS / "examples" / "chat_agent.py"
+"""The only module that a program imports."""
 
 
 def each_block(page: Path, language: str) -> list[str]:
