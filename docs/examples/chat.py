@@ -9,8 +9,7 @@ from zoneinfo import ZoneInfo
 
 import chat_agent
 import ray
-from fastapi import FastAPI
-from fastapi.responses import PlainTextResponse, StreamingResponse
+from fastapi import FastAPI, responses
 from ray import serve
 
 from raft_actors import kv
@@ -96,13 +95,13 @@ class Chat:
     @api.post("/chat/{user}/{request_id}")
     async def say(self, user: str, request_id: str, text: str):
         items = sessions[user].say.remote(request_id, text)
-        return StreamingResponse(json.dumps(await item) + "\n" async for item in items)
+        return responses.StreamingResponse(json.dumps(await item) + "\n" async for item in items)
 
     @api.post("/staff/refunds/{user}/{number}")
     async def decide(self, user: str, number: int, approve: bool):
         return await sessions[user].decide.remote(number, approve)
 
-    @api.get("/staff/report", response_class=PlainTextResponse)
+    @api.get("/staff/report", response_class=responses.PlainTextResponse)
     def report(self):  # not async, because to_frame blocks
         frame = sessions.to_frame("tokens", "refunds").assign(balance=accounts.to_frame("balance").balance)
         return frame.to_string(columns=["tokens", "refunds", "balance"])

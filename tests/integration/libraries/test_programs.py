@@ -121,9 +121,9 @@ class Chat:
 @pytest.fixture
 def chat(tmp_path: Path) -> Iterator[Chat]:
     """The program attaches to this Serve, because its own would need port 8000 to be free."""
-    serve.start(http_options={"port": (port := free_port())})
     with empty_store("chat"):
         try:
+            serve.start(http_options={"port": (port := free_port())})
             yield Chat(tmp_path, port)
         finally:
             serve.shutdown()
