@@ -89,7 +89,7 @@ sessions = kv.entities(Session, "sessions", replace=True)
 api = FastAPI()
 
 
-@serve.deployment(max_ongoing_requests=100)  # or five slow answers would hold up all others
+@serve.deployment(max_ongoing_requests=100, graceful_shutdown_timeout_s=60)  # the defaults are too low for streams
 @serve.ingress(api)
 class Chat:
     @api.post("/chat/{user}/{request_id}")

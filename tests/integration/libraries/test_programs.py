@@ -192,6 +192,11 @@ def test_the_chat_splices_no_answer_and_credits_each_refund_once_through_kills_a
         """Returns the port of the connection to the model."""
         return model.runs[chat.say(user, f"hi {len(model.runs)}")].client_port
 
+    def finish_once_deployed(stream: Iterator[dict[str, str]]) -> list[dict[str, str]]:
+        eventually(lambda: any("Be kind." in run.instructions for run in list(model.runs.values())))
+        model.may_finish.set()
+        return list(stream)
+
     customers = Customers(chat)
     with model_server() as model, contextlib.ExitStack() as load:
         with chat.killed_afterwards(model):
@@ -214,10 +219,11 @@ def test_the_chat_splices_no_answer_and_credits_each_refund_once_through_kills_a
         customers.wait_for_new_turns()  # without a driver
         stream = begin("deployed")
         chat.program.path.write_text(chat.program.path.read_text().replace("Be brief.", "Be kind."))
-        with chat.killed_afterwards(model):
-            model.may_finish.set()
-            assert "Be brief." in model.runs[list(stream)[-1]["answer"]].instructions
-            customers.wait_for_new_turns()
+        with ThreadPoolExecutor(1) as pool:  # the script waits for open streams
+            rest = pool.submit(finish_once_deployed, stream)
+            with chat.killed_afterwards(model):
+                assert "Be brief." in model.runs[rest.result()[-1]["answer"]].instructions
+                customers.wait_for_new_turns()
 
     for lines in chat.responses:
         text = "".join(line.get("token", "") for line in lines).removeprefix(PREAMBLE)
