@@ -19,7 +19,7 @@ In the caller's process:
 In a host:
 
 - host.py: decides in which host a call runs. host_actor.py makes it a Ray actor.
-- mover.py: moves the hosts away from a draining node.
+- relocator.py: replaces the hosts if one is on a draining node.
 - plan_reader.py: what the host knows of the plan. envelopes.py: a call as it arrives.
 - activations.py: runs the calls of the entities in memory. `Activations.evict` decides the eviction order: the least
   recently used idle entity goes first.

@@ -49,9 +49,9 @@ class CollectionPlan:
     """The value of the plan key."""
 
     generation: str
-    """A random string that is part of the hosts' actor names. Each deployment or move of the hosts has a new one."""
+    """A random string that is part of the hosts' actor names. Each deployment or relocation has a new one."""
     deployment: str = ""
-    """A random string that names the call of `kv.entities`. A move of the hosts (mover.py) keeps it."""
+    """A random string that names the call of `kv.entities`. A relocation (relocator.py) keeps it."""
     hosts: int
     """The number of hosts. 0: the collection is stopped."""
     class_name: str

@@ -13,9 +13,7 @@ from collections.abc import Mapping
 from dataclasses import replace as with_fields
 from functools import partial
 from types import CodeType
-from typing import Any, Final
-
-import ray
+from typing import Any
 
 from raft_actors.client.timeouts import limit_s
 from raft_actors.errors import ConfigError
@@ -28,6 +26,7 @@ from raft_actors.kv.durable_actors.entities.collection_keys import (
 )
 from raft_actors.kv.durable_actors.entities.context import is_in_a_host
 from raft_actors.kv.durable_actors.entities.handles import ID_BYTES_MAX, Entities, blocking, is_valid_id, route_to
+from raft_actors.kv.durable_actors.entities.placement import checked_options
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, HostSpec
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, new_generation
@@ -36,9 +35,6 @@ from raft_actors.kv.durable_actors.process.ray_process import is_actor_factory
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 from raft_actors.kv.durable_actors.state.changes.fingerprints import fingerprint
 from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS, is_async_class, methods_of
-
-ACTOR_OPTIONS: Final = ("num_cpus", "num_gpus", "memory", "resources", "label_selector", "runtime_env")
-"""What `ray_actor_options` may have. The hosts' other options are what makes them survive (ray_route.py)."""
 
 
 def entities(
@@ -110,7 +106,7 @@ def entities(
     _require_valid(name, limits | {"start_timeout_s": start_timeout_s})
     if not is_in_a_host():
         stand_ins.reject_in_crash_test("kv.entities")
-        options = _checked_options(ray_actor_options) if ray_actor_options else {}
+        options = checked_options(ray_actor_options) if ray_actor_options else {}
         plan, spec = _new_plan(durable_class, options, **limits), HostSpec(durable_class, options, start_timeout_s)
         blocking(lambda: _deploy(route_to(settings.store, name), plan, spec, replaces=replace))
     return Entities(settings.store, name)
@@ -139,7 +135,7 @@ def _deploy(route: CollectionRoute, plan: CollectionPlan, spec: HostSpec, *, rep
     while True:
         if old is not None and old.protocol != PROTOCOL and any(map(route.has_hosts, old.generations)):
             raise route.other_release()
-        # A deployment gives way to another one that was faster, but not to a move, which keeps the old class.
+        # A deployment gives way to another one that was faster, but not to a relocation, which keeps the old class.
         is_replaceable = replaces and old is not None and first is not None and old.deployment == first.deployment
         if old is not None and not is_replaceable and route.has_hosts((old.generation, old.hosts)):
             if _compare(route.name, plan, old) and route.start_hosts(old, spec, version, until_s):
@@ -214,16 +210,6 @@ def _require_valid(name: str, limits: dict[str, Any]) -> None:
                 raise ConfigError(f"kv.entities: {option}={value!r:.80} must be seconds, finite and at least 0")
         elif type(value) is not int or (value < 1 and (option, value) != ("max_pending_calls", -1)):
             raise ConfigError(f"kv.entities: {option}={value!r:.80} must be a whole number above 0")
-
-
-def _checked_options(options: Mapping[str, Any]) -> dict[str, Any]:
-    try:
-        if others := options.keys() - set(ACTOR_OPTIONS):
-            raise ValueError(f"remove {', '.join(sorted(others))}. The hosts take only {', '.join(ACTOR_OPTIONS)}")
-        ray.remote(max_restarts=-1, **options)(type("Host", (), {}))  # Ray checks the values, even without a cluster
-    except (AttributeError, TypeError, ValueError) as failure:
-        raise ConfigError(f"kv.entities: ray_actor_options is no dict of valid options: {failure}") from None
-    return {name: value for name, value in options.items() if value is not None}
 
 
 def _kind(method: Method) -> MethodKind:

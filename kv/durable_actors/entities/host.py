@@ -70,9 +70,6 @@ SLOT_S: Final = 0.25
 """Seconds after which such an activation no longer counts."""
 FORWARD_S: Final = 60.0
 """Seconds without an open call after which a replaced host ends."""
-UNNAMED_S: Final = 600.0
-"""Seconds without a call after which a new host ends if no plan has ever named it. `kv.entities` keeps calling it while
-other hosts start, but may then scan all manifests."""
 
 _THREAD: Final = threading.local()
 
@@ -85,6 +82,9 @@ def host_of_this_thread() -> Host | None:
 class Host(ABC):
     """Lives on one event loop. The public methods are those of the actor, whose handles have Ray's form, as in
     `handle.call.remote(...)`."""
+
+    _UNNAMED_S = 600.0
+    """Seconds without a call after which a new host ends if no plan has ever named it. A test's clock may jump."""
 
     def __init__(
         self, cls: type, name: str, plan: CollectionPlan, index: int, process: Process, clock: Callable[[], float]
@@ -401,7 +401,7 @@ class Host(ABC):
         """Runs the dispatcher while the plan names this host, and ends the host when it is no longer needed."""
         self._activations.is_replaced = self._plans.is_replaced
         if not self._plans.is_named or self._activations.is_closed:
-            unused_s_max = self._forward_s if self._plans.was_deployed else UNNAMED_S
+            unused_s_max = self._forward_s if self._plans.was_deployed else self._UNNAMED_S
             self._is_needless = not self._open_counts and self._clock() > self._needed_s + unused_s_max
             self._stop_delivering()
             return

@@ -19,13 +19,15 @@ from raft_actors.cluster.nodes import draining_nodes
 from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId
 from raft_actors.kv.durable_actors.entities.context import IS_HOST_PROCESS
 from raft_actors.kv.durable_actors.entities.host import FORWARD_S, TICK_S, Host
-from raft_actors.kv.durable_actors.entities.mover import MARGIN_S, Mover
 from raft_actors.kv.durable_actors.entities.placement import is_placed_by_ray, waits_for_process
+from raft_actors.kv.durable_actors.entities.relocator import MARGIN_S, Relocator
 from raft_actors.kv.durable_actors.entities.routes import TRUSTED_S, CollectionRoute, HostSpec
 from raft_actors.kv.durable_actors.process.ray_process import RayProcess
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import head_timeout, runtime_context, this_node_id
 
+GIVE_WAY_S: Final = 3.0
+"""Seconds after a deployment's last heartbeat until the hosts may relocate again."""
 GC_THRESHOLD: Final = 20_000
 """The growth in objects after which Python's cycle collector runs in a host's process. Python's default is 700."""
 
@@ -45,6 +47,7 @@ class HostActor(Host):
     """Each deployment derives a class from this one, to give it the `setup`. Runs on Ray's event loop."""
 
     setup: ClassVar[HostSetup]
+    _UNNAMED_S = 30.0  # the creator sends heartbeats. If it is killed, the host must soon free its resources
 
     async def __init__(self, index: int) -> None:  # type: ignore[misc]  # Ray runs it on the event loop
         forbid_exit_actor()
@@ -52,9 +55,9 @@ class HostActor(Host):
         route, plan, spec = self.setup
         self._route = route()
         Host.__init__(self, cloudpickle.loads(spec.cls), self._route.name, plan, index, RayProcess(), time.monotonic)
-        self._mover = Mover(self._route, plan, spec, lambda: self._plans.is_named)
+        self._relocator = Relocator(self._route, plan, spec, lambda: self._plans.is_named)
         if index == 0:
-            threading.Thread(target=self._mover.run, name="kv-entities-mover", daemon=True).start()
+            threading.Thread(target=self._relocator.run, name="kv-entities-relocator", daemon=True).start()
         if is_placed_by_ray(spec.actor_options):
             self._tasks.append(asyncio.create_task(self._end_before_node()))
         # The collector would walk through Ray's and the user's modules at each full collection. No entity exists yet,
@@ -67,8 +70,14 @@ class HostActor(Host):
         if not plan.is_async:  # Ray would warn of a `ray.get` in a sync method, which blocks no event loop
             self._for_ever.enter_context(ray_internals.no_blocking_get_warning())
 
+    async def note_deployment(self) -> None:
+        """The heartbeat of a process that starts hosts. It keeps a new host alive, and holds a relocation back."""
+        self._needed_s = self._clock()
+        if self._plans.is_named:
+            self._route.gives_way_until_s = time.monotonic() + GIVE_WAY_S
+
     async def close(self) -> None:
-        await asyncio.gather(Host.close(self), asyncio.to_thread(self._mover.close))
+        await asyncio.gather(Host.close(self), asyncio.to_thread(self._relocator.close))
 
     async def _end_before_node(self) -> None:
         """A replaced host that dies with its node would be restarted, and the autoscaler would launch a GPU for it."""

@@ -268,6 +268,9 @@ class MemoryRoute(CollectionRoute):
     def find(self, host: HostId) -> MemoryActor | None:
         return self.actors.get(host)
 
+    def _all_hosts(self) -> list[HostId]:
+        return list(self.actors)
+
     def _create_hosts(self, plan: CollectionPlan, spec: HostSpec, missing: list[HostId], *_: object) -> bool:
         with self._lock:
             for host in (each for each in missing if each not in self.actors):

@@ -6,7 +6,7 @@ For example, a cluster has a head without CPUs, two workers with a member of the
     none                    round-robin on the two workers, which the members keep up anyway
     {"num_gpus": 1}         wherever Ray finds or launches a GPU
 
-The first rule is only a preference, so Ray can restart a host elsewhere if its node dies. mover.py brings it back.
+The first rule is only a preference, so Ray can restart a host elsewhere if its node dies. relocator.py brings it back.
 """
 
 from __future__ import annotations
@@ -19,12 +19,26 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raft_actors.cluster.nodes import PIN_AMOUNT, live_nodes
+from raft_actors.errors import ConfigError
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import find_actor, members_with
 from raft_actors.network.head import ask_head
 from raft_actors.network.names import server_name
 
+ACTOR_OPTIONS: Final = ("num_cpus", "num_gpus", "memory", "resources", "label_selector", "runtime_env")
+"""What `ray_actor_options` may have. The hosts' other options are what makes them survive (ray_route.py)."""
 _RESOURCE_OF_OPTION: Final = {"num_cpus": "CPU", "num_gpus": "GPU", "memory": "memory"}
+
+
+def checked_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the user's `ray_actor_options`, without those that are None. Raises `ConfigError`."""
+    try:
+        if others := options.keys() - set(ACTOR_OPTIONS):
+            raise ValueError(f"remove {', '.join(sorted(others))}. The hosts take only {', '.join(ACTOR_OPTIONS)}")
+        ray.remote(max_restarts=-1, **options)(type("Host", (), {}))  # Ray checks the values, even without a cluster
+    except (AttributeError, TypeError, ValueError) as failure:
+        raise ConfigError(f"kv.entities: ray_actor_options is no dict of valid options: {failure}") from None
+    return {name: value for name, value in options.items() if value is not None}
 
 
 def required_resources(options: Mapping[str, Any]) -> dict[str, float]:

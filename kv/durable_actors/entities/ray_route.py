@@ -20,10 +20,17 @@ from typing import Any, Final
 import ray
 from ray.exceptions import RayError
 
+from raft_actors.errors import RaftActorsError
 from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId, hosts_in
 from raft_actors.kv.durable_actors.entities.host_actor import HostActor, HostSetup
 from raft_actors.kv.durable_actors.entities.order import EarlierCalls
-from raft_actors.kv.durable_actors.entities.placement import missing_resources, needs_in_words, placed_options
+from raft_actors.kv.durable_actors.entities.placement import (
+    missing_resources,
+    needs_in_words,
+    node_of,
+    placed_options,
+    required_resources,
+)
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, HostSpec
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.process import package_files
@@ -33,6 +40,7 @@ from raft_actors.kv.durable_actors.store import scope_of
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection, head_timeout
 from raft_actors.network.head import ask_head
+from raft_actors.process import repeating
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
@@ -70,6 +78,20 @@ class RayRoute(CollectionRoute):
         return None
 
     @head_timeout()
+    def _all_hosts(self) -> list[HostId]:
+        rows = ask_head(lambda: ray.util.list_named_actors(all_namespaces=True))
+        names = (row["name"].rsplit("/", 2) for row in rows if row["namespace"] == NAMESPACE)
+        return [HostId(name[1], int(name[2])) for name in names if name[0] == f"{self._store_name}/{self.name}"]
+
+    def _sending_heartbeats(self, hosts: list[HostId]) -> contextlib.AbstractContextManager[None]:
+        def send() -> None:
+            with contextlib.suppress(RaftActorsError, RayError), head_timeout():
+                for handle in filter(node_of, self._running(hosts)):  # calls of a waiting host would pile up
+                    handle.note_deployment.remote()
+
+        return repeating(send, every_s=POLL_S, thread_name="kv-entities-start")
+
+    @head_timeout()
     def _create_hosts(
         self, plan: CollectionPlan, spec: HostSpec, missing: list[HostId], until_s: float, is_wanted: Callable[[], bool]
     ) -> bool:
@@ -88,16 +110,13 @@ class RayRoute(CollectionRoute):
             if not waiting or not is_wanted():
                 return not waiting
             if time.monotonic() >= until_s:
-                raise self._not_started(f"{needs}. {self._advice(plan, short)}")
+                raise self._not_started(f"{needs}. {self._advice(plan, spec, short)}")
             if time.monotonic() >= warn_at_s:
                 LOG.warning("the hosts of the entities %r wait for a node: %s", self.name, needs)
                 warn_at_s = math.inf
-            # A host that the plan does not name ends unless it is called.
-            pairs = zip(hosts, calls, strict=True)
-            calls = [call if call in waiting else host.fold.remote(EarlierCalls()) for host, call in pairs]
 
     def _submit_hosts(self, plan: CollectionPlan, spec: HostSpec, missing: list[HostId]) -> list[Any]:
-        # A move passes the first pickle on, because the globals of a script's class have changed in its host.
+        # A relocation passes the first pickle on, because the globals of a script's class have changed in its host.
         spec = spec._replace(cls=spec.cls if isinstance(spec.cls, bytes) else pickled_class(spec.cls))
         # The setup is an attribute of the host's class, and no argument of its constructor. Ray keeps a large argument
         # in the object store only while its creator lives, so a detached host could not restart later.
@@ -111,10 +130,12 @@ class RayRoute(CollectionRoute):
         options = placed_options(self._store_name, self.name, spec.actor_options, plan.hosts)
         return [_create(factory, host_name(self._store_name, self.name, x), x.index, options[x.index]) for x in missing]
 
-    def _advice(self, plan: CollectionPlan, short: Collection[str]) -> str:
+    def _advice(self, plan: CollectionPlan, spec: HostSpec, short: Collection[str]) -> str:
         advice = "Add such nodes, or pass a larger start_timeout_s"
         rows = map(ray_internals.find_actor_row, self._running(hosts_in(*plan.earlier)))
-        if any(row is not None and row.resources.keys() & short for row in rows):
+        held = {resource for row in rows if row is not None for resource in row.resources}
+        # With nothing short, the free resources may be split across nodes.
+        if held.issuperset(short) and not held.isdisjoint(required_resources(spec.actor_options)):
             advice += (
                 ". A deployment needs room for the old and the new hosts at once: to do without it, first call "
                 f"kv.types.Entities({self._store_name!r}, {self.name!r}).stop()"

@@ -82,6 +82,8 @@ class CollectionRoute(ABC):
         self._read_s = -math.inf
         """When the last read of the plan began, whether or not it succeeded."""
         self._unchecked_until_s = -math.inf
+        self.gives_way_until_s = -math.inf
+        """In a host's own route: until when a user's deployment counts as under way."""
         self._lock = threading.RLock()
         self._open_calls = OpenCalls(self._unfinished)
         """This process's unfinished calls of each entity, by which the calls are kept in order (order.py)."""
@@ -159,8 +161,13 @@ class CollectionRoute(ABC):
             self._learn(plan)
         return is_written
 
-    def _has_version(self, version: int) -> bool:
-        """Whether the plan's key still has this version. True in an outage."""
+    def is_giving_way(self) -> bool:
+        return time.monotonic() < self.gives_way_until_s
+
+    def _is_start_wanted(self, version: int) -> bool:
+        """Whether the plan's key still has this version, or cannot be read, and no user's deployment is under way."""
+        if self.is_giving_way():
+            return False
         with contextlib.suppress(*OUTAGES):
             found = self.store.get_versioned(self.plan_key, timeout_s=REFRESH_TIMEOUT_S)
             return version == (0 if found is None else found.version)
@@ -245,17 +252,22 @@ class CollectionRoute(ABC):
         `until_s`: when the hosts must have started, by the monotonic clock. `check` may raise to prevent the write."""
         earlier = tuple(filter(self.has_hosts, () if old is None else old.generations))
         plan = replace(plan, generation=new_generation(), earlier=earlier)
-        try:
-            if has_started := self.start_hosts(plan, spec, version, until_s):
-                check()
-        except BaseException:
-            self.end_hosts(hosts_in(plan.generations[-1]))
-            raise
-        # If the write's outcome stays unknown, hosts that no plan names end by themselves.
-        if has_started and self.write_plan(plan, version):
-            self.announce(plan)
-            return True
-        self.end_hosts(hosts_in(plan.generations[-1]))
+        hosts = hosts_in(plan.generations[-1])
+        # A relocation of the old hosts could hold the very resources that a user's deployment waits for.
+        relocating = [HostId(old.generation, 0)] if old is not None and old.deployment != plan.deployment else []
+        with self._sending_heartbeats([*hosts, *relocating]):
+            try:
+                if has_started := self.start_hosts(plan, spec, version, until_s):
+                    check()
+                    has_started = len(self._running(hosts)) == len(hosts)  # or this process has stalled meanwhile
+            except BaseException:
+                self.end_hosts(hosts)
+                raise
+            # If the write's outcome stays unknown, hosts that no plan names end by themselves.
+            if has_started and self.write_plan(plan, version):
+                self.announce(plan)
+                return True
+        self.end_hosts(hosts)
         return False
 
     def start_hosts(self, plan: CollectionPlan, spec: HostSpec, version: int, until_s: float) -> bool:
@@ -263,7 +275,7 @@ class CollectionRoute(ABC):
         any has started. Raises `DurableActorError`."""
         if not (missing := [host for host in hosts_in(plan.generations[-1]) if self.find(host) is None]):
             return False
-        has_started = self._create_hosts(plan, spec, missing, until_s, partial(self._has_version, version))
+        has_started = self._create_hosts(plan, spec, missing, until_s, partial(self._is_start_wanted, version))
         self._hosts = {}
         return has_started
 
@@ -294,17 +306,19 @@ class CollectionRoute(ABC):
 
     def stop(self) -> None:
         """Writes a plan without hosts, and then ends the hosts of all generations. That plan lists them, so a second
-        `stop` completes an interrupted one."""
+        `stop` completes an interrupted one. Also ends the hosts that a killed deployment has left."""
+        found = self._all_hosts()  # before the write, or a later deployment's hosts could be among them
         while True:
             plan, version = self.read_plan()
             if plan is None:
+                self.end_hosts(found)
                 return
             stopped = replace(plan, generation=new_generation(), hosts=0, earlier=plan.generations)
             if not plan.hosts or self.write_plan(stopped, version):
                 break
         hosts = hosts_in(*plan.generations)
         self.notify(hosts, "close")  # a host that hangs or restarts is killed without its hooks
-        self.end_hosts(hosts)
+        self.end_hosts({*hosts, *found})
 
     def _running(self, hosts: Iterable[HostId]) -> list[Any]:
         return [handle for host in hosts if (handle := self.find(host)) is not None]
@@ -314,6 +328,14 @@ class CollectionRoute(ABC):
     @abstractmethod
     def find(self, host: HostId) -> Any:
         """Returns the host's handle, or None if the host is not running. Raises `HeadUnreachable`."""
+
+    @abstractmethod
+    def _all_hosts(self) -> list[HostId]:
+        """Returns the hosts that run or wait for a node, whether or not a plan names them. Raises `HeadUnreachable`."""
+
+    def _sending_heartbeats(self, hosts: list[HostId]) -> contextlib.AbstractContextManager[None]:
+        """During the block, tells these hosts that a deployment is under way."""
+        return contextlib.nullcontext()
 
     @abstractmethod
     def _create_hosts(

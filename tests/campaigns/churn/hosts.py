@@ -63,7 +63,7 @@ class AsyncJournal(SyncJournal):
 
 
 def deploy() -> None:
-    """Runs as a job of its own, so that each move happens after the end of the job that has started the hosts."""
+    """Runs as a job of its own, so that the hosts relocate after the end of the job that has started them."""
     ray.init(address=ADDRESS, logging_level="ERROR")
     kv.entities(SyncJournal, "sync")
     kv.entities(AsyncJournal, "async")

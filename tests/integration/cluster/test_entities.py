@@ -431,6 +431,48 @@ def test_a_start_that_waits_for_a_node_ends_when_another_start_succeeds(name: st
     eventually(lambda: host_count(name) == 1)
 
 
+KILLED_DEPLOYMENT = """
+import ray
+from raft_actors import kv
+ray.init(log_to_driver=False)
+@kv.durable(store={store!r})
+class Idle:
+    def __init__(self, user): ...
+kv.entities(Idle, {name!r}, ray_actor_options={{"num_cpus": {cpus}}}, start_timeout_s=None)
+"""
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.parametrize("cpus", [2, 3], ids=["one host has started", "none can start"])
+def test_the_hosts_of_a_killed_deployment_end(cpus: int, name: str) -> None:
+    script = KILLED_DEPLOYMENT.format(store=STORE, name=name, cpus=cpus)
+    with subprocess.Popen([sys.executable, "-c", script], env=joining_environment()) as driver:
+        eventually(lambda: host_count(name) == 2)
+        driver.kill()
+    if cpus == 3:
+        kv.types.Entities(STORE, name).stop()
+    eventually(lambda: host_count(name) == 0, 2 * PATIENCE_S)
+
+
+@pytest.mark.slow_cluster
+def test_a_deployment_gets_the_resources_that_a_relocation_holds(name: str) -> None:
+    """The two old hosts have 1 of the 2 CPUs, and a third actor 0.5. So one host of the relocation can start."""
+
+    def drain_own_node(host: Any) -> None:
+        node_id = ray.get_runtime_context().get_node_id()
+        sys.modules[type(host._relocator).__module__].draining_nodes = lambda: {node_id: 3600.0}  # type: ignore[attr-defined]
+
+    options: dict[str, Any] = {"ray_actor_options": {"num_cpus": 0.5}, "start_timeout_s": PATIENCE_S}
+    other = ray.remote(num_cpus=0.5)(type("Other", (), {})).remote()
+    get(other.__ray_ready__.remote())
+    journals = kv.entities(journal_class(), name, **options | {"start_timeout_s": None})
+    get(ray_internals.call_function(host_of(journals), drain_own_node))
+    eventually(lambda: host_count(name) == 4 and "CPU" not in ray.available_resources())
+    kv.entities(journal_class(version=2), name, hosts=1, replace=True, **options)
+    assert get(journals["ann"].version.remote()) == 2
+    ray.kill(other)
+
+
 SCRIPT_WITH_A_CLIENT = """
 import ray
 from raft_actors import kv, errors

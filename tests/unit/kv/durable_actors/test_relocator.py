@@ -1,4 +1,4 @@
-"""When the hosts of entities move, and who wins against a move. The hosts run in memory, and the nodes are made up.
+"""When hosts relocate, and what wins against a relocation. The hosts run in memory, and the nodes are made up.
 
 `make campaign NAME=host-churn` drains real nodes.
 """
@@ -14,9 +14,9 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.cluster.nodes import RayNode
-from raft_actors.kv.durable_actors.entities import mover, placement
+from raft_actors.kv.durable_actors.entities import placement, relocator
 from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId
-from raft_actors.kv.durable_actors.entities.mover import GRACE_S, MARGIN_S, Mover
+from raft_actors.kv.durable_actors.entities.relocator import GRACE_S, MARGIN_S, Relocator
 from raft_actors.kv.durable_actors.entities.routes import HostSpec
 from raft_actors.kv.durable_actors.process import advice
 from tests.support.kv.waiters import LONG_S
@@ -37,21 +37,21 @@ class New(Old):
 
 
 class Site:
-    """A collection whose hosts all run on the node "a", and a clock for the mover."""
+    """A collection whose hosts all run on the node "a", and a clock for the relocator."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.counters = kv.entities(Old, "counters")
         self.route: Any = self.counters._route
         self.preferred, self.now_s = ["a"], 0.0
         self.restarting: list[object] = []
-        self.first, self.mover = self.plan(), self.new_mover()
-        monkeypatch.setattr(mover, "node_of", lambda actor: "a")
-        monkeypatch.setattr(mover, "preferred_nodes", lambda *_: self.preferred)
-        monkeypatch.setattr(mover, "waits_for_process", lambda actor: actor in self.restarting)
-        monkeypatch.setattr(mover, "time", SimpleNamespace(monotonic=lambda: self.now_s))
+        self.first, self.relocator = self.plan(), self.new_relocator()
+        monkeypatch.setattr(relocator, "node_of", lambda actor: "a")
+        monkeypatch.setattr(relocator, "preferred_nodes", lambda *_: self.preferred)
+        monkeypatch.setattr(relocator, "waits_for_process", lambda actor: actor in self.restarting)
+        monkeypatch.setattr(relocator, "time", SimpleNamespace(monotonic=lambda: self.now_s))
 
-    def new_mover(self) -> Mover:
-        return Mover(self.route, self.plan(), HostSpec(Old, {}, 120), lambda: True)
+    def new_relocator(self) -> Relocator:
+        return Relocator(self.route, self.plan(), HostSpec(Old, {}, 120), lambda: True)
 
     def plan(self) -> CollectionPlan:
         plan: CollectionPlan = self.route.read_plan()[0]
@@ -61,14 +61,14 @@ class Site:
         return self.counters["ann"].add.remote().result(LONG_S)
 
     def drain(self) -> None:
-        self.mover.survey({"a": 30.0})
+        self.relocator.survey({"a": 30.0})
 
     def deploy(self) -> None:
         kv.entities(New, "counters", replace=True)
 
     def survey_after(self, seconds: float) -> None:
         self.now_s += seconds
-        self.mover.survey({})
+        self.relocator.survey({})
 
     def before_next(self, step: str, action: Callable[[], object]) -> None:
         """Runs the action just before the route next takes this step."""
@@ -90,9 +90,9 @@ def site(kv_store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> Site:
     return Site(monkeypatch)
 
 
-def test_only_the_drain_of_their_own_node_moves_the_hosts(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+def test_only_the_drain_of_their_own_node_relocates_the_hosts(site: Site, caplog: pytest.LogCaptureFixture) -> None:
     site.add()
-    site.mover.survey({"b": 30.0})
+    site.relocator.survey({"b": 30.0})
     assert site.plan() == site.first
     site.drain()
     assert (site.plan().earlier, site.add()) == (((site.first.generation, 2),), ("Old", 2))
@@ -109,9 +109,9 @@ def test_hosts_return_to_the_members_nodes_unless_those_are_back_in_time(site: S
 
 
 @pytest.mark.parametrize("step", ["start_hosts", "write_plan"])
-@pytest.mark.parametrize("is_move_faster", [False, True])
-def test_a_deployment_wins_against_a_move(site: Site, step: str, is_move_faster: bool) -> None:
-    slower, faster = (site.deploy, site.drain) if is_move_faster else (site.drain, site.deploy)
+@pytest.mark.parametrize("is_relocation_faster", [False, True])
+def test_a_deployment_wins_against_a_relocation(site: Site, step: str, is_relocation_faster: bool) -> None:
+    slower, faster = (site.deploy, site.drain) if is_relocation_faster else (site.drain, site.deploy)
     site.before_next(step, faster)
     slower()
     site.drain()  # a replaced host may not know yet that it is replaced
@@ -125,28 +125,28 @@ def test_a_deployment_still_gives_way_to_a_faster_deployment(site: Site) -> None
 
 
 @pytest.mark.parametrize("step", ["read_plan", "start_hosts", "write_plan"])
-def test_a_move_does_not_revive_stopped_hosts(site: Site, step: str) -> None:
+def test_a_relocation_does_not_revive_stopped_hosts(site: Site, step: str) -> None:
     site.before_next(step, site.counters.stop)
     site.drain()
     assert (site.plan().hosts, site.route.actors) == (0, {})
 
 
 @pytest.mark.parametrize(("notice_s", "limit_s"), [(30, 30 - MARGIN_S), (math.inf, 120), (-1, 120)])
-def test_a_move_gives_up_before_its_node_stops_and_says_why(
+def test_a_relocation_gives_up_before_its_node_stops_and_says_why(
     site: Site, notice_s: float, limit_s: float, caplog: pytest.LogCaptureFixture
 ) -> None:
     def time_out(plan: object, spec: object, version: int, until_s: float) -> None:
         raise kv.errors.DurableActorError(f"no GPU until {until_s:g} s", outcome="not_done")
 
     site.route.start_hosts = time_out
-    site.mover.survey({"a": notice_s})
-    assert f"could not move to other nodes, and try again: no GPU until {limit_s:g} s" in caplog.text
+    site.relocator.survey({"a": notice_s})
+    assert f"could not relocate to other nodes, and try again: no GPU until {limit_s:g} s" in caplog.text
     assert (site.plan(), site.add()) == (site.first, ("Old", 1))
 
 
 def test_a_replaced_host_that_cannot_restart_is_ended(site: Site) -> None:
     site.drain()
-    site.mover, lost = site.new_mover(), HostId(site.first.generation, 1)
+    site.relocator, lost = site.new_relocator(), HostId(site.first.generation, 1)
     site.restarting += [actor for host, actor in site.route.actors.items() if host.index == 1]
     site.survey_after(0)
     assert len(site.route.actors) == 4

@@ -1,13 +1,13 @@
-"""Moves a collection's hosts away from nodes on which they must not stay. Runs in a thread of host 0.
+"""Relocates a collection's hosts away from nodes on which they must not stay. Runs in a thread of host 0.
 
 For example, a cloud gives 30 s of notice for the node of host 1, and Ray marks that node as draining. Host 0 sees the
 mark within a second, and deploys new hosts with its own class and options. Ray starts none of them on a draining node.
-The entities then pass to the new hosts as after `kv.entities(..., replace=True)` (host.py). That is a *move*.
+The entities then pass to the new hosts as after `kv.entities(..., replace=True)` (host.py). That is a *relocation*.
 
-Hosts that ask for no resource also move if one of them stays off the members' nodes (placement.py), as after a restart.
+Hosts that ask for no resource also relocate if one stays off the members' nodes (placement.py), as after a restart.
 
-A move is never needed for safety: without it, Ray restarts a host whose node has died. Only one host moves the others,
-so that two draining nodes do not start two sets of hosts.
+A relocation is never needed for safety: without it, Ray restarts a host whose node has died. Only host 0 relocates the
+hosts, so that two draining nodes do not start two sets of them.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ SURVEY_S: Final = 10.0
 """Seconds between two checks of all hosts, unless the draining nodes change."""
 GRACE_S: Final = 30.0
 """Seconds for which a host may be in the wrong place, or a replaced host may restart. A member that restarts must not
-cause a move."""
+cause a relocation."""
 MARGIN_S: Final = 2.0
-"""A move gives up this long before the node's deadline. Otherwise its new hosts could outlive it, and hold the
+"""A relocation gives up this long before the node's deadline. Otherwise its new hosts could outlive it, and hold the
 resources that Ray needs to restart the lost host."""
 
 
-class Mover:
+class Relocator:
     """Watches the hosts of one generation, for as long as the plan names them."""
 
     def __init__(
@@ -55,7 +55,7 @@ class Mover:
         self._lock, self._closed = threading.Lock(), threading.Event()
 
     def close(self) -> None:
-        """Waits for a move under way. Such a move ends its new hosts within a second of a change of the plan."""
+        """Waits for a relocation under way, which ends its new hosts within a second of a change of the plan."""
         self._closed.set()
         with self._lock:
             pass
@@ -66,7 +66,7 @@ class Mover:
         while not self._closed.wait(POLL_S):
             try:
                 with self._lock, head_timeout():
-                    if self._is_named() and not self._closed.is_set():
+                    if self._is_named() and not self._closed.is_set() and not self._route.is_giving_way():
                         draining = draining_nodes()
                         if draining.keys() - known or time.monotonic() >= due_s:
                             self.survey(draining)
@@ -75,7 +75,7 @@ class Mover:
                 LOG.debug("a host of entities could not check the nodes of the hosts", exc_info=True)
 
     def survey(self, draining: dict[str, float]) -> None:
-        """Moves the hosts if that is needed, and ends the replaced hosts that cannot restart. `draining`: as
+        """Relocates the hosts if that is needed, and ends the replaced hosts that cannot restart. `draining`: as
         `draining_nodes` returns it."""
         now_s, (*earlier, own) = time.monotonic(), self._plan.generations
         nodes = {host: node_of(self._route.find(host)) for host in hosts_in(own)}
@@ -89,13 +89,13 @@ class Mover:
         if (notices_s := [draining[node] for node in nodes.values() if node in draining]) or overdue & nodes.keys():
             # A node may outlast its deadline, as while Ray waits for its actors to end.
             limits_s = [each - MARGIN_S for each in notices_s if each > 0]
-            self._move(now_s + min([limit_s(self._spec.start_timeout_s), *limits_s]))
+            self._relocate(now_s + min([limit_s(self._spec.start_timeout_s), *limits_s]))
 
-    def _move(self, until_s: float) -> None:
+    def _relocate(self, until_s: float) -> None:
         present, version = self._route.read_plan()
         try:
             is_own = present is not None and present.generation == self._plan.generation
             if is_own and self._route.deploy(self._plan, self._spec, present, version, until_s):
-                LOG.info("the hosts of the entities %r have moved to other nodes", self._route.name)
+                LOG.info("the hosts of the entities %r have relocated to other nodes", self._route.name)
         except DurableActorError as failure:
-            warn_of_event("the hosts could not move to other nodes, and try again: %s", str(failure))
+            warn_of_event("the hosts could not relocate to other nodes, and try again: %s", str(failure))
