@@ -79,6 +79,8 @@ def placed_options(store: str, name: str, options: Mapping[str, Any], count: int
     # this resource, and unlike memory, no other program can use it up.
     if (resource := ray_internals.implicit_resource("raft_actors_hosts")) is not None:
         options = {**options, "resources": {resource: PIN_AMOUNT, **options.get("resources", {})}}
+    else:
+        options = {"memory": 1, **options}
     if not nodes:
         return [{**options, "scheduling_strategy": "SPREAD"}] * count
     first = zlib.crc32(name.encode())  # or all collections with one host would share a node
