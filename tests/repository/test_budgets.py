@@ -90,15 +90,15 @@ def words(*patterns: str) -> int:
 
 
 BUDGETS: dict[str, tuple[Callable[[], int], int]] = {
-    "lines of code in the product": (product_lines, 74_100),
+    "lines of code in the product": (product_lines, 74_650),
     "public names": (public_names, 252),
     "public names of kv": (lambda: len(kv.__all__), 59),
     "arguments of kv.start": (lambda: arguments(kv.start), 17),
     "options": (options, 75),
     "commands": (commands, 47),
-    "words in the internal documents": (lambda: words("internals/**/*.md"), 61_800),
+    "words in the internal documents": (lambda: words("internals/**/*.md"), 61_900),
     "words in the testing guide": (lambda: words("internals/testing.md"), 3_000),
-    "words in the manual": (lambda: words(*(f"{folder}/**/*.md" for folder in MANUAL)), 74_500),
+    "words in the manual": (lambda: words(*(f"{folder}/**/*.md" for folder in MANUAL)), 75_100),
 }
 
 

@@ -301,7 +301,7 @@ class LifeCycleWorld:
 
     def _has_work(self) -> bool:
         """A cancelled call has its answer already, and may yet commit a message."""
-        is_busy = any(actor.host._open_count for actor in list(self._route.actors.values()))
+        is_busy = any(actor.host._open_counts for actor in list(self._route.actors.values()))
         return is_busy or LedgerModel.has_waiting_messages(self._route.store)
 
     def _wait_for_answers(self) -> None:
