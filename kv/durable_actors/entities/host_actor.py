@@ -19,7 +19,7 @@ from raft_actors.cluster.nodes import draining_nodes
 from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId
 from raft_actors.kv.durable_actors.entities.context import IS_HOST_PROCESS
 from raft_actors.kv.durable_actors.entities.host import FORWARD_S, TICK_S, Host
-from raft_actors.kv.durable_actors.entities.placement import is_placed_by_ray, waits_for_process
+from raft_actors.kv.durable_actors.entities.placement import waits_for_process
 from raft_actors.kv.durable_actors.entities.relocator import MARGIN_S, Relocator
 from raft_actors.kv.durable_actors.entities.routes import TRUSTED_S, CollectionRoute, HostSpec
 from raft_actors.kv.durable_actors.process.ray_process import RayProcess
@@ -58,8 +58,7 @@ class HostActor(Host):
         self._relocator = Relocator(self._route, plan, spec, lambda: self._plans.is_named)
         if index == 0:
             threading.Thread(target=self._relocator.run, name="kv-entities-relocator", daemon=True).start()
-        if is_placed_by_ray(spec.actor_options):
-            self._tasks.append(asyncio.create_task(self._end_before_node()))
+        self._tasks.append(asyncio.create_task(self._end_before_node()))
         # The collector would walk through Ray's and the user's modules at each full collection. No entity exists yet,
         # so none is frozen with them.
         gc.collect()
@@ -80,7 +79,8 @@ class HostActor(Host):
         await asyncio.gather(Host.close(self), asyncio.to_thread(self._relocator.close))
 
     async def _end_before_node(self) -> None:
-        """A replaced host that dies with its node would be restarted, and the autoscaler would launch a GPU for it."""
+        """Lets a replaced host end before its draining node stops. Otherwise later hosts would ask it for entities
+        until Ray notices the death, and the autoscaler might launch a GPU for its restart."""
         while True:
             await asyncio.sleep(TICK_S)
             with contextlib.suppress(Exception), head_timeout():

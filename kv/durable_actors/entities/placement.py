@@ -47,13 +47,9 @@ def required_resources(options: Mapping[str, Any]) -> dict[str, float]:
     return {resource: amount for resource, amount in (amounts | (options.get("resources") or {})).items() if amount}
 
 
-def is_placed_by_ray(options: Mapping[str, Any]) -> bool:
-    return bool(required_resources(options) or options.get("label_selector"))
-
-
 def preferred_nodes(store: str, options: Mapping[str, Any]) -> list[str]:
     """Returns the ids of the nodes for hosts with these options; none if Ray chooses. Raises `HeadUnreachable`."""
-    if is_placed_by_ray(options):
+    if required_resources(options) or options.get("label_selector"):
         return []
     used = {node_of(find_actor(server_name(store, member))) for member in members_with(store, "server")}
     nodes = [node for node in live_nodes() if node.node_id in used and not node.draining]

@@ -67,12 +67,14 @@ class Capacity:
             store.set_quota(ADVISED_GIB * 2**30)
             self._chats: Any = kv.entities(Chat, "chats", hosts=1)
             ray.get([self._chats["original"].say.remote(text) for text in _messages()])
+            self._call_s()
             with ThreadPoolExecutor(1) as pool:
                 filled, calls_s = pool.submit(self._fill, store), list[float]()
                 while not filled.done():
                     calls_s.append(self._call_s())
                     time.sleep(POLL_S)
-            turn |= {"filled_chats": filled.result(), "longest_s": max(calls_s)}
+            filled.result()
+            turn["longest_s"] = max(calls_s)
         assert ray.get(self._chats["user-0"].count.remote()) == MESSAGE_COUNT
         (member,) = kv.status(STORE, timeout_s=None).members
         assert member.pid is not None
@@ -81,15 +83,17 @@ class Capacity:
         os.kill(member.server_pid, signal.SIGKILL)
         return turn | {"restart_s": self._call_s()}
 
-    def _fill(self, store: kv.Client) -> int:
+    def _fill(self, store: kv.Client) -> None:
         """So many calls would take hours. So the keys of one real chat are copied, until 95 % of the quota is used."""
         records = store.get(".durable/actors/.entities/chats/original")["records_generation"]  # they expire
         stored = {key: x for key, x in store.scan_iter(".durable/") if "original" in key and records not in key}
         numbers = itertools.count()
         while (quota := store.quota()).state_bytes < 0.95 * quota.state_bytes_max:
             batch = [f"user-{number}" for number in itertools.islice(numbers, FILL_KEYS // len(stored))]
-            store.put_many({key.replace("original", user): x for user in batch for key, x in stored.items()})
-        return next(numbers)
+            try:
+                store.put_many({key.replace("original", user): x for user in batch for key, x in stored.items()})
+            except kv.errors.LogFull:  # the writes have outrun a snapshot
+                time.sleep(1)
 
     def _call_s(self) -> float:
         began_s = time.monotonic()

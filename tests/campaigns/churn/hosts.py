@@ -111,6 +111,7 @@ def under_load(*names: str) -> Iterator[None]:
             lines.update(ray.get(journals[entity_id].read.remote()))
             journals.delete(entity_id)
     load.check(lines)
+    assert max(took_s) < NOTICE_S / 2, "a call has stalled, or the machine is too busy for this campaign"
     report(f"{len(took_s):,} calls and streams of up to {max(took_s):.0f} s: none has failed or applied twice")
 
 
