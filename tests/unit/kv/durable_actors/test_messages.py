@@ -1035,15 +1035,22 @@ def test_a_removal_without_an_answer_keeps_the_arguments_in_its_error(rig: Durab
 
 @pytest.mark.parametrize("fault", [down, answer_lost])
 def test_an_outage_while_a_message_fails_keeps_the_change_and_the_failure_together(
-    rig: DurableRig, store: kv.Client, fault: Any
+    rig: DurableRig, store: kv.Client, fault: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Unlucky(Diary):
         def note_and_raise(self, text: str) -> None:
-            (rig.reads if fault is down else rig.writes).extend([fault] * (not RUNS))
+            (reads if fault is down else rig.writes).extend([fault] * (not RUNS))
             super().note_and_raise(text)
 
+    def get_versioned(*args: Any, **kwargs: Any) -> Any:
+        return (reads.pop() if reads else passes)(lambda: original(*args, **kwargs))
+
+    # A fault in `rig.reads` could instead hit the scan with which the clock waits for this very delivery.
+    reads, original = list[Any](), kv.Client.get_versioned
+    monkeypatch.setattr(kv.Client, "get_versioned", get_versioned)
     (actor := diary(Unlucky)).later("once", method="note_and_raise")
     rig.clock.advance(60)
+    assert not reads
     assert (actor.notes, notes(store)) == (["once"], ["once"])
     assert [(each.is_failed, each.count) for each in kv.admin.list_messages(store)] == [(True, 1)]
 
