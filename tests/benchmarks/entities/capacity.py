@@ -21,7 +21,7 @@ STORE: Final = "capacity"
 MESSAGE_COUNT: Final = 20
 MESSAGE_BYTES: Final = 500
 CHAT_COUNT: Final = 20
-ADVISED_GIB: Final = 2
+LARGE_GIB: Final = 2
 DAY_S: Final = 86_400
 POLL_S: Final = 0.05
 RESTART_S: Final = 400.0
@@ -61,10 +61,11 @@ class Capacity:
         self._directory = fresh_directory(STORE)
 
     def turn(self, candidate: str, seconds: float) -> Turn:
-        turn = {"chats": chats_in_default_quota()}
+        if candidate == "chats":
+            return {"count": chats_in_default_quota()}
         kv.start(STORE, members=1, data_dir=str(self._directory)).close()
         with kv.connect(STORE, timeout_s=None) as store:
-            store.set_quota(ADVISED_GIB * 2**30)
+            store.set_quota(LARGE_GIB * 2**30)
             self._chats: Any = kv.entities(Chat, "chats", hosts=1)
             ray.get([self._chats["original"].say.remote(text) for text in _messages()])
             self._call_s()
@@ -74,7 +75,7 @@ class Capacity:
                     calls_s.append(self._call_s())
                     time.sleep(POLL_S)
             filled.result()
-            turn["longest_s"] = max(calls_s)
+            turn = {"longest_s": max(calls_s)}
         assert ray.get(self._chats["user-0"].count.remote()) == MESSAGE_COUNT
         (member,) = kv.status(STORE, timeout_s=None).members
         assert member.pid is not None
@@ -101,6 +102,7 @@ class Capacity:
         return time.monotonic() - began_s
 
     def close(self) -> None:
-        kv.types.Entities(STORE, "chats").stop()
-        kv.shutdown(STORE, delete_data=True)
+        if any(self._directory.iterdir()):
+            kv.types.Entities(STORE, "chats").stop()
+            kv.shutdown(STORE, delete_data=True)
         self._directory.rmdir()

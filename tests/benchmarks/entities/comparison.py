@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from tests.benchmarks.against import checkout
 from tests.benchmarks.durable.actors import DURABLE
 from tests.benchmarks.durable.table import DURABLE_SHAPES
-from tests.benchmarks.entities.capacity import ADVISED_GIB, MESSAGE_BYTES, MESSAGE_COUNT, Capacity
+from tests.benchmarks.entities.capacity import LARGE_GIB, MESSAGE_BYTES, MESSAGE_COUNT, Capacity
 from tests.benchmarks.entities.workloads import (
     ACTOR,
     EACH,
@@ -62,7 +62,7 @@ _ON_BOTH_SIDES: Final[dict[str, Callable[[str], object]]] = {
     "results-quota": Quotas,
 }
 """The parts in which the present files and an earlier commit run the same workload."""
-PARTS: Final = ("sizes", "calls", "activation", "frame", "starts", *_ON_BOTH_SIDES, "restate", "capacity")
+PARTS: Final = ("sizes", "calls", "activation", "frame", "starts", *_ON_BOTH_SIDES, "restate", "chats", "capacity")
 _QUOTA_FUNCTIONS: Final = {"calls-quota": "calls_quota_bytes", "results-quota": "results_quota_bytes"}
 RESTATE_SIDE: Final = ("unshare", "--map-root-user", "--net", sys.executable, "-m", f"{__package__}.restate_side")
 LONG_TURN: Final = 2.0
@@ -154,9 +154,9 @@ def _measure(part: str, sides: Sequence[SideProcess], size: Size) -> dict[str, l
     if part == "starts":
         here.call("prepare_workload", partial(Starts, count=size.keys))
         return alternate({name: Contender(here, name) for name in (EMPTY, LARGE)}, min(size.turns, STARTS_MAX), 0)
-    if part == "capacity":
+    if part in ("chats", "capacity"):
         here.call("prepare_workload", Capacity)
-        return alternate({HERE: Contender(here, HERE)}, 1, 0)
+        return alternate({HERE: Contender(here, part)}, 1, 0)
     if part == "sizes":
         for side in (here, there):
             side.call("prepare_workload", Sizes)
@@ -219,11 +219,12 @@ def capacity_rows(results: Results) -> list[dict[str, str]]:
     rows = {}
     if "restate" in results:
         rows["calls a second that one host takes"] = short(median(each["per_s"] for each in results["restate"][HERE]))
-    for turn in results.get("capacity", {}).get(HERE, ()):
+    for turn in results.get("chats", {}).get(HERE, ()):
         chats = f"chats of {MESSAGE_COUNT} messages of {MESSAGE_BYTES} bytes"
-        full = f"a member with {ADVISED_GIB} GiB of chats"
+        rows[f"{chats} in the default quota"] = f"{round(turn['count'], -3):,.0f}"
+    for turn in results.get("capacity", {}).get(HERE, ()):
+        full = f"a member with {LARGE_GIB} GiB of chats"
         rows |= {
-            f"{chats} in the default quota": f"{round(turn['chats'], -3):,.0f}",
             f"{full}: its memory, GiB": short(turn["memory_bytes"] / 2**30),
             f"{full}: longest call while it fills, s": short(turn["longest_s"]),
             f"{full}: its restart, s": short(turn["restart_s"]),
