@@ -118,7 +118,7 @@ def actor(
     if entity_id is not None:
         key = state_prefix(key.removeprefix(ENTITIES).removesuffix("/")) + entity_id
     if is_collection(key) and (deletes or shows_values):
-        raise click.UsageError(f"{key!r} is a whole collection. Pass the ID of one of its entities too.")
+        raise click.UsageError(f"{key!r} is a whole collection. Add the ID of the entity that you mean.")
     missing = No(f"Store {common.name!r} has no durable actor or entity {key!r}. Run `raft-kv actors` to list them.")
     with common.store(allow_pickle=allow_pickle) as store:
         if deletes:

@@ -111,7 +111,7 @@ _FACTORS: Final = (
     _Factor("CPU time of a live call, ms", "live", "cpu_ms", 1.3, 1.6),
     _Factor("CPU time of a call that activates its entity, ms", "waking", "cpu_ms", 1.6, 2.2),
     _Factor("calls a second with one host, against Restate", "restate", "per_s", 1.1, 2),
-    _Factor("quota for 100 calls of one entity, bytes", "calls-quota", "quota_bytes", 3, 6),
+    _Factor("quota used by 100 calls to one entity, bytes", "calls-quota", "quota_bytes", 3, 6),
     _Factor("quota for ten minutes of results of 40 kB, bytes", "results-quota", "quota_bytes", 8, 10),
     _Factor("longest call beside 600 overdue timers, s", "herd", "longest_s", 4, 15),
     _Factor("time until those timers have all run, s", "herd", "timers_s", 0.8, 1.5),
@@ -218,7 +218,7 @@ def factor_rows(results: Results) -> list[dict[str, str]]:
 def capacity_rows(results: Results) -> list[dict[str, str]]:
     rows = {}
     if "restate" in results:
-        rows["calls a second that one host takes"] = short(median(each["per_s"] for each in results["restate"][HERE]))
+        rows["throughput of one host, calls per second"] = short(median(each["per_s"] for each in results["restate"][HERE]))
     for turn in results.get("chats", {}).get(HERE, ()):
         chats = f"chats of {MESSAGE_COUNT} messages of {MESSAGE_BYTES} bytes"
         rows[f"{chats} in the default quota"] = f"{round(turn['count'], -3):,.0f}"

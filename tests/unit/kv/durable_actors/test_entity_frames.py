@@ -92,11 +92,11 @@ def test_iteration_yields_every_page_and_in_creates_nothing(chat: Entities, monk
 
 
 def test_an_event_loop_may_look_at_a_collection(chat: Entities) -> None:
-    async def look() -> object:
+    async def read_collection() -> object:
         return "ann" in chat, list(chat), chat.to_frame("tokens").tokens.to_dict()
 
     put(chat, "ann")
-    assert asyncio.run(look()) == (True, ["ann"], {"ann": 0})
+    assert asyncio.run(read_collection()) == (True, ["ann"], {"ann": 0})
 
 
 @both_ways
