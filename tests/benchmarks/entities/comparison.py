@@ -218,7 +218,9 @@ def factor_rows(results: Results) -> list[dict[str, str]]:
 def capacity_rows(results: Results) -> list[dict[str, str]]:
     rows = {}
     if "restate" in results:
-        rows["throughput of one host, calls per second"] = short(median(each["per_s"] for each in results["restate"][HERE]))
+        rows["throughput of one host, calls per second"] = short(
+            median(each["per_s"] for each in results["restate"][HERE])
+        )
     for turn in results.get("chats", {}).get(HERE, ()):
         chats = f"chats of {MESSAGE_COUNT} messages of {MESSAGE_BYTES} bytes"
         rows[f"{chats} in the default quota"] = f"{round(turn['count'], -3):,.0f}"
