@@ -15,105 +15,45 @@ from __future__ import annotations
 
 import queue
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
 
-from raft_actors.errors import (
-    AlreadyExists,
-    ArchiveDamaged,
-    ArchiveInUse,
-    ArchiveRejected,
-    BackupError,
-    BucketError,
-    ClientClosed,
-    ConfigError,
-    DiskFull,
-    FlushFailed,
-    GenerationChanged,
-    HeadUnreachable,
-    IncompatibleVersion,
-    LogFull,
-    MembershipError,
-    NoQuorum,
-    NotFound,
-    OperationError,
-    Outcome,
-    Overloaded,
-    PeerFailed,
-    RaftActorsError,
-    RecoveryRejected,
-    RequestRejected,
-    RunError,
-    ServiceUnavailable,
-    StartFailed,
-    StartTimeout,
-    StorageError,
-    Superseded,
-    Timeout,
-    UnknownStore,
-    UnsupportedEnvironment,
-)
-from raft_actors.kv.durable_actors.errors import ActorReplaced, ChangesLost, DurableActorError, Interrupted
-
-__all__ = [
-    "ActorReplaced",
-    "AlreadyExists",
-    "ArchiveDamaged",
-    "ArchiveInUse",
-    "ArchiveRejected",
-    "BackupError",
-    "BucketError",
-    "Cancelled",
-    "ChangesLost",
-    "ClaimLost",
-    "ClientClosed",
-    "ConfigError",
-    "Conflict",
-    "DiskFull",
-    "DurableActorError",
-    "Empty",
-    "FlushFailed",
-    "Full",
-    "GenerationChanged",
-    "HeadUnreachable",
-    "HistoryGone",
-    "IncompatibleVersion",
-    "Interrupted",
-    "InvalidArgument",
-    "LeaseEnded",
-    "LogFull",
-    "MembershipError",
-    "NoQuorum",
-    "NotFound",
-    "NotHeld",
-    "OperationError",
-    "OperationRejected",
-    "Overloaded",
-    "PeerFailed",
-    "RaftActorsError",
-    "RateExceeded",
-    "RecoveryRejected",
-    "RequestRejected",
-    "RunError",
-    "ServiceUnavailable",
-    "SizeLimitExceeded",
-    "StartFailed",
-    "StartTimeout",
-    "StorageError",
-    "StoreFull",
-    "Superseded",
-    "Timeout",
-    "TypeMismatch",
-    "UnknownStore",
-    "UnsupportedEnvironment",
-    "UseAio",
-    "ValueUnreadable",
-    "VersionMismatch",
-]
-
-
-def __dir__() -> list[str]:
-    return __all__
-
+from raft_actors.errors import AlreadyExists as AlreadyExists
+from raft_actors.errors import ArchiveDamaged as ArchiveDamaged
+from raft_actors.errors import ArchiveInUse as ArchiveInUse
+from raft_actors.errors import ArchiveRejected as ArchiveRejected
+from raft_actors.errors import BackupError as BackupError
+from raft_actors.errors import BucketError as BucketError
+from raft_actors.errors import ClientClosed as ClientClosed
+from raft_actors.errors import ConfigError as ConfigError
+from raft_actors.errors import DiskFull as DiskFull
+from raft_actors.errors import FlushFailed as FlushFailed
+from raft_actors.errors import GenerationChanged as GenerationChanged
+from raft_actors.errors import HeadUnreachable as HeadUnreachable
+from raft_actors.errors import IncompatibleVersion as IncompatibleVersion
+from raft_actors.errors import LogFull as LogFull
+from raft_actors.errors import MembershipError as MembershipError
+from raft_actors.errors import NoQuorum as NoQuorum
+from raft_actors.errors import NotFound as NotFound
+from raft_actors.errors import OperationError as OperationError
+from raft_actors.errors import Outcome
+from raft_actors.errors import Overloaded as Overloaded
+from raft_actors.errors import PeerFailed as PeerFailed
+from raft_actors.errors import RaftActorsError as RaftActorsError
+from raft_actors.errors import RecoveryRejected as RecoveryRejected
+from raft_actors.errors import RequestRejected as RequestRejected
+from raft_actors.errors import RunError as RunError
+from raft_actors.errors import ServiceUnavailable as ServiceUnavailable
+from raft_actors.errors import StartFailed as StartFailed
+from raft_actors.errors import StartTimeout as StartTimeout
+from raft_actors.errors import StorageError as StorageError
+from raft_actors.errors import Superseded as Superseded
+from raft_actors.errors import Timeout as Timeout
+from raft_actors.errors import UnknownStore as UnknownStore
+from raft_actors.errors import UnsupportedEnvironment as UnsupportedEnvironment
+from raft_actors.kv.durable_actors.errors import ActorReplaced as ActorReplaced
+from raft_actors.kv.durable_actors.errors import ChangesLost as ChangesLost
+from raft_actors.kv.durable_actors.errors import DurableActorError as DurableActorError
+from raft_actors.kv.durable_actors.errors import Interrupted as Interrupted
 
 HALF_CHARACTER: Final = (
     "half a character (a lone surrogate), which UTF-8 cannot encode: remove the surrogate, or use the text's bytes"
@@ -263,6 +203,13 @@ class UseAio(OperationError):
 
     What to do: Await the same method of `store.aio`.
     """
+
+
+if not TYPE_CHECKING:  # type checkers cannot read a computed `__all__`
+    __all__ = [name for name, x in sorted(globals().items()) if isinstance(x, type) and issubclass(x, Exception)]
+
+    def __dir__() -> list[str]:
+        return __all__
 
 
 # -- not public: cases that only our own code tells apart. A caller catches the base class -----------------------------

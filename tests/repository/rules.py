@@ -323,8 +323,8 @@ def faulty_exports(sources: Sources) -> Iterator[str]:
             if f"{file.module}.{name}" in sources.modules:
                 yield f"{where}: importing the module {file.module}.{name} would hide the name {name}"
         errors = by_module.get(f"{file.module}.errors")
-        if errors and "errors" in exported:  # the package exports the module, which lists the errors
-            exported = set(re.findall(r'"(\w+)"', errors.text.partition("__all__ = [")[2].partition("]")[0]))
+        if "errors" in exported:  # the module exports its own errors
+            continue
         for name in sorted(public_errors(errors) - exported) if errors else ():
             yield f"{file.path}: the error {name} is not public; export it"
 
