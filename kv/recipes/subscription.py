@@ -21,9 +21,10 @@ import math
 import time
 import weakref
 from collections.abc import Callable
-from typing import Final, NoReturn, Self, TypeVar
+from typing import Final, NoReturn, TypeVar
 
 from raft_actors.client.operation import Request
+from raft_actors.closing import Closing
 from raft_actors.errors import (
     ClientClosed,
     NoQuorum,
@@ -41,7 +42,7 @@ from raft_actors.kv.recipes.watch_hub import Delivery, Item, WatchInbox, hub_of
 T = TypeVar("T")
 
 
-class Subscription:
+class Subscription(Closing):
     """The news under a prefix, for one thread or task. No wait goes beyond the deadline `until_s`."""
 
     def __init__(
@@ -75,12 +76,6 @@ class Subscription:
         self._finalizer = weakref.finalize(self, self.inbox.leave)
         """Leaves the hub, once: at `close`, at garbage collection, or at process exit. It is `alive` until then."""
         self._calls.call_on_close(self._lose_client)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def close(self) -> None:
         """Leaves the hub. A wait in another thread or task raises `ClientClosed`."""

@@ -27,6 +27,7 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, Self
 
+from raft_actors.closing import Closing
 from raft_actors.errors import ClientClosed, ServiceUnavailable, Timeout
 from raft_actors.kv.calls import Waiter, discard_coroutine, left_s
 from raft_actors.kv.errors import HistoryGone, InvalidArgument
@@ -142,7 +143,7 @@ class _Watch:
         return self._tracker.decoded(self._ready.popleft())
 
 
-class Watch(_Watch):
+class Watch(_Watch, Closing):
     """An endless iterator over the changes under a prefix, from `store.watch(prefix)`. Only one thread may iterate.
 
     Example:
@@ -163,12 +164,6 @@ class Watch(_Watch):
         if must_fetch and not self._calls.run(self._fetch()):
             raise StopIteration
         return self._take()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
 
 class AsyncWatch(_Watch):

@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from typing import Any, Final, Literal, Self, TypeAlias, Unpack
+from typing import Any, Final, Literal, TypeAlias, Unpack
 
 import ray
 from ray.exceptions import RayError
 
 from raft_actors.client.discovery import group_options
 from raft_actors.client.timeouts import limit_s
+from raft_actors.closing import Closing
 from raft_actors.cluster.caller.lifecycle import member_rows
 from raft_actors.cluster.nodes import pin_here, supply_nodes
 from raft_actors.cluster.packages import with_packages
@@ -44,7 +45,7 @@ FOR_S: Final = 60.0
 POLL_S: Final = 0.02
 
 
-class Faults(Words[str | None]):
+class Faults(Words[str | None], Closing):
     """A handle to a store's fault injector. A rule change returns once all responsive processes have applied it.
 
     Name a member by its number, its server as `"s0"`, a client by its label (`kv.connect(..., label="c1")`). Message
@@ -65,12 +66,6 @@ class Faults(Words[str | None]):
 
     def __repr__(self) -> str:
         return f"Faults({self.group!r})"
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     # -- the network --------------------------------------------------------------------------------------------------
 

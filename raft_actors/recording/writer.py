@@ -21,9 +21,10 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Final
 
 from raft_actors._version import __version__
+from raft_actors.closing import Closing
 from raft_actors.config import MIB, RECORD_BYTES_MAX
 from raft_actors.errors import ConfigError, DaemonFailed, RunError
 from raft_actors.recording.columns import Lines, lines_of
@@ -67,7 +68,7 @@ def new_run_directory(record_dir: Path, name: str) -> Path:
     return record_dir / f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{name}"
 
 
-class RunWriter:
+class RunWriter(Closing):
     """Writes one run into one directory. A `Recorder`: `record` neither blocks nor raises."""
 
     enabled: Final = True
@@ -181,12 +182,6 @@ class RunWriter:
         sentence = f"the run in {self.directory} has {size_mib:,.1f} of at most {self._bytes_max / MIB:,.0f} MiB"
         until_ns = max((each["until_ns"] for each in self._meta["trimmed"].values()), default=None)
         return sentence if until_ns is None else f"{sentence}; rows of its first {until_ns / 1e9:,.0f} s were deleted"
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     # -- the thread ----------------------------------------------------------------------------------------------
 

@@ -22,6 +22,7 @@ from raft_actors.client.operation_rows import Records
 from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.client.shared_client import Requester, shared_caller
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_or_default_s, limit_s
+from raft_actors.closing import Closing
 from raft_actors.cluster.caller.arguments import (
     binding_arguments,
     build_options,
@@ -234,7 +235,7 @@ def connect(
         )
 
 
-class Group:
+class Group(Closing):
     """A handle to a running group. It can be pickled, and finds the leader by itself.
 
     Example:
@@ -284,12 +285,6 @@ class Group:
             "likely_leader": self._likely_leader,
         }
         return _connected, (self.name, options, sends.records.recorder.enabled or self._passes_on_recording)
-
-    def __enter__(self) -> Group:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def submit(
         self, command: bytes, *, timeout_s: float | UseDefault | None = USE_DEFAULT, exempt: bool = False
