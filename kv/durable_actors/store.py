@@ -27,7 +27,7 @@ from raft_actors.kv.stand_ins import StandIn, StoreScope
 from raft_actors.recording.recorder import Recorder
 
 if TYPE_CHECKING:
-    from raft_actors.kv.recipes import Transaction
+    from raft_actors.kv.recipes.transaction import Transaction
 
 # -- how the client is set up -----------------------------------------------------------------------------------------
 

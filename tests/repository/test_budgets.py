@@ -90,7 +90,7 @@ def words(*patterns: str) -> int:
 
 
 BUDGETS: dict[str, tuple[Callable[[], int], int]] = {
-    "lines of code in the product": (product_lines, 74_650),
+    "lines of code in the product": (product_lines, 74_500),
     "public names": (public_names, 252),
     "public names of kv": (lambda: len(kv.__all__), 59),
     "arguments of kv.start": (lambda: arguments(kv.start), 17),

@@ -37,7 +37,7 @@ from raft_actors.kv.errors import Conflict, VersionMismatch
 from raft_actors.kv.protocol.encoded import Versioned
 
 if TYPE_CHECKING:
-    from raft_actors.kv.recipes import Transaction
+    from raft_actors.kv.recipes.transaction import Transaction
 
 ABANDONED_S: Final = 5.0
 """Seconds after which an unchanged mark is taken for that of a dead writer."""
