@@ -39,7 +39,7 @@ class Session:
     def __init__(self, user):
         self.user, self.tokens, self.refunds = user, 0, []
         self.turns = kv.Table()  # the messages of each turn, by its request id
-        self.lock = asyncio.Lock()
+        self.lock = asyncio.Lock()  # is unlocked after a crash
         kv.send(self.trim, delay_s=seconds_until_night(), timer="night")
         kv.send(self.expire, delay_s=EXPIRE_S, timer="idle")
 
@@ -62,8 +62,8 @@ class Session:
             yield {"answer": self.turns[request_id][-1].text}  # is sent after that commit
 
     def decide(self, number, approve):
-        refund = self.refunds[number]
-        if refund["status"] == "waiting":  # the first decision stays
+        refund = dict(enumerate(self.refunds)).get(number)  # refunds[-1] could be another refund at a retry
+        if refund and refund["status"] == "waiting":  # the first decision stays
             if approve:
                 kv.send(kv.entities(Account, "accounts")[self.user].credit, refund["amount"])
             refund["status"] = "approved" if approve else "rejected"
@@ -99,11 +99,11 @@ class Chat:
 
     @api.post("/staff/refunds/{user}/{number}")
     async def decide(self, user: str, number: int, approve: bool):
-        return await sessions[user].decide.remote(number, approve)
+        return await sessions[user].decide.remote(number, approve) or responses.Response(status_code=404)
 
     @api.get("/staff/report", response_class=responses.PlainTextResponse)
     def report(self):  # not async, because to_frame blocks
-        frame = sessions.to_frame("tokens", "refunds").assign(balance=accounts.to_frame("balance").balance)
+        frame = sessions.to_frame("tokens", "refunds").join(accounts.to_frame("balance").balance, how="outer")
         return frame.to_string(columns=["tokens", "refunds", "balance"])
 
 

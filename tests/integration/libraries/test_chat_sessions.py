@@ -119,11 +119,17 @@ def test_the_first_decision_stays(chat: ChatInMemory) -> None:
     assert chat.accounts.to_frame("balance").balance.to_dict() == {"ann": 1}
 
 
+@pytest.mark.parametrize("number", [-1, 1])
+def test_a_decision_on_an_unknown_refund_changes_nothing(chat: ChatInMemory, number: int) -> None:
+    chat.say("ann", "r1", "refund 20")
+    assert chat.sessions["ann"].decide.remote(number, True).result() is None
+    assert chat.sessions.to_frame("refunds").refunds["ann"] == [{"amount": 20, "status": "waiting"}]
+
+
 def test_turns_of_one_user_run_one_at_a_time_and_a_repeated_one_runs_once(chat: ChatInMemory) -> None:
     chat.may_finish = False
     streams = [chat.sessions["ann"].say.remote(text, text) for text in ("one", "one", "two")]
-    with pytest.raises(IndexError):  # answers without the lock, so the three calls have begun
-        chat.sessions["ann"].decide.remote(0, True).result()
+    assert chat.sessions["ann"].decide.remote(0, True).result() is None  # needs no lock, so the three calls have begun
     eventually(lambda: chat.histories)
     chat.may_finish = True
     assert [[item.result() for item in stream] for stream in streams] == [

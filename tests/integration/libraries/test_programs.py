@@ -111,10 +111,11 @@ class Chat:
     def decide(self, user: str, number: int, approve: bool) -> None:
         eventually(lambda: list(self.post(f"/staff/refunds/{user}/{number}?approve={approve}")))
 
-    def curl(self, block: int) -> list[str]:
+    def curl(self, block: int, options: str = "", refund: str = "ann/0") -> list[str]:
         """Runs a block of commands of the page."""
-        commands = self.program.commands[block].replace(":8000", f":{self._port}").splitlines()
-        outputs = [subprocess.check_output(f"{line} -s --noproxy '*'", shell=True, text=True) for line in commands]
+        commands = self.program.commands[block].replace(":8000", f":{self._port}").replace("ann/0", refund)
+        lines = [f"{line} -s --noproxy '*' {options}" for line in commands.splitlines()]
+        outputs = [subprocess.check_output(line, shell=True, text=True) for line in lines]
         return [line.rstrip() for output in outputs for line in output.splitlines()]
 
 
@@ -135,6 +136,7 @@ def test_the_chat_answers_as_its_page_shows(chat: Chat) -> None:
     first, repeated, decided, report = chat.program.outputs
     with chat.killed_afterwards():
         assert chat.curl(0) == first
+        assert chat.curl(2)[-1].split()[-1] == "NaN"  # no account exists yet
     serve.delete("default")  # as the end of the script's own Ray cluster would
     SESSIONS.stop()
     with chat.killed_afterwards():
@@ -142,6 +144,9 @@ def test_the_chat_answers_as_its_page_shows(chat: Chat) -> None:
         assert chat.curl(1) == chat.curl(1) == decided
         ACCOUNTS.wait_until_delivered(timeout_s=PROGRAM_S)
         assert chat.curl(2) == report
+        assert chat.curl(1, "--write-out '%{http_code}'", refund="ann/1") == ["404"]
+        SESSIONS.delete("ann")  # as its expiry would
+        assert chat.curl(2)[-1].split() == ["ann", "NaN", "NaN", "20"]
 
 
 class Customers:
