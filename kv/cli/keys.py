@@ -259,7 +259,7 @@ def _size_bytes(_: click.Context, parameter: click.Parameter, value: str | None)
     found = re.fullmatch(rf"([0-9]{{1,16}}(?:\.[0-9]+)?) ?({'|'.join(UNIT_BYTES)})", value)
     if found is None:
         raise click.BadParameter(
-            "give a number of bytes, or a number with the unit KiB, MiB, GiB or TiB, such as 4GiB", param=parameter
+            "give a number of bytes, or a number with the unit KiB, MiB, GiB or TiB, such as 2GiB", param=parameter
         )
     return round(float(found[1]) * UNIT_BYTES[found[2]])
 
@@ -270,7 +270,7 @@ def _size_bytes(_: click.Context, parameter: click.Parameter, value: str | None)
 def quota(common: Common, size: int | None) -> None:
     """Show or set the store's size limit.
 
-    The command prints the size of the stored data and its limit, the quota. With SIZE, such as 4GiB or a number of
+    The command prints the size of the stored data and its limit, the quota. With SIZE, such as 2GiB or a number of
     bytes, it first sets the quota. A store that has reached its quota rejects writes that add data. Each member's node
     needs at least twice the quota in memory.
     """
