@@ -98,7 +98,7 @@ BUDGETS: dict[str, tuple[Callable[[], int], int]] = {
     "commands": (commands, 47),
     "words in the internal documents": (lambda: words("internals/**/*.md"), 61_900),
     "words in the testing guide": (lambda: words("internals/testing.md"), 3_000),
-    "words in the manual": (lambda: words(*(f"{folder}/**/*.md" for folder in MANUAL)), 75_100),
+    "words in the manual": (lambda: words(*(f"{folder}/**/*.md" for folder in MANUAL)), 75_000),
 }
 
 
