@@ -131,6 +131,34 @@ def test_a_relocation_does_not_revive_stopped_hosts(site: Site, step: str) -> No
     assert (site.plan().hosts, site.route.actors) == (0, {})
 
 
+@pytest.mark.parametrize("step", ["start_hosts", "write_plan", "announce"])
+def test_an_entity_that_is_deleted_during_a_relocation_starts_empty(site: Site, step: str) -> None:
+    site.add()
+    site.before_next(step, lambda: site.counters.delete("ann"))
+    site.drain()
+    assert (site.plan().generation != site.first.generation, list(site.counters)) == (True, [])
+    assert site.add() == ("Old", 1)
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+def test_calls_continue_after_an_outage_hides_whether_a_relocation_has_written_its_plan(
+    site: Site, is_written: bool
+) -> None:
+    def time_out(plan: CollectionPlan, version: int) -> None:
+        del site.route.write_plan
+        if is_written:
+            site.route.write_plan(plan, version)
+        raise kv.Timeout("the store gave no answer", outcome="unknown")
+
+    site.add()
+    site.route.write_plan = time_out
+    with pytest.raises(kv.Timeout):  # which `Relocator.run` survives
+        site.drain()
+    assert site.add() == ("Old", 2)
+    site.drain()
+    assert (site.plan().generation != site.first.generation, site.add()) == (True, ("Old", 3))
+
+
 @pytest.mark.parametrize(("notice_s", "limit_s"), [(30, 30 - MARGIN_S), (math.inf, 120), (-1, 120)])
 def test_a_relocation_gives_up_before_its_node_stops_and_says_why(
     site: Site, notice_s: float, limit_s: float, caplog: pytest.LogCaptureFixture
