@@ -10,7 +10,7 @@ import inspect
 import math
 import time
 from collections.abc import Mapping
-from dataclasses import replace as with_fields
+from dataclasses import fields
 from functools import partial
 from types import CodeType
 from typing import Any
@@ -168,12 +168,13 @@ def _require_no_newer_state(route: CollectionRoute, plan: CollectionPlan, old: C
 def _compare(name: str, wanted: CollectionPlan, running: CollectionPlan) -> bool:
     """Warns of a difference. Returns whether this caller may start a lost host, which must not come back with other
     code or options than its neighbours have."""
-    ids: dict[str, Any] = {each: getattr(running, each) for each in ("generation", "deployment", "earlier")}
-    if with_fields(wanted, **ids) != running:
+    compared = [each.name for each in fields(running) if each.name not in ("generation", "deployment", "earlier")]
+    if differing := [each for each in compared if getattr(wanted, each) != getattr(running, each)]:
         warn_once(
             "the running hosts of the entities %r have other code or settings than this call of kv.entities, and keep "
-            "them: pass replace=True to deploy yours",
+            "them (the difference is in %s): repeat their arguments, or pass replace=True to deploy yours",
             name,
+            ", ".join(differing),
         )
     return all(getattr(wanted, x) == getattr(running, x) for x in ("class_name", "version", "is_async", "code"))
 

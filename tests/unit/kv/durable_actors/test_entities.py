@@ -1024,6 +1024,15 @@ def test_changed_code_alone_is_warned_of(caplog: pytest.LogCaptureFixture) -> No
     assert "other code or settings" in caplog.text
 
 
+def test_the_warning_names_an_omitted_argument_and_ends_once_that_is_repeated(caplog: pytest.LogCaptureFixture) -> None:
+    advice.GIVEN.clear()
+    kv.entities(Account, "bank", hosts=1)
+    kv.entities(Account, "bank", hosts=1)
+    assert not caplog.text
+    kv.entities(Account, "bank")
+    assert "(the difference is in hosts): repeat their arguments" in caplog.text
+
+
 def with_options(**options: Any) -> type:
     return kv.durable(**options)(type("Optioned", (Account,), {}))
 
