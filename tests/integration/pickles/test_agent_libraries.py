@@ -131,6 +131,13 @@ def test_the_recipe_for_langgraph(imported: Any, kv_clock: ManualClock) -> None:
     assert (answers, warnings()) == (["1 so far", "3 so far", "5 so far"], [])
 
 
+def test_a_failed_turn_of_langgraph_leaves_nothing(imported: Any, kv_clock: ManualClock) -> None:
+    recipe = imported(GRAPH_RECIPE.replace("  # call your model here", "\n    assert state['messages'][-1].content"))
+    with pytest.raises(AssertionError):
+        kv.entities(recipe.Chat, "chats", idle_s=1)["ann"].say.remote("").result()
+    assert three_turns(recipe.Chat, kv_clock) == ["1 so far", "3 so far", "5 so far"]
+
+
 def new_memory() -> Any:
     """The default tokenizer would download its vocabulary."""
     return llama_memory.Memory.from_defaults("chat", tokenizer_fn=str.split)
