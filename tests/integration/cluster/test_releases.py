@@ -188,7 +188,7 @@ def steps(*numbers: int) -> str:
 
 
 @pytest.mark.slow_cluster
-@pytest.mark.parametrize("old_release", ["1.0.0", "1.1.0"])
+@pytest.mark.parametrize("old_release", ["1.0.0", "1.1.0", "2.0.0"])
 def test_the_manuals_steps_upgrade_durable_actors_and_find_a_forgotten_one(
     tmp_path: Path, old_python: Path, old_release: str
 ) -> None:
@@ -203,10 +203,10 @@ def test_the_manuals_steps_upgrade_durable_actors_and_find_a_forgotten_one(
 
         found = cluster.run(ACTORS + AFTER_THE_UPGRADE)
         assert "across_jobs=True" in found["unasked"]
-        # A process that cannot import an actor's class passes no argument by position. 1.1.0 has moved some modules.
-        assert found["forgotten"] == {"1.0.0": QUOTED, "1.1.0": 2}[old_release]
+        # A process that cannot import an actor's class passes no argument by position, and modules have moved since.
+        assert found["forgotten"] == QUOTED
         assert f"`{QUOTED}`" in UPGRADE_PAGE
-        assert found["counts"] == [2, 2, 2 if found["forgotten"] == QUOTED else 3]
+        assert found["counts"] == [2, 2, 2]
         output = shell(cluster, sys.executable, steps(5))
         assert ("No problems found." in output, "1" in output.splitlines()) == (True, True), output
 
