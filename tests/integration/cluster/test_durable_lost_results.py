@@ -11,6 +11,16 @@ from tests.support.cluster.bare_nodes import bare_cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster, pytest.mark.timeout(600)]
 
+KILL_NODE = """
+import contextlib
+
+def kill_node(raylet_pid):
+    raylet = psutil.Process(raylet_pid)
+    for process in [*raylet.children(recursive=True), raylet]:
+        with contextlib.suppress(psutil.NoSuchProcess):  # the death of one process ends others
+            process.kill()
+"""
+
 LOSE_THE_NODE = """
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -53,9 +63,8 @@ results = {name: [source.take.remote(2**20) for _ in range(24)] for name, source
 for name, source in sources.items():
     results[name] += source.stream.remote()
 ray.get([source.take.remote(0) for source in sources.values() for _ in range(3)])
-[raylet] = map(psutil.Process, set(ray.get([source.raylet.remote() for source in sources.values()])))
-for process in [*raylet.children(recursive=True), raylet]:
-    process.kill()
+[pid] = set(ray.get([source.raylet.remote() for source in sources.values()]))
+kill_node(pid)
 for name, source in sources.items():
     report(**{name: [*map(outcome, results.pop(name)), outcome(source.take.remote(0))]})
 """
@@ -79,19 +88,16 @@ class Source:
         return self.take(40_000)
 
     def raylet(self):
-        [node] = [each for each in ray.nodes() if each["NodeID"] == ray.get_runtime_context().get_node_id()]
-        return node["Labels"]["rack"], next(x.pid for x in psutil.Process().parents() if x.name() == "raylet")
+        return next(x.pid for x in psutil.Process().parents() if x.name() == "raylet")
 
-sources = kv.entities(Source, "sources", hosts=4)
-raylets = {user: ray.get(sources[user].raylet.remote()) for user in map(str, range(30))}
-source, pid = next((sources[user], pid) for user, (rack, pid) in raylets.items() if rack == "a")
+source = kv.entities(Source, "sources", hosts=1, ray_actor_options={"label_selector": {"rack": "!head"}})["ann"]
+pid = ray.get(source.raylet.remote())
 large = source.take.remote(10**6)
 ray.get([source.take.remote(40_000), source.take_once.remote("order")])
 before = (store := kv.connect()).quota().state_bytes
 time.sleep(120)
 freed_kb = round(before - store.quota().state_bytes, -4) // 1000
-for process in [*psutil.Process(pid).children(recursive=True), psutil.Process(pid)]:
-    process.kill()
+kill_node(pid)
 results = ray.get([large, source.take_once.remote("order"), source.take.remote(0)])
 report(freed_kb=freed_kb, results=[[count, len(data)] for count, data in results])
 """
@@ -102,7 +108,9 @@ def test_after_two_minutes_an_entity_still_has_a_large_result_and_that_of_a_once
     with bare_cluster(tmp_path) as cluster:
         cluster.add("head", sys.executable)
         cluster.add("a", sys.executable)
-        assert cluster.run(LOSE_THE_HOST) == {"freed_kb": 40, "results": [[1, 10**6], [3, 40_000], [4, 0]]}
+        cluster.add("b", sys.executable)
+        found = cluster.run(KILL_NODE + LOSE_THE_HOST)
+        assert found == {"freed_kb": 40, "results": [[1, 10**6], [3, 40_000], [4, 0]]}
 
 
 @pytest.mark.usefixtures("a_real_disk")
@@ -110,7 +118,7 @@ def test_a_rebuilt_result_is_the_stored_one_or_an_error_that_says_why(tmp_path: 
     with bare_cluster(tmp_path) as cluster:
         cluster.add("head", sys.executable)
         cluster.add("a", sys.executable)
-        assert cluster.run(LOSE_THE_NODE) == {
+        assert cluster.run(KILL_NODE + LOSE_THE_NODE) == {
             "default": [*[None] * 9, *range(10, 25), 0, None, 29],
             "advised": [*range(1, 25), 0, None, 29],
             "forgetful": [*[None] * 24, 0, None, 29],
