@@ -367,9 +367,8 @@ def member_problems(group: str, row: dict[str, Any], *, searched: bool = True) -
             "deleted, and the other members are a majority, run "
             + shell_command(group, f"member replace {row['member']}")
         )
-    for part in ("peer", "server"):
-        if row[f"{part}_ms"] is None:
-            problems.append(f"its {part} actor does not respond; check the load on its node, or run {restart}")
+    silent = [part for part in ("peer", "server") if row[f"{part}_ms"] is None]
+    problems += [f"its {part} actor does not respond; check the load on its node, or run {restart}" for part in silent]
     return [f"member {row['member']}: {sentence}" for sentence in problems]
 
 

@@ -29,7 +29,6 @@ from raft_actors.kv.protocol.leases import BARRIER, PARTY_SILENCE_MS_MAX, Conten
 from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.requests import StoreRequest
 from raft_actors.kv.protocol.results import WaitPosition
-from raft_actors.kv.recipes.handle import ReadableSettings
 from raft_actors.kv.recipes.lease import HeldLease
 from raft_actors.kv.recipes.wait_queue import Acquisition, WaitQueue, one_timeout
 
@@ -129,7 +128,7 @@ def _leave(lease: HeldLease, position: WaitPosition) -> BarrierResult:
     return BarrierResult(position.before_count, position.cohort)
 
 
-class Barrier(_Barrier, ReadableSettings):
+class Barrier(_Barrier):
     """A barrier, from `store.barrier(name)`. Callers (parties) wait at it until all of them have arrived.
 
     When the last party arrives, every party confirms that it is still present. So a party that has given up is not
@@ -172,6 +171,15 @@ class Barrier(_Barrier, ReadableSettings):
             timeout_s: Timeout in seconds, or None for no limit. Defaults to the client's timeout.
         """
         await self._configure(timeout_s, parties=parties)
+
+    @blocking
+    async def settings(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> dict[str, Any]:
+        """Returns the settings that the store has for this barrier, as a dict.
+
+        Args:
+            timeout_s: Timeout in seconds, or None for no limit. Defaults to the client's timeout.
+        """
+        return await self._stored_settings(timeout_s)
 
     @blocking
     def delete(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> Asked[bool]:

@@ -10,8 +10,8 @@ from __future__ import annotations
 from typing import Any, ClassVar, Protocol
 
 from raft_actors.client.sender import capped_s
-from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
-from raft_actors.kv.calls import Calls, ThreadWaiter, Waiter, blocking, left_s
+from raft_actors.client.timeouts import UseDefault
+from raft_actors.kv.calls import Calls, ThreadWaiter, Waiter, left_s
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.protocol.commands import encode_name
 from raft_actors.kv.protocol.names import Declared, NameKind, Settings, check_settings
@@ -115,16 +115,3 @@ class NamedHandle(Handle):
     def _pickled_state(self) -> dict[str, Any]:
         """The state for `__reduce__`. If this handle already follows the stored settings, so does its copy."""
         return {"_settings": self._settings, "_adopted": self._adopted, "_is_compared": self._is_compared}
-
-
-class ReadableSettings(NamedHandle):
-    """Gives a blocking handle its `settings` method."""
-
-    @blocking
-    async def settings(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> dict[str, Any]:
-        """Returns the settings that the store has under this name, as a dict. Defaults are not included.
-
-        Args:
-            timeout_s: Timeout in seconds, or None for no limit. Defaults to the client's timeout.
-        """
-        return await self._stored_settings(timeout_s)

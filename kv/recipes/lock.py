@@ -32,7 +32,7 @@ from raft_actors.kv.errors import GrantsPaused, InvalidArgument, UseAio
 from raft_actors.kv.protocol.leases import ContenderRole
 from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.results import WaitPosition
-from raft_actors.kv.recipes.handle import ReadableSettings, Store
+from raft_actors.kv.recipes.handle import Store
 from raft_actors.kv.recipes.lease import AsyncLease, BaseLease, HeldLease, Lease
 from raft_actors.kv.recipes.shared_tries import try_together
 from raft_actors.kv.recipes.wait_queue import WaitQueue, one_timeout
@@ -245,7 +245,7 @@ class Lock(_BlockingPermits):
     _role = ContenderRole.LOCK
 
 
-class Semaphore(_BlockingPermits, ReadableSettings):
+class Semaphore(_BlockingPermits):
     """A semaphore, from `store.semaphore(name)`. It has at most `permits` holders at a time.
 
     Waiters get permits in order of arrival. Any number of threads may share one object.
@@ -266,6 +266,15 @@ class Semaphore(_BlockingPermits, ReadableSettings):
             timeout_s: Timeout in seconds, or None for no limit. Defaults to the client's timeout.
         """
         await self._configure(timeout_s, permits=permits)
+
+    @blocking
+    async def settings(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> dict[str, Any]:
+        """Returns the settings that the store has for this semaphore, as a dict. Defaults are not included.
+
+        Args:
+            timeout_s: Timeout in seconds, or None for no limit. Defaults to the client's timeout.
+        """
+        return await self._stored_settings(timeout_s)
 
     @blocking
     def delete(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> Asked[bool]:

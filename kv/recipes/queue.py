@@ -27,7 +27,6 @@ from raft_actors.kv.protocol.queues import (
 )
 from raft_actors.kv.protocol.requests import LEASE_TTL_S, LeaseToken, Requests
 from raft_actors.kv.recipes.claim import AsyncBatchClaim, AsyncClaim, BatchClaim, Claim
-from raft_actors.kv.recipes.handle import ReadableSettings
 from raft_actors.kv.recipes.queue_calls import QueueCalls
 
 
@@ -57,7 +56,7 @@ class DeadLetter:
         return f"<kv.types.DeadLetter {self.number} after {self.tries} tries: {self.error!r:.200}>"
 
 
-class Queue(QueueCalls, ReadableSettings):
+class Queue(QueueCalls):
     """A durable queue, from `store.queue(name)`. It has the interface of `ray.util.queue.Queue`, and adds `claim`.
 
     The items are kept in the store, so any number of threads, tasks and actors can share the queue. Waiting calls are
@@ -378,6 +377,15 @@ class Queue(QueueCalls, ReadableSettings):
             timeout_s: Timeout in seconds, or None for no limit. Defaults to the client's timeout.
         """
         await self._configure(timeout_s, maxsize=maxsize, tries=tries, backoff_s=backoff_s)
+
+    @blocking
+    async def settings(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> dict[str, Any]:
+        """Returns the settings that the store has for this queue, as a dict. Defaults are not included.
+
+        Args:
+            timeout_s: Timeout in seconds, or None for no limit. Defaults to the client's timeout.
+        """
+        return await self._stored_settings(timeout_s)
 
     @blocking
     async def clear(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> int:

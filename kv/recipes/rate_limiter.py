@@ -34,7 +34,7 @@ from raft_actors.kv.calls import POLL_S, Asked, Late, LoopWaiter, Mailbox, await
 from raft_actors.kv.errors import RATE_EXCEEDED, RateExceeded
 from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.values import plain
-from raft_actors.kv.recipes.handle import NamedHandle, ReadableSettings
+from raft_actors.kv.recipes.handle import NamedHandle
 
 ASK_AGAIN_S: Final = 1.0
 """The longest pause of the first waiter, in seconds, so that it notices a change of the settings."""
@@ -177,7 +177,7 @@ class _RateLimiter(NamedHandle):
         return type(self), (self._store, self._name), self._pickled_state()
 
 
-class RateLimiter(_RateLimiter, ReadableSettings):
+class RateLimiter(_RateLimiter):
     """A rate limiter, from `store.rate_limiter(name)`, shared by all processes.
 
     It is a token bucket, which gives out at most `burst + per_s * T` tokens in any T seconds. The callers in one
@@ -221,6 +221,15 @@ class RateLimiter(_RateLimiter, ReadableSettings):
             timeout_s: Timeout in seconds, or None for no limit. Defaults to the client's timeout.
         """
         await self._configure(timeout_s, per_s=per_s, burst=burst)
+
+    @blocking
+    async def settings(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> dict[str, Any]:
+        """Returns the settings that the store has for this limiter, as a dict. Defaults are not included.
+
+        Args:
+            timeout_s: Timeout in seconds, or None for no limit. Defaults to the client's timeout.
+        """
+        return await self._stored_settings(timeout_s)
 
     @blocking
     def delete(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> Asked[bool]:

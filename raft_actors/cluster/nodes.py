@@ -36,6 +36,7 @@ from raft_actors.network.head import ask_head
 from raft_actors.preflight import require_calls
 from raft_actors.storage import inspection
 from raft_actors.storage.files import Files
+from raft_actors.storage.inspection import Holds
 from raft_actors.system import boot_id
 
 T = TypeVar("T")
@@ -414,9 +415,7 @@ def begin_quarantine(
     run_on(node, _quarantine_if_possible, data_dir, group, member_id, directory_id, once=True)
 
 
-def contents_of(
-    held: Sequence[tuple[RayNode, FoundDirectory]], group: str, timeout_s: float
-) -> list[inspection.Holds | str]:
+def contents_of(held: Sequence[tuple[RayNode, FoundDirectory]], group: str, timeout_s: float) -> list[Holds | str]:
     """Reads directories that are not in use. Returns each directory's content, or why it could not be read in time."""
     return _read_each(held, group, timeout_s, inspection.inspect_directory)
 

@@ -37,6 +37,7 @@ from raft_actors.kv.durable_actors.commit.outside import INTERFERENCE, OutsideWr
 from raft_actors.kv.durable_actors.commit.reading import read_manifest
 from raft_actors.kv.durable_actors.commit.staging import in_steps
 from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.layout import Changes
 from raft_actors.kv.durable_actors.process import ray_process
 from raft_actors.kv.durable_actors.store import (
     Expiring,
@@ -108,7 +109,7 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
     )
 
 
-def _read_source(store: Client, key: str) -> tuple[layout.ActorManifest, layout.Changes, layout.Changes]:
+def _read_source(store: Client, key: str) -> tuple[layout.ActorManifest, Changes, Changes]:
     """Returns the source's manifest, its stored values by "generation/path", and its messages to itself, by path and in
     the order of their commits.
 
@@ -141,9 +142,7 @@ def _require_only_own(key: str, messages: Iterable[str]) -> None:
         )
 
 
-def _with_expiries(
-    store: Client, source: str, manifest: layout.ActorManifest, stored: layout.Changes
-) -> layout.Changes:
+def _with_expiries(store: Client, source: str, manifest: layout.ActorManifest, stored: Changes) -> Changes:
     """Returns `stored`, in which each expiring record and result has the time to live that it has left in the source.
 
     A key may have vanished from the source since `stored` was read. A vanished result is left out. A vanished record is
@@ -163,7 +162,7 @@ def _with_expiries(
         raise NotFound(
             f"the state {source!r:.80} is being deleted or replaced, so nothing was copied: copy from a backup"
         )
-    kept: layout.Changes = {}
+    kept: Changes = {}
     for path, value in stored.items():
         is_result = path.startswith(records + layout.RESULTS) and not path.startswith(records + layout.LARGE_CALLS)
         # None leaves a vanished result out, and 0 keeps a key without an expiry.
@@ -216,7 +215,7 @@ class _Copy(OutsideWriter):
         self.versions[self.keys.guard] = written[self.keys.guard]
         self._remove_unused()
 
-    def complete(self, stored: layout.Changes, messages: layout.Changes) -> None:
+    def complete(self, stored: Changes, messages: Changes) -> None:
         """Steps 2 and 3, with the results of `_read_source`."""
         source, fields, records = self._source, layout.new_generation(), layout.new_generation()
         prefixes = {source.fields_generation: fields, source.records_generation: records}
@@ -241,7 +240,7 @@ class _Copy(OutsideWriter):
             self._remove_unused()
             self.commit({self.keys.guard: MISSING})
 
-    def _switch(self, manifest: layout.ActorManifest, messages: layout.Changes) -> None:
+    def _switch(self, manifest: layout.ActorManifest, messages: Changes) -> None:
         """Makes the commit of step 3. The transaction fails if the target's messages change between its scan and its
         commit, and is then repeated."""
         keys = self.keys
@@ -258,7 +257,7 @@ class _Copy(OutsideWriter):
                     raise
         self.mark_change = {}
 
-    def _released_head(self) -> layout.Changes:
+    def _released_head(self) -> Changes:
         """Returns the write that releases the head key, if that key exists.
 
         The new value still names the actor's instance, so the instance loads again, and does not conclude that another

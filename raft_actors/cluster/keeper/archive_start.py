@@ -516,7 +516,8 @@ class ArchiveStart:
                 )
             return decision
         self._probed = {node.node_id for node in nodes}
-        return self._call("preview", local.clusters, survivors)
+        decision = self._call("preview", local.clusters, survivors)
+        return decision
 
     def _first_nodes(self, options: GroupOptions, reports: Sequence[NodeReport]) -> list[RayNode]:
         """Returns the nodes for a new group. Waits a while and raises `Undecided` if a member has no node yet.
