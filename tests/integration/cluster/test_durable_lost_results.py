@@ -17,7 +17,7 @@ import contextlib
 def kill_node(raylet_pid):
     raylet = psutil.Process(raylet_pid)
     for process in [*raylet.children(recursive=True), raylet]:
-        with contextlib.suppress(psutil.NoSuchProcess):  # the death of one process ends others
+        with contextlib.suppress(psutil.NoSuchProcess):  # the raylet and its workers may exit once a child is killed
             process.kill()
 """
 
