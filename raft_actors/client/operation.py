@@ -296,6 +296,8 @@ class Operation:
     """The batch that holds this operation; None: the operation was never sent."""
     _unacquired: None = None
     """Deleted by the first call of `try_acquire`."""
+    _uses_capacity: None = None
+    """Deleted by the first call of `try_free_capacity`."""
 
     def try_acquire(self) -> bool:
         """Returns True for the first call only. Never blocks.
@@ -305,6 +307,18 @@ class Operation:
         """
         try:
             del self._unacquired  # atomic: only one of two threads succeeds
+        except AttributeError:
+            return False
+        return True
+
+    def try_free_capacity(self) -> bool:
+        """Returns True for the first call only. Never blocks.
+
+        The caller frees an operation's capacity when it withdraws the operation, and the sender thread when the
+        operation ends. A withdrawn operation ends too, so whichever thread comes second must free nothing.
+        """
+        try:
+            del self._uses_capacity
         except AttributeError:
             return False
         return True

@@ -209,7 +209,7 @@ class _Pool:
     begun_count: int = 0
     """Operations that were queued and not withdrawn. Written by calling threads, under the group client's lock."""
     over_count: int = 0
-    """Operations that have ended. Written by the sender thread."""
+    """Operations that have ended and were not withdrawn. Written by the sender thread."""
 
 
 def _pools(limits: ClientLimits) -> dict[OperationKind, _Pool]:
@@ -440,7 +440,7 @@ class GroupClient:
         """Withdraw the operation and free its capacity at once. Returns False if the engine has already acquired it."""
         if not operation.try_acquire():
             return False
-        if operation.outcome is None:  # else it was rejected or has timed out
+        if operation.outcome is None and operation.try_free_capacity():  # else it was rejected or has timed out
             with self._lock:
                 self._begun_bytes -= len(operation.request)
                 self._pools[operation.kind].begun_count -= 1
@@ -596,8 +596,6 @@ class GroupClient:
                 case _HandedOver():
                     self._take_over(message.attempt, message.answer)
                 case _Withdrawn():
-                    # The caller has freed the operation's capacity, and ending the operation would free it twice.
-                    self._count_over((message.operation,), -1)
                     withdrawn.append(message.operation)
                 case _Close():
                     closes = True
@@ -610,7 +608,8 @@ class GroupClient:
     def _deliver_ended(self) -> None:
         self._delivering = self._engine.take_ended()
         for ended in self._delivering:
-            self._count_over(ended.results)
+            if not_withdrawn := [operation for operation in ended.results if operation.try_free_capacity()]:
+                self._count_over(not_withdrawn)
             self._deliver(ended.results, ended.report)
         self._deliveries.hand_over()
         self._delivering = []

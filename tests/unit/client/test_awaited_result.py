@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -252,6 +253,33 @@ class TestCancellation:
         servers.group.elect(0)
         assert client.submit(b"x", LONG_S).result(LONG_S) == b"1"
         assert holds_no_capacity(client)
+        client.close()
+
+    def test_a_withdrawn_command_frees_its_capacity_once_at_every_step_of_the_sender(self) -> None:
+        """The sender once took the capacity back for a moment, in which a caller got a needless `Overloaded`."""
+        servers = FakeServers()
+        servers.group.elect(None)
+        client = GroupClient("test", servers)
+        pool = client._pools[OperationKind.COMMAND]
+        used: list[tuple[int, int]] = []
+        withdraw = client._engine.withdraw
+
+        def note_capacity(*_: object) -> None:
+            used.append((pool.begun_count - pool.over_count, client._begun_bytes - client._over_bytes))
+
+        async def main() -> None:
+            task = asyncio.create_task(put(client, b"x", observe=note_capacity))
+            await asyncio.sleep(0)
+            assert await cancelled(task) == [NOT_SENT]
+            await until(lambda: len(used) == 2)  # before the engine ends the command, and after
+
+        def note_and_withdraw(operations: list[Operation]) -> None:
+            note_capacity()
+            withdraw(operations)
+
+        with mock.patch.object(client._engine, "withdraw", note_and_withdraw):
+            asyncio.run(main())
+        assert used == [(0, 0), (0, 0)]
         client.close()
 
     def test_a_sent_command_still_takes_effect(self, client: GroupClient, servers: FakeServers) -> None:
