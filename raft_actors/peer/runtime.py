@@ -198,8 +198,7 @@ class Runtime:
 
     def hello(self, data: bytes) -> None:
         """Another peer says that it (re)started."""
-        hello = self._decoded(decode_hello, data)
-        if hello is None:
+        if (hello := self._decoded(decode_hello, data)) is None:
             return
         event = HelloReceived(
             now_ms=self._clock.now_ms(),
@@ -211,8 +210,7 @@ class Runtime:
 
     def peer_ended(self, data: bytes) -> None:
         """Handle a server's report that its co-located peer's process has ended."""
-        ended = self._decoded(decode_ended, data)
-        if ended is None:
+        if (ended := self._decoded(decode_ended, data)) is None:
             return
         event = IncarnationEnded(
             now_ms=self._clock.now_ms(),

@@ -64,10 +64,6 @@ class CallWindow:
     def __len__(self) -> int:
         return len(self._calls)
 
-    def open_to(self, to: MemberId) -> int:
-        """Calls open to one target."""
-        return sum(1 for call in self._calls.values() if call.to == to)
-
     def admit(self, rpc_id: RpcId, to: MemberId, kind: CallKind, now_ms: int) -> bool:
         """Take a slot for this call. False: none is free, and the call must not be made."""
         assert rpc_id not in self._calls, f"call {rpc_id} was admitted before"

@@ -35,9 +35,6 @@ _FRAME: Final = Struct("<II")
 """The prefix of each batch in an entry: its length and its checksum."""
 FRAME_BYTES: Final = _FRAME.size
 
-BATCH_OVERHEAD_BYTES: Final = FRAME_BYTES + _HEAD.size + 5  # 5: the longest header of a msgpack list
-"""Fixed overhead of a batch in an entry. Each command adds up to `FRAGMENT_OVERHEAD_BYTES` more."""
-
 
 class Batch(NamedTuple):
     """Commands of one session, applied together and in order, once, or not at all."""

@@ -103,13 +103,8 @@ def _pack_head(entry: Entry) -> bytes:
     return _ENTRY.pack(CODEC_VERSION, kind, entry.stamp_ms, entry.read_lease_ms, at.term, at.index, length) + body
 
 
-def encode_entry(entry: Entry) -> bytes:
-    """Encode one entry, in `ENTRY_BYTES_MIN` bytes plus the payload."""
-    return b"".join(entry_parts(entry))
-
-
 def decode_entry(data: bytes) -> Entry:
-    """The reverse of `encode_entry`. Raises `CodecError`, also when anything follows the entry."""
+    """The reverse of `entry_parts`. Raises `CodecError`, also when anything follows the entry."""
     entry, end = read_entry(data, 0, len(data))
     require_end(end, len(data))
     return entry

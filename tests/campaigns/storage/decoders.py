@@ -58,7 +58,7 @@ from tests.campaigns.storage.decoders_of_the_archive import ARCHIVE
 from tests.campaigns.storage.on_disk import ON_DISK
 from tests.campaigns.storage.target import Decoder
 from tests.support import error_cases
-from tests.support.core.builders import without_heads
+from tests.support.core.builders import encode_entry, without_heads
 from tests.support.kv import waiters
 from tests.support.storage.logs import CONFIGURATION, GENESIS, command, entry, meta
 
@@ -173,14 +173,14 @@ _PEERS: Final = (
     _peer_decoder(
         "entry",
         codec.decode_entry,
-        codec.encode_entry,
-        *map(codec.encode_entry, (command(1, 2), entry(1, 1), entry(3, 4, CONFIGURATION), entry(3, 5, _MOVING))),
+        encode_entry,
+        *map(encode_entry, (command(1, 2), entry(1, 1), entry(3, 4, CONFIGURATION), entry(3, 5, _MOVING))),
     ),
     _peer_decoder(
         "entry among others",
         _read_entry,
-        lambda found: codec.encode_entry(without_heads(found[0])) + found[1],
-        codec.encode_entry(command(1, 2)) + codec.encode_entry(entry(1, 3)),
+        lambda found: encode_entry(without_heads(found[0])) + found[1],
+        encode_entry(command(1, 2)) + encode_entry(entry(1, 3)),
     ),
 )
 

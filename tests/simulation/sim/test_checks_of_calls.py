@@ -32,6 +32,7 @@ from tests.simulation.group.checks import bounds, checks
 from tests.simulation.rig.network import Flight
 from tests.simulation.rig.rig import Group
 from tests.support.core.builders import append, append_reply
+from tests.support.peer.window import open_calls_to
 from tests.support.simulation.broken_worlds import breaks, group_at_rest, member, run_checks, second_entry
 
 NUMBER: Final = RpcId(1_000)
@@ -100,7 +101,7 @@ class TestCalls:
         group.crash(2)
         group.restart(2)
         window = member(group, 1).running().window
-        assert window.open_to(MemberId(2)) == 2
+        assert open_calls_to(window, MemberId(2)) == 2
         window.ended(under_way(group, dst=2).call.rpc_id)
         with breaks("calls in flight"):
             run_checks(group, 1)

@@ -22,8 +22,9 @@ from raft_actors.archive.uploading.inputs import EndCheck
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.entries import Command, Configuration, Entry, Genesis, Member, SnapshotMeta
 from raft_actors.core.types import GENESIS_ID, DirectoryId, EntryId, LogIndex, MemberId, Term
-from raft_actors.protocol.entries import encode_entry, read_entry
+from raft_actors.protocol.entries import read_entry
 from tests.support.archive.memory_bucket import MemoryBucket
+from tests.support.core.builders import encode_entry
 
 CONFIGURATION = Configuration(members=(Member(member_id=MemberId(0), directory_id=DirectoryId(b"d" * 16), voter=True),))
 CHUNK_BYTES = 200

@@ -44,6 +44,7 @@ from raft_actors.core.messages import (
 from raft_actors.core.state import State
 from raft_actors.core.step import step
 from raft_actors.core.types import GENESIS_ID, CoreSettings, DirectoryId, EntryId, Incarnation, Role
+from raft_actors.protocol.entries import entry_parts
 
 CLUSTER_ID = b"the cluster's id"
 SETTINGS = CoreSettings()
@@ -419,3 +420,8 @@ def snapshot_of(peer: Peer) -> str:
     entries = [peer.state.log.entry_at(index + 1) for index in range(len(peer.state.log))]
     fields = {name: getattr(peer.state, name) for name in State.__slots__ if name not in ("log", "configurations")}
     return f"{fields} {entries} {peer.state.configurations.in_force}"
+
+
+def encode_entry(entry: Entry) -> bytes:
+    """Returns the entry's encoding in one piece, which the product never needs."""
+    return b"".join(entry_parts(entry))

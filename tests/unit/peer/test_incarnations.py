@@ -11,6 +11,7 @@ from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.window import CallKind
 from tests.simulation.rig.disks import directory_id
 from tests.simulation.rig.rig import Group
+from tests.support.peer.window import open_calls_to
 
 LEADER, FOLLOWER = 1, 2
 OLD_DISK, NEW_DISK = directory_id(FOLLOWER), directory_id(FOLLOWER, wipes=1)
@@ -23,7 +24,7 @@ def leader_with_a_call_open() -> PeerEngine:
     group.isolate(FOLLOWER)
     group.beat(LEADER)
     engine = group.members[MemberId(LEADER)].running()
-    assert engine.window.open_to(MemberId(FOLLOWER)) > 0
+    assert open_calls_to(engine.window, MemberId(FOLLOWER)) > 0
     return engine
 
 
@@ -37,7 +38,7 @@ def open_calls_after_hello(engine: PeerEngine, directory: DirectoryId, start_cou
             incarnation=Incarnation(directory_id=directory, start_count=start_count),
         )
     )
-    return engine.window.open_to(MemberId(FOLLOWER))
+    return open_calls_to(engine.window, MemberId(FOLLOWER))
 
 
 def test_a_hello_from_a_new_start_ends_the_open_calls() -> None:

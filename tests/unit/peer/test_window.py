@@ -10,6 +10,7 @@ import pytest
 
 from raft_actors.core.types import MemberId, RpcId
 from raft_actors.peer.window import PROBE_INTERVAL_MS, CallKind, CallWindow
+from tests.support.peer.window import open_calls_to
 
 OPEN_MAX, PENDING_MAX, DEADLINE_MS = 3, 8, 1000
 TWO, THREE = MemberId(2), MemberId(3)
@@ -48,12 +49,12 @@ class TestSlots:
         window = window_with(OPEN_MAX)
         admit(window, 10, 0, to=THREE)
         assert window.target_restarted(TWO) == [RpcId(1), RpcId(2), RpcId(3)]
-        assert (window.open_to(TWO), window.open_to(THREE)) == (0, 1)
+        assert (open_calls_to(window, TWO), open_calls_to(window, THREE)) == (0, 1)
 
     def test_a_passed_deadline_frees_no_slot(self) -> None:
         window = window_with(OPEN_MAX)
         window.take_overdue(DEADLINE_MS)
-        assert window.open_to(TWO) == OPEN_MAX
+        assert open_calls_to(window, TWO) == OPEN_MAX
         assert len(window) == OPEN_MAX
 
 

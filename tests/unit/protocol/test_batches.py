@@ -13,7 +13,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raft_actors.protocol.batches import (
-    BATCH_OVERHEAD_BYTES,
     CLIENT_ID_BYTES,
     NO_SESSION,
     Batch,
@@ -77,7 +76,8 @@ class TestBatch:
     @pytest.mark.long
     @given(BATCHES)
     def test_the_encoded_size_is_within_the_declared_overhead(self, batch: Batch) -> None:
-        counted = BATCH_OVERHEAD_BYTES + sum(len(command) + FRAGMENT_OVERHEAD_BYTES for command in batch.commands)
+        overhead_bytes = 8 + 41 + 5  # the frame, the head, and the longest header of a msgpack list
+        counted = overhead_bytes + sum(len(command) + FRAGMENT_OVERHEAD_BYTES for command in batch.commands)
         assert len(join_batches([encode_batch(batch)])) <= counted
 
     def test_golden_bytes(self) -> None:

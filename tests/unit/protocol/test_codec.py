@@ -42,7 +42,6 @@ from raft_actors.protocol.entries import (
     decode_entry,
     decode_genesis,
     encode_configuration,
-    encode_entry,
     encode_genesis,
     entry_parts,
     read_entry,
@@ -62,7 +61,7 @@ from raft_actors.protocol.peer_messages import (
     encode_hello,
     encode_join,
 )
-from tests.support.core.builders import without_heads
+from tests.support.core.builders import encode_entry, without_heads
 
 u64 = st.integers(0, 2**64 - 1)
 u32 = st.integers(0, 2**32 - 1)

@@ -29,6 +29,7 @@ from tests.simulation.group.checks.disks import Disk, Disks
 from tests.simulation.group.checks.peers import Peer
 from tests.simulation.group.checks.tree import Tree
 from tests.simulation.group.checks.violation import Violation, name_of
+from tests.support.peer.window import open_calls_to
 
 
 class _Open:
@@ -137,7 +138,7 @@ class Calls:
         newest = list(open_.calls)[len(open_.calls) - peer.calls_made :]
         for to in {to: None for to, _ in open_.calls.values()}:
             under_way = [rpc_id for rpc_id, slot in open_.calls.items() if slot[0] == to]
-            held = peer.engine.window.open_to(to)
+            held = open_calls_to(peer.engine.window, to)
             if held == len(under_way):
                 continue
             freed = [rpc_id for rpc_id in under_way if rpc_id not in newest]
