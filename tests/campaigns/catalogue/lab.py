@@ -97,8 +97,8 @@ class Lab(ABC):
         """Start them from their disks, all at once; returns when all of them run."""
 
     @abstractmethod
-    def log_bytes(self) -> int:
-        """Returns the size of the largest member's log."""
+    def log_bytes(self, *, without: int | None = None) -> int:
+        """Returns the size of the largest log, among all members but `without`."""
 
     @abstractmethod
     def save_snapshots(self) -> None:

@@ -122,8 +122,8 @@ class RayLab(Lab):
         status = ray.get(self._peer(member).status.remote(), timeout=ANSWER_S)
         return bool(status["state"] == "running")
 
-    def log_bytes(self) -> int:
-        return max(status.log_bytes or 0 for status in self._group.status())
+    def log_bytes(self, *, without: int | None = None) -> int:
+        return max(status.log_bytes or 0 for status in self._group.status() if status.id != without)
 
     def save_snapshots(self) -> None:
         wanted = {member: max(self.applied_by(member), default=0) for member in self.connected}

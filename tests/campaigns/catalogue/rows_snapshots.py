@@ -94,7 +94,8 @@ def restart_behind_an_installed_snapshot(lab: Lab) -> None:
     assert None not in lab.start_all(old, lost), "it had given up already"
     for _ in range(3):
         _commit_and_snapshot(lab, by=2)
-    _await_small_logs(lab)
+    # No snapshot can cover the old leader's five commands. If each was written alone, its log has 2,800 bytes.
+    _await_small_logs(lab, without=old)
     fetched = lab.fetch_count()
     lab.heal()
     assert lab.fetch_count() > fetched, "it was sent entries"
@@ -135,8 +136,8 @@ def _continue_without(lab: Lab, take: Callable[[int], None], bring_back: Callabl
     assert fetched >= total // 4, f"in {fetched} of {total} rounds a snapshot was fetched"
 
 
-def _await_small_logs(lab: Lab) -> None:
-    lab.until(lambda: lab.log_bytes() <= LOG_BYTES, COMMIT_S, f"no log is larger than {LOG_BYTES} bytes")
+def _await_small_logs(lab: Lab, *, without: int | None = None) -> None:
+    lab.until(lambda: lab.log_bytes(without=without) <= LOG_BYTES, COMMIT_S, f"no log is larger than {LOG_BYTES} bytes")
 
 
 ROWS: Final[tuple[Row, ...]] = rows(

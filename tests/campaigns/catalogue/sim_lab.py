@@ -193,8 +193,8 @@ class SimLab(Lab):
             assert self._at(member).peer is not None, f"member {member} does not start"
         self.down -= set(members)
 
-    def log_bytes(self) -> int:
-        peers = [place.peer for place in self.world.members.values()]
+    def log_bytes(self, *, without: int | None = None) -> int:
+        peers = [self._at(member).peer for member in self.members if member != without]
         return max((peer.storage.log_bytes for peer in peers if peer is not None), default=0)
 
     def save_snapshots(self) -> None:
