@@ -9,10 +9,12 @@ import logging
 import os
 import secrets
 from collections.abc import Iterator
+from functools import partialmethod
 from pathlib import Path
 
 import pytest
 import ray
+from ray._private.parameter import RayParams
 
 from raft_actors.core.types import MemberId
 from raft_actors.storage.directory import open_data_directory
@@ -25,6 +27,10 @@ NO_LOG_MONITOR = {"RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0", "LOG_NAME_UPDATE_
 """Stops Ray from scanning for new log files ten times a second, which gets slower with each worker."""
 NORMAL_PRIORITY = {"RAY_worker_niceness": "0"}
 """Starts workers at normal priority. Members raise their own priority, but only once they have started."""
+WORKER_PORTS = {"min_worker_port": 20_000 + secrets.randbelow(8_000), "max_worker_port": 32_767}
+"""Gives workers their ports from a range, as `ray start` does. `ray.init` has no such argument, and lets the kernel
+choose. Over a long session with those ports, Ray 2.61.0 stalled two of 1,600 workers' starts for 45 s or more. The
+range begins at random, so that clusters on one machine do not ask for the same port at the same time."""
 
 
 @pytest.fixture(scope="session")
@@ -38,6 +44,7 @@ def ray_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
             patch.setenv(name, value)
         with pytest.MonkeyPatch.context() as for_workers:
             for_workers.setenv("PYTHONPATH", str(FOR_WORKERS), prepend=os.pathsep)
+            for_workers.setattr(RayParams, "__init__", partialmethod(RayParams.__init__, **WORKER_PORTS))
             ray.init(
                 address="local",
                 num_cpus=2,
