@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
+from raft_actors.kv.durable_actors.state.objects import views
 from raft_actors.kv.pickling import pickles, type_rules
 from tests.integration.cluster.conftest import forked_drivers, ray_cluster  # noqa: F401 - fixtures
 from tests.support.cluster.world import FAST, PATIENCE_S
@@ -34,6 +35,7 @@ class Holder:
             type_rules.ROWS.clear()
             type_rules._REDUCERS.clear()
             pickles._try_definition = lambda *_: None
+            views.reject_mapped_array = lambda _: NotImplemented  # the code for views applies that rule itself
         self.library, self.file, self.steps = library, file, 0
         self.held: Any = None
 
