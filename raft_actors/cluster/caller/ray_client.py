@@ -98,7 +98,8 @@ def run_as_task(
     ray_internals.write_to_head(f"{key}-left", str(deadline.left_s))
     ref = ask_head(lambda: task.remote(pickled))
     try:
-        if not _follow(ref, key, deadline, on_progress or _ignore):
+        # If the time ran out while the node was inspected, the task may lack its packages, and would fail at once.
+        if deadline.has_passed or not _follow(ref, key, deadline, on_progress or _ignore):
             raise timed_out(
                 f"the task that makes this call for Ray Client has no result after {deadline.timeout_s:.0f} s: call "
                 "again, with a longer timeout if the head is busy or lacks raft-actors",

@@ -8,7 +8,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from ray.exceptions import WorkerCrashedError
+from ray.exceptions import RayError, WorkerCrashedError
 
 from raft_actors import kv
 from raft_actors.cluster import deadline
@@ -92,3 +92,20 @@ def test_a_task_that_reports_may_outlast_the_deadline_and_its_death_raises(
     with pytest.raises(OperationError, match=r"WorkerCrashed|worker died") as failure:
         ray_client.run_as_task(print, 0, on_progress=shown.append)
     assert (failure.value.outcome, failure.value.retryable, shown, cluster.keys) == ("unknown", True, ["a", "b"], {})
+
+
+@pytest.mark.parametrize(
+    "call", [lambda: kv.status(timeout_s=2), lambda: kv.start(start_timeout_s=2, on_progress=print)]
+)
+def test_a_timeout_while_the_node_is_inspected_is_not_reported_as_a_missing_package(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, call: Callable[[], object]
+) -> None:
+    def inspect_in_vain(*_: object) -> tuple[dict[str, Any], list[str]]:
+        cluster.now_s += 2.01
+        return {}, []  # without an answer, no package is known to be missing
+
+    monkeypatch.setattr(ray_client, "environment_for_keeper", inspect_in_vain)
+    cluster.begins_s, cluster.ray.get = 0.0, Mock(side_effect=RayError("No module named 'raft_actors'"))
+    with pytest.raises((Timeout, StartTimeout), match="no result after 2 s"):
+        call()
+    assert (cluster.task(), cluster.keys) == (None, {})
