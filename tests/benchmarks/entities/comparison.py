@@ -218,7 +218,7 @@ def factor_rows(results: Results) -> list[dict[str, str]]:
 def capacity_rows(results: Results) -> list[dict[str, str]]:
     rows = {}
     if "restate" in results:
-        rows["calls per second of one process of entities"] = short(
+        rows["throughput of one entity host, calls per second"] = short(
             median(each["per_s"] for each in results["restate"][HERE])
         )
     for turn in results.get("chats", {}).get(HERE, ()):

@@ -29,7 +29,7 @@ NORMAL_PRIORITY = {"RAY_worker_niceness": "0"}
 """Starts workers at normal priority. Members raise their own priority, but only once they have started."""
 WORKER_PORTS = {"min_worker_port": 20_000 + secrets.randbelow(8_000), "max_worker_port": 32_767}
 """Gives workers their ports from a range, as `ray start` does. `ray.init` has no such argument, and lets the kernel
-choose. Over a long session with those ports, Ray 2.61.0 stalled two of 1,600 workers' starts for 45 s or more. The
+choose. In one such session, Ray 2.61.0 stalled two of 1,600 workers' starts for 45 s or more. The
 range begins at random, so that clusters on one machine do not ask for the same port at the same time."""
 
 

@@ -100,11 +100,11 @@ def test_a_task_that_reports_may_outlast_the_deadline_and_its_death_raises(
 def test_a_timeout_while_the_node_is_inspected_is_not_reported_as_a_missing_package(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, call: Callable[[], object]
 ) -> None:
-    def inspect_in_vain(*_: object) -> tuple[dict[str, Any], list[str]]:
+    def time_out_during_inspection(*_: object) -> tuple[dict[str, Any], list[str]]:
         cluster.now_s += 2.01
         return {}, []  # without an answer, no package is known to be missing
 
-    monkeypatch.setattr(ray_client, "environment_for_keeper", inspect_in_vain)
+    monkeypatch.setattr(ray_client, "environment_for_keeper", time_out_during_inspection)
     cluster.begins_s, cluster.ray.get = 0.0, Mock(side_effect=RayError("No module named 'raft_actors'"))
     with pytest.raises((Timeout, StartTimeout), match="no result after 2 s"):
         call()
