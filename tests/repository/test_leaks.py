@@ -74,6 +74,36 @@ def test_each_kind_of_leak_fails_its_test_although_the_run_then_dies(tmp_path: P
     assert {name: text in left.get(name, "") for name, text in expected.items()} == dict.fromkeys(left, True), output
 
 
+BROKEN_FIXTURE = """
+import pytest
+
+@pytest.fixture(scope="session")
+def cluster():
+    raise OSError("no node")
+
+@pytest.fixture(scope="module")
+def store(cluster):
+    pass
+
+@pytest.mark.parametrize("number", range(5))
+def test_store(store, number):
+    pass
+
+def test_without_it():
+    pass
+"""
+
+
+def test_a_fixture_that_fails_is_reported_once(tmp_path: Path) -> None:
+    output = run_pytest(tmp_path, test_a=BROKEN_FIXTURE)
+    assert output.count('raise OSError("no node")') == 1, output
+    assert "1 passed, 4 skipped, 1 error" in output
+
+
+def test_a_file_that_cannot_be_imported_shows_its_traceback(tmp_path: Path) -> None:
+    assert "broken = 1 / 0" in run_pytest(tmp_path, test_a="broken = 1 / 0")
+
+
 def test_a_seed_shuffles_the_files_and_keeps_each_file_together(tmp_path: Path) -> None:
     files = {f"test_{name}": "".join(f"def test_{n}(): pass\n" for n in range(5)) for name in "abcde"}
     order = re.findall(r"test_(\w)\.py::test_(\d)", run_pytest(tmp_path, "--co", "-q", "--shuffle=1", **files))

@@ -1,9 +1,10 @@
-"""A pytest plugin that prints each failure when it happens, and shuffles the tests on request."""
+"""A pytest plugin that prints each failure once, when it happens, and shuffles the tests on request."""
 
 from __future__ import annotations
 
 import itertools
 import random
+from collections.abc import Generator
 
 import pytest
 
@@ -13,8 +14,33 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(_FixtureFailuresOnce())
     if not hasattr(config, "workerinput"):  # an xdist worker sends its reports to the main process
         config.pluginmanager.register(_FailuresAtOnce(config))
+
+
+class _FixtureFailuresOnce:
+    """When a shared fixture fails, such as Ray's start, pytest raises the same exception for each test that needs the
+    fixture. The first of those tests fails the run, and the others are skipped."""
+
+    def __init__(self) -> None:
+        self._failures: list[tuple[BaseException, str]] = []
+        """Each exception of a fixture, with the test that has reported it."""
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)
+    def pytest_runtest_makereport(
+        self, item: pytest.Item, call: pytest.CallInfo[None]
+    ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+        report = yield
+        if report.when != "setup" or not report.failed or call.excinfo is None:
+            return report
+        for failure, first_test in self._failures:
+            if failure is call.excinfo.value:
+                report.outcome = "skipped"
+                report.longrepr = str(item.path), 0, f"a fixture has failed in the setup of {first_test}"
+                return report
+        self._failures.append((call.excinfo.value, item.nodeid))
+        return report
 
 
 class _FailuresAtOnce:
@@ -29,7 +55,17 @@ class _FailuresAtOnce:
             terminal.write_line("")
             terminal.write_sep("_", f"{report.when} of {report.nodeid} has failed", red=True)
             terminal.write_line(report.longreprtext)
+            for title, output in report.sections:
+                terminal.write_sep("-", title)
+                terminal.write_line(output)
             terminal.flush()
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> Generator[None]:
+        """The summary only names the failed tests, unless it has to show why a file could not be collected."""
+        if not any(report.when == "collect" for report in terminalreporter.stats.get("error", ())):
+            self._config.option.tbstyle = "no"
+        return (yield)
 
 
 @pytest.hookimpl(trylast=True)
