@@ -10,10 +10,13 @@ VENV   ?= .venv
 CONSTRAINTS ?= constraints.txt
 NAME   :=
 ARGS   :=
+BASE   :=
 FILE   :=
 WITHOUT :=
 RIVALS :=
+PARTS  := lint-workflows test-macos test-platforms test-slow-clusters test-libraries test-pickles test-buckets
 
+COMMA  := ,
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
 RUN    := $(BIN)/python -m
@@ -21,6 +24,12 @@ PYTEST := $(RUN) pytest
 SIMULATE := $(PYTEST) -n 2 --dist worksteal -o timeout=1800 -o faulthandler_timeout=0
 CORES  := $$($(BIN)/python -c 'from raft_actors.system import cpu_count; print(cpu_count())')
 PIP    := $(BIN)/python -m pip --disable-pip-version-check --quiet
+
+# `$(call install,ENVIRONMENT,ARGUMENTS)` installs pinned packages. uv is several times as fast as pip, but does not read
+# pip's settings, such as a company's own index. So pip takes over if uv fails. pip 25.1 is the first that has `--group`.
+install = $(BIN)/uv pip install --quiet --python $1/bin/python --constraint $(CONSTRAINTS) $2 || { \
+	echo "uv has failed, so pip installs the packages instead ..." >&2; \
+	$(PIP) install 'pip>=25.1' && $(PIP) --python $1/bin/python install --no-compile --constraint $(CONSTRAINTS) $2; }
 
 # With NAME=chaos, `$(call command,campaign)` is the value of the variable `campaign.chaos`.
 command = $(or $($1.$(NAME)),$(error NAME='$(NAME)' is unknown to 'make $1'. 'make help' lists the names))
@@ -35,21 +44,30 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help demo clean lint fix verify test test-rest test-floor test-libraries test-pickles test-buckets test-platforms \
-	test-macos campaign bench results docs release-data
+	test-macos test-newest-ray test-slow-clusters lint-workflows campaign bench results docs constraints release-check \
+	release-data
 
-$(STAMP): pyproject.toml $(CONSTRAINTS)
+$(VENV)/.created: constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
 		echo "raft-actors needs Python 3.11 or newer, and '$(PYTHON)' is older or missing. Choose another, as in 'make PYTHON=python3.12'." >&2; exit 1; }
 	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || { \
 		echo "'$(PYTHON)' cannot create virtual environments. Install your system's package python3-venv." >&2; exit 1; }
-	@echo "Installing the dependencies into $(VENV) ..." >&2
+	@echo "Creating the virtual environment $(VENV) ..." >&2
 	@$(PYTHON) -m venv $(VENV)
-	@$(PIP) install --no-compile --constraint $(CONSTRAINTS) --editable '.[analysis,cli,s3,dev]'
-	@# pip would compile on one core, and also the libraries' own tests. As in pip, a file that does not compile is skipped.
-	@$(RUN) compileall -qq -j 0 -x '/tests/|/rllib/' $(VENV)/lib 2>/dev/null || true
+	@$(PIP) install --constraint constraints.txt uv
+	@touch $@
+
+$(VENV)/.package: pyproject.toml raft_actors/_version.py $(CONSTRAINTS) $(VENV)/.created
+	@echo "Installing raft-actors and its dependencies ..." >&2
+	@$(call install,$(VENV),--editable '.[analysis$(COMMA)cli]')
 	@# An editable install is an import hook, which type checkers do not run, so give them a folder with only the package.
 	@mkdir -p $(VENV)/checkout && ln -sfn "$$(pwd)/raft_actors" $(VENV)/checkout/raft_actors
 	@echo "$$(cd $(VENV)/checkout && pwd)" > "$$($(BIN)/python -c 'import site; print(site.getsitepackages()[0])')/raft_actors.pth"
+	@touch $@
+
+$(STAMP): $(VENV)/.package
+	@echo "Installing the tools for tests and checks ..." >&2
+	@$(call install,$(VENV),--group dev)
 	@touch $@
 
 ##@ Getting started
@@ -60,7 +78,7 @@ help: ## Show this list.
 		/^[a-z0-9-]+:.* ## / { sub(/:.*/, "", $$1); printf "  %-21s %s\n", $$1, $$2; if ($$3) printf "%26s%s\n", "", "variables: " $$3 }' Makefile
 	@printf '\nThe values shown are examples. Set a variable on the command line: make campaign NAME=chaos ARGS="--chaos 10"\n'
 
-demo: $(STAMP) ## Run the demo: load data, kill the leader, restart everything, delete the disks, and lose nothing.
+demo: $(VENV)/.package ## Run the demo: load data, kill the leader, restart everything, delete the disks, and lose nothing.
 	$(BIN)/raft-kv demo
 
 clean: ## Delete build output, caches and the virtual environment.
@@ -75,6 +93,13 @@ lint: $(STAMP) ## Check style, formatting, imports and types, without changing a
 	$(BIN)/ruff format --check
 	$(BIN)/lint-imports --no-cache --no-logo
 	$(BIN)/mypy
+
+lint-workflows: build/actionlint/.installed ## Check the GitHub workflows (needs micromamba).
+	build/actionlint/bin/actionlint .github/workflows/*.yml
+
+build/actionlint/.installed:
+	micromamba create --yes --quiet --prefix "$$PWD/$(@D)" --channel conda-forge actionlint=1.7
+	touch $@
 
 fix: $(STAMP) ## Format the code, and fix the lint errors that ruff can fix.
 	$(BIN)/ruff check --fix
@@ -119,14 +144,22 @@ build/floor.txt: pyproject.toml constraints.txt
 	mkdir -p build
 	sed "s/^ray==.*/ray==$$(sed -n 's/.*"ray>=\([0-9.]*\),.*/\1/p' pyproject.toml).*/" constraints.txt > $@
 
-test-libraries: build/libraries/.extras ## Test the store in Ray Data, Serve, Tune and Train, submitted jobs and a notebook.
-	build/libraries/bin/python -m pytest tests/integration/libraries
+test-newest-ray: ## Run all tests with the newest release of Ray.
+	rm -rf build/newest-ray && mkdir -p build
+	grep -v '^ray==' constraints.txt > build/newest-ray.txt
+	$(MAKE) test test-rest VENV=build/newest-ray CONSTRAINTS=build/newest-ray.txt
 
-build/libraries/.extras: pyproject.toml constraints.txt tests/integration/libraries/constraints.txt
+test-slow-clusters: $(STAMP) ## Run the slow tests on Ray, which `make test test-rest` leaves out. ## ARGS='-k backup'
+	$(PYTEST) -m slow_cluster tests/integration/cluster $(ARGS)
+
+test-libraries: build/libraries/.extras ## Test the store in Ray Data, Serve, Tune and Train, submitted jobs and a notebook.
+	build/libraries/bin/python -m pytest tests/integration/libraries $(ARGS)
+
+LIBRARIES := 'ray[data,default,serve,train,tune]' ipykernel nbclient 'pydantic-ai-slim[openai]'
+
+build/libraries/.extras: pyproject.toml constraints.txt tests/integration/libraries/constraints.txt | $(VENV)/.created
 	$(MAKE) --no-print-directory VENV=build/libraries build/libraries/.installed
-	build/libraries/bin/python -m pip --disable-pip-version-check --quiet install --constraint constraints.txt \
-		--constraint tests/integration/libraries/constraints.txt 'ray[data,default,serve,train,tune]' ipykernel nbclient \
-		'pydantic-ai-slim[openai]'
+	$(call install,build/libraries,--constraint tests/integration/libraries/constraints.txt $(LIBRARIES))
 	touch $@
 
 test-pickles: $(STAMP) build/pickles/.installed ## Test that the objects of PyTorch, Gymnasium and other libraries survive a restart.
@@ -184,8 +217,6 @@ campaign.races = $(PYTEST) -q -n 4 -p tests.support.races tests/unit
 campaign.mutants = set -f; $(RUN) tests.campaigns.mutants run --workers $(CORES)
 ## Run the scenarios of the Ruaft and MIT Raft test suites on real actors.
 campaign.catalogue = $(RUN) tests.campaigns.catalogue
-## Run the slow tests on Ray, which `make test test-rest` leaves out.
-campaign.slow-clusters = $(PYTEST) -m slow_cluster tests/integration/cluster
 ## Inject random faults into real actors, and check that the history is linearizable.
 campaign.chaos = $(RUN) tests.campaigns.chaos
 ## Check that a store without faults keeps its leader and does not grow.
@@ -251,8 +282,7 @@ bench.idle = $(RUN) tests.benchmarks idle
 bench.sim = $(RUN) tests.simulation.sim speed --rounds 3
 
 build/libraries/.celery: build/libraries/.extras
-	build/libraries/bin/python -m pip --disable-pip-version-check --quiet install --constraint constraints.txt \
-		--constraint tests/integration/libraries/constraints.txt celery redis
+	$(call install,build/libraries,--constraint tests/integration/libraries/constraints.txt celery redis)
 	touch $@
 
 WITH_RIVALS = PATH="$$PWD/build/rivals/servers/bin:$$PATH" PYTHONPATH="$$PWD/build/rivals/python"
@@ -286,12 +316,21 @@ docs: $(STAMP) build/docs/.installed ## Build the manual in build/site. Fails on
 	PATH="$$PWD/build/docs/bin:$$PATH" NO_MKDOCS_2_WARNING=1 mkdocs build --strict
 	$(BIN)/python docs/site/generate.py check build/site
 
-# MkDocs reads the sources as text, so its environment needs only the extra `docs`, and no Ray.
+# MkDocs reads the sources as text, so its environment needs only the group `docs`, and no Ray.
 build/docs/.installed: pyproject.toml constraints.txt | $(STAMP)
 	$(BIN)/python -m venv --clear --without-pip build/docs
-	$(BIN)/python -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["optional-dependencies"]["docs"], sep="\n")' > build/docs/requirements.txt
-	$(PIP) --python build/docs/bin/python install --no-compile --constraint constraints.txt --requirement build/docs/requirements.txt
+	@$(call install,build/docs,--group docs)
 	touch $@
+
+UPGRADE := --upgrade
+
+constraints: $(VENV)/.created ## Renew constraints.txt with the newest versions that pyproject.toml allows. ## UPGRADE=--upgrade-package=ray
+	$(BIN)/uv pip compile pyproject.toml --quiet --all-extras --group installer --group dev --group docs $(UPGRADE) \
+		--python $(BIN)/python --python-version 3.11 --no-annotate --custom-compile-command 'make constraints' \
+		--output-file constraints.txt
+
+release-check: ## Run the checks that are too slow for CI, in over two hours. Each part is a target too. ## PARTS='test-macos test-pickles'
+	@bash .ci/steps $(PARTS)
 
 release-data: $(STAMP) ## Write this release's archive, backup, crashed data directory and pickles, which later releases must read.
 	rm -f tests/support/releases/*.dev*  # or a development version would count as the release before

@@ -26,8 +26,6 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-          cache: pip
-          cache-dependency-path: constraints.txt
       - run: make verify
 
   test:
@@ -39,11 +37,8 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-          cache: pip
-          cache-dependency-path: constraints.txt
       - run: make test
       - run: make test-rest
-      - run: make test-macos
 
   macos:
     name: test (macOS, experimental)
@@ -54,7 +49,5 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-          cache: pip
-          cache-dependency-path: constraints.txt
       - run: make demo
       - run: make test

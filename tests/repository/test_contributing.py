@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import re
 import shlex
+import subprocess
 import tomllib
+from pathlib import Path
 from typing import Any
 
 import yaml
 
+from tests.support.repository.documents import commands_of
 from tests.support.repository.sources import ROOT
 
 
@@ -37,6 +40,27 @@ class TestTheWorkflow:
         pythons = pythons_by_command()
         assert pythons["make verify"] == supported
         assert pythons["make test"] in [[version] for version in supported]
+
+
+def test_the_scheduled_workflow_runs_each_part_of_the_release_check_and_the_newest_ray() -> None:
+    jobs = yaml.safe_load(read(".github/workflows/scheduled.yml"))["jobs"]
+    (parts,) = re.findall(r"^PARTS +:= (.*)", read("Makefile"), re.MULTILINE)
+    assert jobs["release-check"]["strategy"]["matrix"]["part"] == parts.split()
+    newest = jobs["newest-ray"]["steps"][-1]["run"].removeprefix("make ")
+    assert {*parts.split(), newest} <= commands_of("make")
+
+
+def test_a_failed_step_fails_ci_and_each_step_has_its_time(tmp_path: Path) -> None:
+    (tmp_path / "Makefile").write_text("exit:\n\t@exit $(CODE)\n")
+    command = ["bash", ROOT / ".ci/steps", "exit CODE=1", "exit CODE=0"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert re.findall(r"(\w+) in +\d+ s: make exit CODE=(\d)", done.stdout) == [("FAILED", "1"), ("passed", "0")]
+
+
+def test_the_constraints_hold_only_versions() -> None:
+    lines = read("constraints.txt").splitlines()
+    assert [line for line in lines if not re.fullmatch(r"#[^/]*|[\w.-]+==[\w.]+", line)] == []
 
 
 def test_the_hooks_run_the_ruff_that_make_installs() -> None:

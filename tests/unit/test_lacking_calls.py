@@ -23,7 +23,7 @@ from raft_actors.preflight import require_calls
 from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import try_location
 from raft_actors.storage.wal import FileStorage
-from tests.integration.platforms.rows import NEWEST, OLDEST, REPOSITORY
+from tests.integration.platforms.rows import NEWEST, OLDEST, REPOSITORY, ROWS
 
 
 def forbidden(*_: object, **__: object) -> NoReturn:
@@ -143,4 +143,4 @@ def test_the_tested_python_versions_are_those_in_pyproject() -> None:
     promised = (REPOSITORY / "pyproject.toml").read_text()
     assert f'requires-python = ">={OLDEST}"' in promised
     assert f'"Programming Language :: Python :: {NEWEST}",\n    "Topic' in promised
-    assert f"make test-platforms ONLY=conda-{NEWEST}-zip" in (REPOSITORY / ".ci" / "run").read_text()
+    assert {OLDEST, NEWEST} <= {row.version for row in ROWS if row.build == "conda"}

@@ -24,7 +24,7 @@ from raft_actors import analysis, kv
 
 TIMEOUT_S = 60.0
 DOCTOR_TIMEOUT_S = 300.0
-"""The doctor starts Ray workers, at Ray's low priority. On a busy machine, that alone takes over its default 20 s."""
+"""The doctor starts Ray workers. On a busy machine, that alone can take over its default 20 s."""
 RAYS_NICENESS = {"env_vars": {"RAY_worker_niceness": "15"}}
 
 

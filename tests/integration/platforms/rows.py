@@ -21,6 +21,7 @@ OLDEST, NEWEST = "3.11", "3.14"
 """The versions of Python that this package supports and Ray has wheels for."""
 STEP_S: Final = 900
 NOT_INHERITED: Final = ("RAY_", "RAFT_", "PYTHON", "VIRTUAL_ENV", "CONDA_", "MAMBA_", "XDG_", "MAKE", "MFLAGS")
+TYPE_CHECKERS: Final = ("mypy", "pandas-stubs", "pyright[nodejs]")
 CHECKED: Final = """import ray
 from raft_actors import analysis, kv
 
@@ -182,7 +183,7 @@ def _make(row: Row, python: Path, checkout: Path, home: Home) -> Path:
         raise Failed(f"make demo printed:\n{demo}")
     print("    make demo: nothing lost", flush=True)
     scripts = checkout / ".venv" / "bin"
-    home.run(scripts / "pip", "install", "pyright[nodejs]")
+    home.run(scripts / "pip", "install", "--constraint", checkout / "constraints.txt", *TYPE_CHECKERS)
     (home.path / "checked.py").write_text(CHECKED)
     for checker in (("mypy",), ("pyright", "--pythonpath", scripts / "python")):
         found = home.run(scripts / checker[0], *checker[1:], "checked.py")
