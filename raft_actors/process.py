@@ -23,8 +23,6 @@ from typing import Final
 
 import psutil
 
-from raft_actors.system import set_niceness
-
 SWITCH_INTERVAL_S: Final = 0.0001
 """How long a thread keeps the GIL while another waits. With Python's 5 ms, an answer would wait for a busy thread."""
 
@@ -45,16 +43,9 @@ KEPT_S: Final = 60.0
 """`StallGauge` reports the longest stall for this many seconds, and then restarts its measurement."""
 
 
-def prefer_this_process() -> None:
-    """Switch threads often, and raise this process's scheduling priority to normal.
-
-    At Ray's niceness of 15 any busy driver starves a member, and a starved leader is deposed. Members are normally
-    started at 0. Where they are not, this requests 0, which needs root or CAP_SYS_NICE. The threads that Ray has
-    already started matter most: they carry every message.
-    """
+def switch_threads_often() -> None:
+    """Lets a thread that has received a message run soon, although another thread of this process is busy."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    with contextlib.suppress(OSError):
-        set_niceness(0)
 
 
 _this_thread: Final = threading.local()

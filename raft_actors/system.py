@@ -337,13 +337,6 @@ def cpu_count() -> int:
     return os.cpu_count() or 1
 
 
-def set_niceness(niceness: int) -> None:
-    """Sets the niceness of all threads of this process. Raises `OSError`: only root may lower it."""
-    # Linux has a niceness for each thread, and macOS one for the process, which 0 stands for.
-    for target in ["0"] if sys.platform == "darwin" else os.listdir("/proc/self/task"):
-        os.setpriority(os.PRIO_PROCESS, int(target), niceness)
-
-
 def file_size_limits(process: psutil.Process) -> tuple[int, int]:
     """Returns another process's soft and hard limit for the size of files, in bytes. Raises as psutil does, and
     `OSError` on macOS, where a process has no access to the limits of another."""

@@ -97,14 +97,6 @@ def small_heap() -> None:
     gc.freeze()
 
 
-@pytest.fixture(autouse=True, scope="session")
-def keep_process_priority() -> Iterator[None]:
-    """Disables `os.setpriority`. An actor raises the priority of its process, which in a unit test would be pytest."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(os, "setpriority", lambda *_: None)
-        yield
-
-
 @pytest.fixture(autouse=True)
 def forbid_ray_init(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes `ray.init` fail in tests without the marker `cluster`, so that no unit test starts Ray unnoticed."""

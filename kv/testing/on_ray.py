@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import tempfile
 from collections.abc import Iterator
 from dataclasses import replace
@@ -19,8 +18,7 @@ from raft_actors.kv.client import Client
 from raft_actors.kv.config import Config
 from raft_actors.kv.discovery import TIMEOUT_S
 from raft_actors.kv.lifecycle import shutdown, start
-from raft_actors.network import ray_internals
-from raft_actors.network.actors import NICENESS_VARIABLE
+from raft_actors.network.local_ray import local_ray
 
 
 @accepts_old_arguments()  # here too, so that the warning names the line of the test
@@ -66,21 +64,8 @@ def ray_store(name: str = "default", *, config: Config | None = None, **options:
 @contextlib.contextmanager
 def connected_ray() -> Iterator[None]:
     """Starts a local Ray for the block, unless this process is connected already."""
-    with contextlib.ExitStack() as stack:
-        if not ray.is_initialized():
-            stack.callback(ray.shutdown)
-            _start_ray()
+    with contextlib.nullcontext() if ray.is_initialized() else local_ray():
         yield
-
-
-def _start_ray() -> None:
-    """Starts a local Ray whose workers keep their normal CPU priority. Otherwise each member would need a runtime
-    environment to restore its priority, and would import Ray twice."""
-    with ray_internals.outside_the_job(), contextlib.ExitStack() as stack:
-        if NICENESS_VARIABLE not in os.environ:
-            os.environ[NICENESS_VARIABLE] = "0"
-            stack.callback(os.environ.pop, NICENESS_VARIABLE)
-        ray.init(address="local", include_dashboard=False)
 
 
 def _remove(name: str, data_dir: str) -> None:

@@ -68,7 +68,7 @@ from raft_actors.process import (
     end_process,
     freeze_what_lasts,
     niceness,
-    prefer_this_process,
+    switch_threads_often,
     trim_memory,
 )
 from raft_actors.protocol import application_messages
@@ -173,7 +173,7 @@ class ApplicationActor:
         machine: MachineSource,
         limits: HostLimits | None = None,
     ) -> None:
-        prefer_this_process()
+        switch_threads_often()
         probe_idle_connections()
         set_up_logging()
         os.environ["RAY_WARN_BLOCKING_GET_INSIDE_ASYNC"] = "0"  # Ray also warns of a get in a thread beside the loop

@@ -61,18 +61,16 @@ from raft_actors.network.actors import (
     find_actor,
     in_fragments,
     members_with,
-    normal_priority,
     was_restarted,
-    with_variables,
 )
 from raft_actors.network.head import ask_head
 from raft_actors.network.names import member_of, peer_name, server_name
+from raft_actors.network.priority import with_priority
 from raft_actors.network.ray_internals import method_options
 from raft_actors.peer.actor import CONCURRENCY_GROUPS, RayPeer, peer_actor_options
 from raft_actors.peer.environment import PeerOptions
 from raft_actors.peer.membership import Membership
 from raft_actors.peer.status import PeerRow
-from raft_actors.process import niceness
 
 PACKED_BYTES_MAX: Final = 8 * MIB
 """Ray stores at most 10 MiB of small constructor arguments with an actor."""
@@ -287,9 +285,6 @@ class Actors:
         self.crashes = Crashes()
         self.archive: ArchiveOptions | None = None
         """The archive options that new peers are created with. Set by the keeper."""
-        # Requesting normal CPU priority adds half a second to each process start, so request it only if Ray has lowered
-        # the keeper's own priority.
-        self._priority = normal_priority() if niceness() > 0 else {}
         # Wrap once: Ray treats each wrapper as a new class and exports it to the cluster before its first actor starts.
         self._application: Any = ray.remote(from_fragments(options.application))
 
@@ -421,17 +416,13 @@ class Actors:
                 open_storage=options.open_storage,
                 archive=self.archive,
             )
-            actor_options = {**peer_actor_options(peer), **own_variables(**self._priority), **pin}
+            actor_options = {**peer_actor_options(peer), **own_variables(), **pin}
             if options.placement is None:
                 actor_options["resources"] = {**pin.get("resources", {}), **group_resource(group)}
             pair.peer = _created(RAFT_PEER, actor_options, options.release_key, peer_options)
             self.crashes.created(peer, pair.peer)
         if pair.server is None:
-            actor_options = {
-                **application_actor_options(server),
-                **with_packages(with_variables(self._priority)),
-                **pin,
-            }
+            actor_options = {**with_packages(with_priority(application_actor_options(server))), **pin}
             limits = HostLimits(proposal_bytes_max=options.config.proposal_bytes_max)
             pair.server = _created(
                 self._application, actor_options, options.release_key, group, member_id, options.machine, limits

@@ -33,6 +33,7 @@ from raft_actors.failures import last_line
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import answers_of, inherited_environment, this_node_id, wait_for_all, with_variables
 from raft_actors.network.head import ask_head
+from raft_actors.network.priority import with_priority
 from raft_actors.preflight import require_calls
 from raft_actors.storage import inspection
 from raft_actors.storage.files import Files
@@ -193,16 +194,16 @@ def supply_nodes() -> None:
     supply(usable_node_ids(), PROBE_TIMEOUT_S)
 
 
-def own_variables(**others: str) -> dict[str, Any]:
+def own_variables() -> dict[str, Any]:
     """Returns options that make an actor or task locate its data by the environment variables of its own node.
 
-    Without these options, it would inherit the values that this process's job overrides. `others` are additional
-    environment variables to set. The options also bring the packages that this process supplies to the nodes.
+    Without these options, it would inherit the values that this process's job overrides. The options also bring the
+    packages that this process supplies to the nodes, and ask for normal CPU priority.
     """
     inherited = inherited_environment().get("env_vars") or {}
     # Ray expands each `${name}` on the node.
     own = {name: f"${{{name}}}" for name in (inspection.HOME_VARIABLE, "HOME") if name in inherited}
-    return with_packages(with_variables(own | others))
+    return with_packages(with_priority(with_variables(own)))
 
 
 def there(node_id: str) -> dict[str, Any]:

@@ -39,6 +39,7 @@ from raft_actors.failures import last_line
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import answer_of, answers_of, connection, inherited_environment, wait_for_all
 from raft_actors.network.head import ask_head, slices
+from raft_actors.network.priority import with_priority
 
 LOG: Final = logging.getLogger("raft_actors.cluster")
 UPLOAD_LOG: Final = logging.getLogger("raft_actors.cluster.upload")
@@ -136,7 +137,7 @@ def _inspect(packages: Sequence[Package], node_ids: Iterable[str], runtime_env: 
 
     def submit(node_id: str) -> Any:
         there = NodeAffinitySchedulingStrategy(node_id=node_id, soft=False)
-        task = _missing_here.options(scheduling_strategy=there, runtime_env=dict(runtime_env))
+        task = _missing_here.options(**with_priority({"scheduling_strategy": there, "runtime_env": dict(runtime_env)}))
         return ask_head(lambda: task.remote([package.name for package in packages], __version__))
 
     return {node_id: submit(node_id) for node_id in node_ids}

@@ -20,6 +20,7 @@ AWAITING_NODES: Final = "waiting for lost nodes"
 RECOVERING: Final = "recovering from a lost majority"
 STARTING_MEMBERS: Final = "starting members"
 AWAITING_LEADER: Final = "waiting for a leader"
+STARTING_RECORDER: Final = "starting the recorder"
 PHASES: Final = (
     STARTING_KEEPER,
     CHECKING_ARCHIVE,
@@ -28,15 +29,17 @@ PHASES: Final = (
     RECOVERING,
     STARTING_MEMBERS,
     AWAITING_LEADER,
+    STARTING_RECORDER,
 )
-"""The phases of a start, in order. The first and the last are the caller's own, and the others are the keeper's."""
+"""The phases of a start, in order. The first and the last two are the caller's, and the others are the keeper's."""
 SUPERVISING: Final = "supervising"
 """The keeper's phase after the start: it recreates and replaces members. The group may still lack a quorum."""
 STOPPED: Final = "stopped"
 """The keeper's phase after it has rejected the start, or once a shutdown has begun."""
 
-STALLED_S: Final = 5.0
-"""Seconds without progress after which a report also says what each member is waiting for."""
+STALLED_S: Final = 15.0
+"""Seconds without progress after which a report also says what each member is waiting for. Those reasons advise
+checks such as `ray status`, and a healthy start on a laptop can take 10 s until its first member is ready."""
 
 
 def phase_of(report: str) -> str:

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import ray
-from ray.exceptions import ActorDiedError, RayError
+from ray.exceptions import ActorDiedError, GetTimeoutError, RayError
 
 from raft_actors.client.remote_recorder import (
     ANSWER_TIMEOUT_S,
@@ -32,11 +32,13 @@ from raft_actors.client.remote_recorder import (
     close_recorders,
 )
 from raft_actors.cluster.actors import peers_of
+from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.nodes import pin_here
 from raft_actors.cluster.packages import supply, with_packages
 from raft_actors.config import RECORD_BYTES_MAX
 from raft_actors.core.types import MemberId
-from raft_actors.errors import RecorderUnreachable
+from raft_actors.errors import RecorderUnreachable, StartTimeout
+from raft_actors.failures import last_line
 from raft_actors.network.actors import (
     ANSWERED_S,
     answers_of,
@@ -52,6 +54,7 @@ from raft_actors.network.actors import (
 )
 from raft_actors.network.head import ask_head, note_change
 from raft_actors.network.names import recorder_name
+from raft_actors.network.priority import with_priority
 from raft_actors.peer.status import PeerEvent, PeerRow
 from raft_actors.recording.columns import Lines
 from raft_actors.recording.recorder import RunClock, compare
@@ -67,7 +70,6 @@ those rows the checker could report a false violation, because other clients may
 record."""
 LAST_SEEN_AFTER_S: Final = 5 * HEARTBEAT_S
 """Seconds of silence after which the last message of a durable actor's process becomes an event."""
-START_TIMEOUT_S: Final = 30.0
 
 
 class _MemberClock(NamedTuple):
@@ -324,25 +326,40 @@ def recorder_options(group: str) -> dict[str, Any]:
 
 
 def start_recorder(
-    group: str, began: str, members: int, record_dir: str, config: dict[str, Any], bytes_max: int = RECORD_BYTES_MAX
+    group: str,
+    began: str,
+    members: int,
+    record_dir: str,
+    config: dict[str, Any],
+    deadline: Deadline,
+    bytes_max: int = RECORD_BYTES_MAX,
 ) -> None:
     """Starts the recorder on this driver's node, where the user will look for the run, and waits until it is recording.
 
-    `began` is the result of `start_group`. Raises `RecorderUnreachable`.
+    `began` is the result of `start_group`, and `deadline` is that of the whole start. Raises `StartTimeout`, and
+    `RecorderUnreachable` if the recorder fails.
     """
-    supply([this_node_id()], START_TIMEOUT_S)  # the driver may run in another environment than its node's workers
-    actor_class = ray.remote(RunRecorder).options(**with_packages(recorder_options(group)), **pin_here())
-    actor, was_made = create_or_find(
-        recorder_name(group), lambda: actor_class.remote(group, began, members, record_dir, config, bytes_max)
+    too_slow = StartTimeout(
+        f"store {group!r} is running, but Ray has not started its recorder within {deadline.timeout_s:.0f} s: repeat "
+        "the start, which waits for the recorder again"
     )
-    if not was_made:
-        return
+    if (actor := find_actor(recorder_name(group))) is None:
+        supply([this_node_id()], deadline.left_s)  # the driver may run in another environment than its node's workers
+        if deadline.has_passed:  # the node may not have said which packages it lacks
+            raise too_slow
+        options = with_packages(with_priority(recorder_options(group)))
+        actor_class = ray.remote(RunRecorder).options(**options, **pin_here())
+        actor, _ = create_or_find(
+            recorder_name(group), lambda: actor_class.remote(group, began, members, record_dir, config, bytes_max)
+        )
     try:
-        get(actor.clock.remote(), START_TIMEOUT_S)
+        get(actor.clock.remote(), max(ANSWERED_S, deadline.left_s))
+    except GetTimeoutError:
+        raise too_slow from None
     except RayError as failure:
         raise RecorderUnreachable(
             f"store {group!r} is running but is not recorded, because its recorder failed to start in {record_dir!r} "
-            f"({type(failure).__name__}): check that the directory is writable, and start again"
+            f"({last_line(failure)}): fix that cause, and start again"
         ) from failure
 
 

@@ -33,6 +33,7 @@ from raft_actors.faults.process_faults import AGENT_S
 from raft_actors.network.actors import create_or_find, find_actor, get, head_timeout, reject_in_a_fork
 from raft_actors.network.head import note_change
 from raft_actors.network.names import check_group, faults_name
+from raft_actors.network.priority import with_priority
 from raft_actors.peer.status import PeerState
 
 Only: TypeAlias = Literal["peer", "server"]
@@ -403,7 +404,7 @@ def _connect(name: str, seed: int, timeout_s: float) -> Faults:
     here = ray.get_runtime_context().get_node_id()
     if find_actor(faults_name(name)) is None:
         supply_nodes()  # the injector's agents on all nodes inherit its packages
-    actor_class = RayFaultInjector.options(**with_packages(injector_actor_options(name)), **pin_here())
+    actor_class = RayFaultInjector.options(**with_packages(with_priority(injector_actor_options(name))), **pin_here())
     try:
         injector, was_made = create_or_find(
             faults_name(name), lambda: actor_class.remote(name, options.get("data_dir"), seed, here)

@@ -39,12 +39,12 @@ from raft_actors.faults.model.plan import Plan
 from raft_actors.faults.model.rules import Isolate, Node, Partition, Rule, member_of_node
 from raft_actors.faults.model.transit import HeldCall, Orders, Report
 from raft_actors.faults.process_faults import ProcessFaults
-from raft_actors.network.actors import detached, find_actor, normal_priority, with_variables
+from raft_actors.network.actors import detached, find_actor
 from raft_actors.network.keepalive import probe_idle_connections
 from raft_actors.network.logs import set_up_logging
 from raft_actors.network.names import faults_name, peer_name
 from raft_actors.peer.effect_runner import METHODS as RPCS
-from raft_actors.process import prefer_this_process
+from raft_actors.process import switch_threads_often
 
 TICK_S: Final = 0.1
 AWAKE_TICKS: Final = 30
@@ -160,7 +160,7 @@ class FaultInjector:
 
     def __init__(self, group: str, data_dir: str | None, seed: int, node_id: str) -> None:
         """`node_id` is the Ray node that the injector runs on; that node is never killed."""
-        prefer_this_process()
+        switch_threads_often()
         probe_idle_connections()
         set_up_logging()
         self._group = group
@@ -464,7 +464,6 @@ RayFaultInjector: Any = ray.remote(FaultInjector)
 def injector_actor_options(group: str) -> dict[str, Any]:
     return {
         **detached(faults_name(group), max_restarts=0),  # a restarted injector would have lost its faults
-        **with_variables(normal_priority()),  # a starved injector would begin and end its faults late
         "max_concurrency": 1000,  # all processes wait for news here
         "enable_task_events": False,
     }

@@ -40,9 +40,6 @@ IN_NO_GROUP: Final = {"scheduling_strategy": "DEFAULT"}
 puts the actor into the placement group of the creating task, where a pinned actor finds no free resources, and kills
 the actor with that placement group."""
 
-NICENESS_VARIABLE: Final = "RAY_worker_niceness"
-"""A worker of Ray lowers its own priority by this much as it starts: 15 unless its environment says otherwise."""
-
 CREATE_ATTEMPTS: Final = 10
 CREATE_PAUSE_S: Final = 0.05
 """Bounded retries for creating an actor: a taken name may be free a moment later, and then taken again."""
@@ -251,14 +248,6 @@ def inherited_environment() -> Mapping[str, Any]:
         return {}
     inherited: Mapping[str, Any] = ray.get_runtime_context().runtime_env
     return inherited
-
-
-def normal_priority() -> dict[str, str]:
-    """Returns the variables with which a worker keeps the priority of its node; none if this job sets its own.
-
-    Only root can raise a priority again, but any user can ask Ray not to lower it.
-    """
-    return {} if NICENESS_VARIABLE in (inherited_environment().get("env_vars") or {}) else {NICENESS_VARIABLE: "0"}
 
 
 def with_variables(variables: Mapping[str, str]) -> dict[str, Any]:

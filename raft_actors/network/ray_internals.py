@@ -17,7 +17,9 @@ import importlib
 import inspect
 import logging
 import os
+import random
 import re
+import socket
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, partial, reduce
@@ -201,6 +203,56 @@ def outside_the_job() -> Iterator[None]:
     finally:
         if job is not None:
             os.environ["RAY_JOB_CONFIG_JSON_ENV_VAR"] = job
+
+
+AGENT_PORTS: Final = Ability(
+    "ray._private:services",
+    "ray._private.services:start_raylet",
+    "ray._private.utils:get_dashboard_dependency_error",
+    "ray/_private/services.py:runtime_env_agent_port",
+    "ray/_private/services.py:metrics_agent_port",
+    "ray/_private/services.py:metrics_export_port",
+    loss="the local Ray of the demo or of a test may time out at its start on a busy machine",
+)
+NO_PORT: Final = -1
+"""Ray's port number for a service that is not installed."""
+AGENT_PORT_RANGE: Final = range(61_000, 65_536)
+"""Above the ports that Linux hands out by itself, so a free port very likely stays free until its agent has started."""
+
+
+@contextmanager
+def preassigned_agent_ports() -> Iterator[None]:
+    """Wraps the start of a new local Ray, and chooses its agents' ports, as the options of `ray start` can.
+
+    The node then need not wait for its agents' own choice. No setting of Ray 2.61 makes that wait longer.
+    """
+    if (found := AGENT_PORTS.find()) is None:
+        yield
+        return
+    services, start_raylet, dashboard_dependency_error, *_ = found
+
+    def start_with_ports(*arguments: Any, **options: Any) -> Any:
+        has_metrics = dashboard_dependency_error() is None
+        free_ports = filter(_is_free, random.SystemRandom().sample(AGENT_PORT_RANGE, 100))
+        options["runtime_env_agent_port"] = next(free_ports, 0)  # 0 leaves the choice to the agent
+        for name in ("metrics_agent_port", "metrics_export_port"):
+            options[name] = next(free_ports, 0) if has_metrics else NO_PORT
+        return start_raylet(*arguments, **options)
+
+    services.start_raylet = start_with_ports
+    try:
+        yield
+    finally:
+        services.start_raylet = start_raylet
+
+
+def _is_free(port: int) -> bool:
+    try:
+        with socket.socket() as probe:
+            probe.bind(("", port))
+    except OSError:
+        return False
+    return True
 
 
 # -- the tables of Ray's head (Ray's public state API needs the dashboard) ---------------------------------------------

@@ -39,7 +39,7 @@ from raft_actors.peer.peer import Peer
 from raft_actors.peer.status import PeerDescription, PeerEvent, ProcessRow
 from raft_actors.peer.transport import RayTransport
 from raft_actors.preflight import require_calls
-from raft_actors.process import end_process, give_memory_back, niceness, prefer_this_process
+from raft_actors.process import end_process, give_memory_back, niceness, switch_threads_often
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import listener_address
 from raft_actors.protocol.batches import join_batches, raw_batch
@@ -94,7 +94,7 @@ class RayPeer(Peer):
     """The member id as text. The class has a default, so that `repr` works before the constructor has run."""
 
     def __init__(self, options: PeerOptions) -> None:
-        prefer_this_process()
+        switch_threads_often()
         probe_idle_connections()
         give_memory_back()
         set_up_logging()

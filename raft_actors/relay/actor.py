@@ -14,7 +14,7 @@ from ray.exceptions import RayError
 
 from raft_actors.network.actors import call_with_bytes
 from raft_actors.network.logs import set_up_logging
-from raft_actors.process import prefer_this_process
+from raft_actors.process import switch_threads_often
 from raft_actors.relay.bundles import relay_address
 from raft_actors.relay.forwarder import REPLY_S_MAX, Forwarder
 
@@ -27,7 +27,7 @@ class Relay:
 
     def __init__(self, group: str, idle_s: float) -> None:
         """`idle_s`: the relay exits when no client has sent anything for so many seconds."""
-        prefer_this_process()
+        switch_threads_often()
         set_up_logging()
         self._group = group
         self._idle_s = idle_s

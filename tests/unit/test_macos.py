@@ -157,13 +157,6 @@ def test_the_machine_has_a_boot_id_cores_and_a_clock_that_counts_sleep(macos: An
     assert macos.clock_that_counts_sleep() == time.CLOCK_MONOTONIC
 
 
-def test_the_priority_is_set_for_the_whole_process(macos: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    calls = []
-    monkeypatch.setattr(os, "setpriority", lambda *arguments: calls.append(arguments))
-    macos.set_niceness(0)
-    assert calls == [(os.PRIO_PROCESS, 0, 0)]
-
-
 def test_the_doctor_says_what_the_readme_says(macos: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "system_risk", macos.system_risk)
     for text in (

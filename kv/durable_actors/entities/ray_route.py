@@ -40,6 +40,7 @@ from raft_actors.kv.durable_actors.store import scope_of
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection, head_timeout
 from raft_actors.network.head import ask_head
+from raft_actors.network.priority import with_priority
 from raft_actors.process import repeating
 
 LOG: Final = logging.getLogger("raft_actors.kv")
@@ -127,7 +128,7 @@ class RayRoute(CollectionRoute):
         if (scope := scope_of(self.store)) is not None:  # a detached host would outlive the test
             self._plans_of_test.append(plan)
             scope.at_end(self, RayRoute._end_with_test)
-        options = placed_options(self._store_name, self.name, spec.actor_options, plan.hosts)
+        options = placed_options(self._store_name, self.name, with_priority(spec.actor_options), plan.hosts)
         return [_create(factory, host_name(self._store_name, self.name, x), x.index, options[x.index]) for x in missing]
 
     def _advice(self, plan: CollectionPlan, spec: HostSpec, short: Collection[str]) -> str:

@@ -43,6 +43,7 @@ from raft_actors.network.actors import (
 )
 from raft_actors.network.head import ask_head
 from raft_actors.network.names import NAMESPACE
+from raft_actors.network.priority import with_priority
 
 POLL_S: Final = 0.2
 EXIT_S: Final = 10.0
@@ -60,6 +61,7 @@ def scenario_runner(config: Config | None) -> Iterator[ScenarioRunner]:
         here = NodeAffinitySchedulingStrategy(this_node_id(), soft=False)  # other nodes may lack this package
         factory: Any = ray.remote(CrashMonitor)
         options = {"name": monitor_name(name), "namespace": NAMESPACE, "num_cpus": 0, "scheduling_strategy": here}
+        options = with_priority(options)
         with head_timeout():
             monitor = ask_head(lambda: factory.options(**options).remote(), once=True)
         try:

@@ -40,7 +40,7 @@ from raft_actors.cluster.caller.unused_arguments import unused_placement
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.nodes import live_nodes
 from raft_actors.cluster.options import DYNAMIC_SETTINGS, Began, GroupOptions, StartProgress
-from raft_actors.cluster.phases import AWAITING_LEADER, AWAITING_NODES, RECOVERING, PhaseReporter
+from raft_actors.cluster.phases import AWAITING_LEADER, AWAITING_NODES, RECOVERING, STARTING_RECORDER, PhaseReporter
 from raft_actors.cluster.recorder import start_recorder
 from raft_actors.config import ARCHIVE_SETTINGS
 from raft_actors.core.types import MemberId, WriteClass
@@ -92,14 +92,17 @@ def start_and_write(
             how = how if began == "running" else began  # a repetition keeps what an earlier round has done
             phases.report(AWAITING_LEADER)
             index = _committed_write(options.group, deadline.at_s, deadline.timeout_s, phases)
-    if settings := {option: float(given[option]) for option in DYNAMIC_SETTINGS if option in given}:
-        change_settings(options.group, settings, deadline.at_s)
-    if of_archive := {option: passed[option] for option in ARCHIVE_SETTINGS if option in given}:
-        change_archive_settings(options.group, of_archive, deadline.at_s)
-    _warn(options, how)
-    if options.record_dir is not None:
-        config = options.config.to_dict()
-        start_recorder(options.group, how, options.members, options.record_dir, config, options.record_bytes_max)
+        if settings := {option: float(given[option]) for option in DYNAMIC_SETTINGS if option in given}:
+            change_settings(options.group, settings, deadline.at_s)
+        if of_archive := {option: passed[option] for option in ARCHIVE_SETTINGS if option in given}:
+            change_archive_settings(options.group, of_archive, deadline.at_s)
+        _warn(options, how)
+        if options.record_dir is not None:
+            phases.report(STARTING_RECORDER)
+            config = options.config.to_dict()
+            start_recorder(
+                options.group, how, options.members, options.record_dir, config, deadline, options.record_bytes_max
+            )
     LOG.info("store=%s %s: %s members, log at index %s", options.group, rebuilt_as or how, options.members, index)
     return how
 
@@ -111,14 +114,21 @@ def _naming_overload() -> Iterator[None]:
     try:
         yield
     except StartTimeout as timeout:
-        load, cores = psutil.getloadavg()[0], psutil.cpu_count() or 1
-        if load < OVERLOAD * cores:
+        if (sentence := overload()) is None:
             raise
         raise StartTimeout(
-            f"{timeout}. This machine is overloaded (load average {load:.0f} on {cores} cores), so the start may "
-            "merely be slow: start again with a larger start_timeout_s (--timeout)",
+            f"{timeout}. {sentence}, so the start may merely be slow: start again with a larger start_timeout_s "
+            "(--timeout)",
             **timeout.details,
         ) from None
+
+
+def overload() -> str | None:
+    """Returns a sentence, without its full stop, that says that this machine is overloaded. None if it is not."""
+    load, cores = psutil.getloadavg()[0], psutil.cpu_count() or 1
+    if load < OVERLOAD * cores:
+        return None
+    return f"This machine is overloaded (load average {load:.0f} on {cores} cores)"
 
 
 def _warn(options: GroupOptions, began: Began) -> None:

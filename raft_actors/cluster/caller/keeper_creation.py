@@ -59,6 +59,7 @@ from raft_actors.network.actors import (
 )
 from raft_actors.network.head import note_change
 from raft_actors.network.names import NAMESPACE, keeper_name
+from raft_actors.network.priority import with_priority
 
 LOG: Final = logging.getLogger("raft_actors.cluster")
 
@@ -144,6 +145,7 @@ def _created(
     runtime_env, sent = environment_for_keeper(packages, usable_node_ids(), runtime_env or {}, deadline, report)
     actor_options = keeper_actor_options(group) | preferably_on_the_head()  # anywhere else it keeps a node from idling
     actor_options |= {"runtime_env": runtime_env} if runtime_env else {}
+    actor_options = with_priority(actor_options)
     keeper, was_made = create_or_find(
         keeper_name(group),
         lambda: RAY_KEEPER.options(**actor_options).remote(

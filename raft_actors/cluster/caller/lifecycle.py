@@ -81,8 +81,8 @@ Progress: TypeAlias = Callable[[str], None]
 
 The line is "PHASE" or "PHASE: DETAIL", such as "starting members: 2 of 3 ready". The phases of a start are, in this
 order: "starting the keeper", "checking the archive", "restoring from the archive", "waiting for lost nodes",
-"recovering from a lost majority", "starting members" and "waiting for a leader". A start skips the phases that it does
-not need. The detail is meant for people, and its wording may change.
+"recovering from a lost majority", "starting members", "waiting for a leader" and "starting the recorder". A start skips
+the phases that it does not need. The detail is meant for people, and its wording may change.
 """
 
 

@@ -42,13 +42,13 @@ from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 from raft_actors.errors import StartFailed
 from raft_actors.network.actors import (
-    NICENESS_VARIABLE,
     answer_of,
     begin_named,
     head_timeout,
     require_ray,
 )
 from raft_actors.network.names import check_group, keeper_name, peer_name, recorder_name, server_name
+from raft_actors.network.priority import NICENESS_VARIABLE
 
 UNREACHABLE: Final = "unreachable"
 """The state shown for a member that reports no state."""
@@ -310,8 +310,8 @@ def low_priority(rows: Sequence[MemberStatus]) -> str | None:
         return None
     return (
         f"the processes of {members_named(list(low))} have niceness {max(low.values())}, so other busy processes on "
-        f"their nodes can make every call many times slower: start Ray on those nodes with {NICENESS_VARIABLE}=0 in "
-        "its environment, and without `nice`"
+        f"their nodes can make every call many times slower: shut the store down, and start it with "
+        f"{NICENESS_VARIABLE}=0 in its runtime_env's env_vars, on a Ray that does not run under `nice`"
     )
 
 

@@ -19,9 +19,9 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from raft_actors.cluster import release
 from raft_actors.cluster.actors import from_fragments, packed
 from raft_actors.cluster.packages import with_packages
-from raft_actors.network.actors import begin, in_fragments, normal_priority, with_variables
+from raft_actors.network.actors import begin, in_fragments
 from raft_actors.network.head import ask_head
-from raft_actors.process import niceness
+from raft_actors.network.priority import with_priority
 from raft_actors.relay.actor import Relay
 
 RELAY: Final[Any] = ray.remote(num_cpus=0, max_restarts=0, max_pending_calls=64, enable_task_events=False)(
@@ -45,7 +45,6 @@ class Relays:
     def __init__(self, group: str, release_key: str, idle_s: float = IDLE_S) -> None:
         self._group, self._release_key = group, release_key
         self._idle_s = idle_s
-        self._priority = normal_priority() if niceness() > 0 else {}
         self._lock = threading.Lock()
         self._by_node: dict[str, _Running] = {}
 
@@ -55,7 +54,7 @@ class Relays:
             self._forget_ended()
             if node_id not in self._by_node:
                 there = NodeAffinitySchedulingStrategy(node_id=node_id, soft=False)
-                made = RELAY.options(scheduling_strategy=there, **with_packages(with_variables(self._priority)))
+                made = RELAY.options(**with_packages(with_priority({"scheduling_strategy": there})))
                 actor = ask_head(
                     lambda: made.remote(
                         *in_fragments(packed(self._group, self._idle_s)),

@@ -9,14 +9,15 @@ import logging
 import os
 import secrets
 from collections.abc import Iterator
+from contextlib import ExitStack
 from functools import partialmethod
 from pathlib import Path
 
 import pytest
-import ray
 from ray._private.parameter import RayParams
 
 from raft_actors.core.types import MemberId
+from raft_actors.network.local_ray import local_ray
 from raft_actors.storage.directory import open_data_directory
 from raft_actors.storage.files import Files
 from tests.support import process_threads
@@ -25,8 +26,6 @@ from tests.support.cluster.world import FOR_WORKERS, REPOSITORY, forkservers, sh
 OBJECT_STORE_BYTES = 100 * 1024 * 1024
 NO_LOG_MONITOR = {"RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0", "LOG_NAME_UPDATE_INTERVAL_S": "86400"}
 """Stops Ray from scanning for new log files ten times a second, which gets slower with each worker."""
-NORMAL_PRIORITY = {"RAY_worker_niceness": "0"}
-"""Starts workers at normal priority. Members raise their own priority, but only once they have started."""
 WORKER_PORTS = {"min_worker_port": 20_000 + secrets.randbelow(8_000), "max_worker_port": 32_767}
 """Gives workers their ports from a range, as `ray start` does. `ray.init` has no such argument, and lets the kernel
 choose. In one such session, Ray 2.61.0 stalled two of 1,600 workers' starts for 45 s or more. The
@@ -36,25 +35,18 @@ range begins at random, so that clusters on one machine do not ask for the same 
 @pytest.fixture(scope="session")
 def ray_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Starts Ray with two CPUs. Its workers inherit a PYTHONPATH with our packages, and a temporary data root."""
-    with pytest.MonkeyPatch.context() as patch, forkservers(2) as addresses:
+    with pytest.MonkeyPatch.context() as patch, forkservers(2) as addresses, ExitStack() as stack:
         patch.setenv("RAFT_ACTORS_TEST_FORKSERVERS", addresses)
         patch.setenv("PYTHONPATH", str(REPOSITORY), prepend=os.pathsep)  # also when nothing is installed
         patch.setenv("RAFT_ACTORS_HOME", str(tmp_path_factory.mktemp("home")))
-        for name, value in (NO_LOG_MONITOR | NORMAL_PRIORITY).items():
+        for name, value in NO_LOG_MONITOR.items():
             patch.setenv(name, value)
         with pytest.MonkeyPatch.context() as for_workers:
             for_workers.setenv("PYTHONPATH", str(FOR_WORKERS), prepend=os.pathsep)
             for_workers.setattr(RayParams, "__init__", partialmethod(RayParams.__init__, **WORKER_PORTS))
-            ray.init(
-                address="local",
-                num_cpus=2,
-                include_dashboard=False,
-                object_store_memory=OBJECT_STORE_BYTES,
-                log_to_driver=False,
-                logging_level=logging.ERROR,
-            )
+            quiet = {"log_to_driver": False, "logging_level": logging.ERROR}
+            stack.enter_context(local_ray(num_cpus=2, object_store_memory=OBJECT_STORE_BYTES, **quiet))
         yield
-        ray.shutdown()
 
 
 @pytest.fixture(autouse=True, scope="module")

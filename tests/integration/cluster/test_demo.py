@@ -19,7 +19,6 @@ import ray
 from raft_actors import analysis
 from raft_actors.analysis.wording import number
 from raft_actors.kv.cli.demo_kills import kill_process, own_kills_unreported
-from tests.integration.cluster.conftest import NORMAL_PRIORITY
 from tests.support.cluster.world import REPOSITORY, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -36,7 +35,7 @@ def output(directory: Path) -> str:
     arguments = ["--keys=2500", "--seconds=4", "--clients=4"]
     places = [f"--data-dir={directory / 'data'}", f"--record-dir={directory / 'runs'}"]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_AUTH")}
-    environment |= NORMAL_PRIORITY | {"HOME": str(directory), "PYTHONPATH": str(REPOSITORY)}
+    environment |= {"HOME": str(directory), "PYTHONPATH": str(REPOSITORY)}
     environment["MPLCONFIGDIR"] = matplotlib.get_cachedir()  # a new home would list all fonts again
     command = [sys.executable, "-m", "raft_actors.kv", "demo", *arguments, *places]
     done = subprocess.run(

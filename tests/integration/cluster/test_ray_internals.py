@@ -6,11 +6,13 @@ the one file that may use such names (tests/repository/test_private_ray_names.py
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 from unittest import mock
 
+import psutil
 import pytest
 import ray
 
@@ -92,6 +94,7 @@ USES: dict[internals.Ability, Callable[[], object]] = {
     internals.IMPLICIT_RESOURCES: lambda: nodes.group_resource(STORE),
     internals.UPLOADS: lambda: packages._upload(packages.packages_of(for_buckets=False)),
     internals.JOB_VARIABLES: lambda: internals.without_runtime_env({}),
+    internals.AGENT_PORTS: lambda: enter(internals.preassigned_agent_ports()),
     internals.HEAD_STORAGE: lambda: kv.start(STORE),
     internals.HEAD_DELETION: lambda: internals.delete_from_head("no such key"),
     internals.ACTOR_TABLE: lambda: nodes.state_of(find_actor(keeper_name(STORE))),
@@ -148,6 +151,15 @@ def test_the_installed_ray_has_every_name() -> None:
     lost = [ability for ability in internals.ABILITIES if ability.problem()]
     is_older = ray.__version__ < internals.TESTED_RAY
     assert [each.problem() for each in lost if not (is_older and each is internals.EARLIER_PROCESSES)] == []
+
+
+def test_the_local_rays_node_has_not_waited_for_its_agents_ports(ray_cluster: None) -> None:
+    (raylet,) = (child for child in psutil.Process().children() if child.name() == "raylet")
+    ports = re.findall(
+        r"^--(?:metrics.agent|metrics_export|runtime_env_agent).port=(.*)", "\n".join(raylet.cmdline()), re.M
+    )
+    assert len(ports) == 3
+    assert "0" not in ports
 
 
 def test_the_whole_table_of_actors_agrees_with_single_rows(ray_cluster: None) -> None:

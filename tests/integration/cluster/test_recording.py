@@ -5,9 +5,11 @@ from __future__ import annotations
 import pickle
 import subprocess
 import sys
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,13 +23,14 @@ from raft_actors.analysis.checker.search import Judgement
 from raft_actors.client import remote_recorder
 from raft_actors.cluster import recorder
 from raft_actors.cluster.caller import first_write
+from raft_actors.cluster.deadline import Deadline
 from raft_actors.errors import RecorderUnreachable
 from raft_actors.kv.cli.main import cli
 from raft_actors.network.actors import answer_of, find_actor
 from raft_actors.network.names import NAMESPACE, faults_name, recorder_name
 from raft_actors.recording import recorder as recording
 from tests.campaigns.outcome import ROOT
-from tests.support.cluster.world import FAST, Tally, actors_of, eventually
+from tests.support.cluster.world import FAST, PATIENCE_S, Tally, actors_of, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -267,12 +270,48 @@ class TestARun:
         self, group_name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """Of two concurrent shutdowns, the first ends the recorder while the second waits for its answer."""
-        recorder.start_recorder(group_name, "created", 1, str(tmp_path), {})
+        recorder.start_recorder(group_name, "created", 1, str(tmp_path), {}, Deadline(PATIENCE_S))
         actor = find_actor(recorder_name(group_name))
         assert recorder.stop_recorder(group_name) is not None
         eventually(lambda: answer_of(actor.directory.remote(), 5.0) is None)
         monkeypatch.setattr(recorder, "find_actor", lambda _: actor)
         assert recorder.stop_recorder(group_name) is None
+
+
+def test_a_slow_recorder_gets_the_starts_timeout_and_a_repeated_start_waits_for_it(
+    group_name: str, data_dir: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gate, options = tmp_path / "gate", {"members": 1, "data_dir": data_dir, "record_dir": str(tmp_path / "runs")}
+
+    class SlowRecorder(recorder.RunRecorder):
+        def __init__(self, *arguments: Any) -> None:
+            eventually(gate.exists)
+            super().__init__(*arguments)
+
+    def start_with_little_time_left(*arguments: Any) -> None:
+        (deadline,) = (each for each in arguments if isinstance(each, Deadline))
+        deadline.at_s = time.monotonic() + 0.2
+        recorder.start_recorder(*arguments)
+
+    with monkeypatch.context() as patch:
+        # Replacing the name `RunRecorder` would keep Ray from pickling the base class by that name.
+        patch.setattr(recorder, "ray", SimpleNamespace(remote=lambda _: ray.remote(SlowRecorder)))
+        patch.setattr(recorder, "supply", lambda *_: False)
+        patch.setattr(first_write, "start_recorder", start_with_little_time_left)
+        for _ in range(2):  # the second start finds the recorder's actor
+            with pytest.raises(kv.errors.StartTimeout, match="not started its recorder within 200 s: repeat the start"):
+                kv.start(group_name, start_timeout_s=200, **options)
+    gate.touch()
+    with kv.start(group_name, start_timeout_s=PATIENCE_S, **options) as store:
+        store.put("recorded", 1, timeout_s=PATIENCE_S)
+    kv.shutdown(group_name)
+    assert list(analysis.load_run(*recorded(tmp_path / "runs")).ops["op"]) == ["put"]
+
+
+def test_a_recorder_that_fails_names_its_own_error(group_name: str, tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    with pytest.raises(RecorderUnreachable, match="Not a directory"):
+        recorder.start_recorder(group_name, "created", 1, str(tmp_path / "file" / "runs"), {}, Deadline(PATIENCE_S))
 
 
 @pytest.mark.slow_cluster

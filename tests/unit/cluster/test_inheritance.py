@@ -22,7 +22,9 @@ from raft_actors.errors import ConfigError
 from raft_actors.faults.injector import injector_actor_options
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.network import actors as connection
+from raft_actors.network import priority
 from raft_actors.network.actors import create_or_find, in_fragments
+from raft_actors.network.priority import LOCAL_RAY_VARIABLE, NICENESS_VARIABLE, with_priority
 from raft_actors.peer.actor import peer_actor_options
 from raft_actors.storage.inspection import expand_root
 from tests.unit.cluster.options import options_of
@@ -133,39 +135,58 @@ def test_a_data_dir_means_the_same_without_the_jobs_variables(
     assert expand_root(variables, data_dir) == root
 
 
+@pytest.fixture(autouse=True)
+def without_priority_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(NICENESS_VARIABLE, raising=False)
+    monkeypatch.delenv(LOCAL_RAY_VARIABLE, raising=False)
+
+
 def test_a_task_that_searches_for_data_uses_its_nodes_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     inherited: dict[str, Any] = {}
     monkeypatch.setattr("raft_actors.cluster.nodes.inherited_environment", lambda: inherited)
-    assert own_variables() == {}
+    assert own_variables() == with_priority({})
     inherited["env_vars"] = {"RAFT_ACTORS_HOME": "/job", "OTHER": "x"}
-    assert own_variables() == {"runtime_env": {"env_vars": {"RAFT_ACTORS_HOME": "${RAFT_ACTORS_HOME}"}}}
+    assert own_variables() == with_priority({"runtime_env": {"env_vars": {"RAFT_ACTORS_HOME": "${RAFT_ACTORS_HOME}"}}})
 
 
 def test_a_peer_keeps_its_data_where_it_is_looked_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """The members' environment may have another $HOME, in which `~` would be another place."""
     made: dict[str, dict[str, Any]] = {}
-    monkeypatch.setattr(actors, "niceness", lambda: 0)
     monkeypatch.setattr("raft_actors.cluster.nodes.inherited_environment", lambda: {"env_vars": {"HOME": "/members"}})
     monkeypatch.setattr(actors, "_created", lambda _, options, *__: made.setdefault(options["name"], options))
     actors.Actors(options_of(1)).create(MemberId(0), pin_to_address("a"))
     assert made["raft:g:peer:0"]["runtime_env"] == own_variables()["runtime_env"]
-    assert "runtime_env" not in made["raft:g:server:0"]
+    assert "HOME" not in made["raft:g:server:0"]["runtime_env"]["env_vars"]
 
 
 @pytest.mark.parametrize(
-    ("keepers", "named", "asked"), [(15, None, True), (0, None, False), (5, {"RAY_worker_niceness": "5"}, False)]
+    ("own", "inherited", "requested"),
+    [
+        pytest.param({}, None, "0", id="by default"),
+        pytest.param({NICENESS_VARIABLE: "0"}, None, "0", id="other nodes may lack the creator's variable"),
+        pytest.param({NICENESS_VARIABLE: "5"}, None, "5", id="the user's variable"),
+        pytest.param({}, {NICENESS_VARIABLE: "5"}, None, id="the user's runtime environment"),
+        pytest.param({NICENESS_VARIABLE: "0", LOCAL_RAY_VARIABLE: "1"}, None, None, id="our own local Ray"),
+    ],
 )
-def test_members_ask_for_normal_priority_where_ray_would_lower_it(
-    monkeypatch: pytest.MonkeyPatch, keepers: int, named: dict[str, str] | None, asked: bool
+def test_members_ask_for_their_niceness(
+    monkeypatch: pytest.MonkeyPatch, own: dict[str, str], inherited: dict[str, str] | None, requested: str | None
 ) -> None:
-    """Unless the store's own runtime environment names a niceness, which they inherit."""
     made: list[dict[str, Any]] = []
-    monkeypatch.setattr(actors, "niceness", lambda: keepers)
-    monkeypatch.setattr(connection, "inherited_environment", lambda: {"env_vars": named})
+    for name, value in own.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(priority, "inherited_environment", lambda: {"env_vars": inherited})
     monkeypatch.setattr(actors, "_created", lambda _, options, *__: made.append(options))
     actors.Actors(options_of(1)).create(MemberId(0), pin_to_address("a"))
-    expected = {"env_vars": {"RAY_worker_niceness": "0"}} if asked else None
+    expected = None if requested is None else {"env_vars": {NICENESS_VARIABLE: requested}}
     assert [options.get("runtime_env") for options in made] == [expected] * 2
+
+
+def test_the_request_for_a_niceness_keeps_the_users_options() -> None:
+    given = {"num_gpus": 1, "runtime_env": {"pip": ["six"], "env_vars": {"A": "1"}}}
+    expected = {"num_gpus": 1, "runtime_env": {"pip": ["six"], "env_vars": {"A": "1", NICENESS_VARIABLE: "0"}}}
+    assert with_priority(given) == expected
+    assert given["runtime_env"]["env_vars"] == {"A": "1"}
 
 
 def test_code_that_is_installed_nowhere_is_warned_of(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raft_actors.cluster.caller.lifecycle import _report
+from raft_actors.cluster.keeper.plan import NOT_STARTED
 from raft_actors.cluster.phases import CHECKING_ARCHIVE, RESTORING, STALLED_S, STARTING_MEMBERS, STOPPED, PhaseReporter
 
 
@@ -33,6 +34,16 @@ def test_the_reasons_of_members_are_reported_only_while_the_start_is_stalled() -
         "starting members: 1 of 3 ready; member 2: disk full",
         "starting members: 2 of 3 ready",
     ]
+
+
+def test_a_normal_start_of_ten_seconds_advises_nothing() -> None:
+    reports: list[str] = []
+    now_s = 0.0
+    phases = PhaseReporter(reports.append, lambda: now_s)
+    phases.report(STARTING_MEMBERS, "0 of 3 ready", reasons=NOT_STARTED)
+    now_s = 10.0
+    phases.report(STARTING_MEMBERS, "0 of 3 ready", reasons=NOT_STARTED)
+    assert reports == ["starting members: 0 of 3 ready"]
 
 
 def test_a_stopped_keeper_does_not_hide_the_phases_of_the_next_one() -> None:

@@ -20,7 +20,7 @@ from raft_actors.faults.model.transit import Report
 
 @pytest.fixture
 def injector(monkeypatch: pytest.MonkeyPatch) -> FaultInjector:
-    for of_its_process in ("prefer_this_process", "set_up_logging"):
+    for of_its_process in ("switch_threads_often", "set_up_logging"):
         monkeypatch.setattr(raft_actors.faults.injector, of_its_process, lambda: None)
     return FaultInjector("g", None, 0, "n")
 

@@ -1,0 +1,38 @@
+"""Starts a temporary Ray cluster of one node, for the demo and for tests, in a way that works on a busy machine."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any, Final
+
+import ray
+
+from raft_actors.network import ray_internals
+from raft_actors.network.priority import LOCAL_RAY_VARIABLE, NICENESS_VARIABLE, wanted_niceness
+
+PROCESS_START_S: Final = 300
+"""Seconds that Ray's head and each of the node's agents may take to start."""
+
+
+@contextmanager
+def local_ray(**options: Any) -> Iterator[None]:
+    """Connects this process to a new Ray for the block, even if `$RAY_ADDRESS` is set. `options` go to `ray.init`.
+
+    All workers keep their normal CPU priority. A variable that the user has set keeps its value.
+    """
+    variables = {
+        NICENESS_VARIABLE: wanted_niceness(),
+        LOCAL_RAY_VARIABLE: "1",
+        "RAY_gcs_server_port_wait_time_s": str(PROCESS_START_S),
+        "RAY_agent_register_timeout_ms": str(PROCESS_START_S * 1000),
+    }
+    with ExitStack() as stack:
+        for name in variables.keys() - os.environ.keys():
+            os.environ[name] = variables[name]
+            stack.callback(os.environ.pop, name, None)
+        stack.callback(ray.shutdown)
+        with ray_internals.outside_the_job(), ray_internals.preassigned_agent_ports():
+            ray.init(address="local", include_dashboard=False, **options)
+        yield

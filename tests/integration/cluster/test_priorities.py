@@ -1,0 +1,46 @@
+"""This package's actors keep their CPU priority, without root and without `RAY_worker_niceness`.
+
+The other tests' Ray sets that variable, and would hide an actor that does not ask for its priority.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+
+import psutil
+import pytest
+
+from tests.support.cluster.world import PATIENCE_S, REPOSITORY
+
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
+
+NOBODY = 65534
+AS_NOBODY = (
+    *("setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"),
+    # The only right that stays is to read all files, because Python or the clone may be in root's home.
+    *("--securebits=+no_setuid_fixup", "--inh-caps=-all,+dac_read_search", "--ambient-caps=+dac_read_search"),
+)
+NICENESS_MAX = 19
+OURS = ("Keeper", "RayPeer", "KVServer", "RunRecorder", "FaultInjector", "NodeAgent", "DefaultHost")
+
+
+def test_only_the_users_own_actor_gets_rays_niceness() -> None:
+    command = [sys.executable, "-m", "tests.support.cluster.priorities"]
+    variables = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "RAFT_"))}
+    with tempfile.TemporaryDirectory(prefix="", dir="/var/tmp") as home:  # a short name: Ray's sockets are below it
+        if os.geteuid() == 0:
+            os.chown(home, NOBODY, NOBODY)
+            command = [*AS_NOBODY, *command]
+        variables |= {"HOME": home, "RAY_TMPDIR": home, "PYTHONPATH": str(REPOSITORY)}
+        done = subprocess.run(
+            [*command, home], env=variables, capture_output=True, text=True, timeout=2 * PATIENCE_S, check=False
+        )
+    assert done.returncode == 0, done.stderr
+    saw = json.loads(done.stdout.split("SAW ")[1].splitlines()[0])
+    added_max = NICENESS_MAX - psutil.Process().nice()
+    assert saw["user"] != 0
+    assert saw["added"] == dict.fromkeys(OURS, 0) | {"ChosenHost": min(3, added_max), "UsersOwn": min(15, added_max)}
