@@ -1,6 +1,6 @@
 """`raft-kv demo`: loads real data, kills the leader, restarts the store, deletes its disks, and checks for lost data.
 
-`run_demo` is the sequence of steps:
+`run_demo` is the sequence of steps. demo_steps.py says how a step waits and fails.
 
 1. Start a store that records its run, and load the test data (demo_setup.py).
 2. Kill the leader while clients read and write (`_work_through_a_kill`).
@@ -29,8 +29,6 @@ from statistics import median
 from typing import Any, Final
 
 import click
-import ray
-from ray.exceptions import RayError
 
 from raft_actors import analysis, kv
 from raft_actors.analysis import wording
@@ -38,7 +36,7 @@ from raft_actors.analysis.checker.history import Call, Op, Outcome
 from raft_actors.analysis.checker.search import Judgement
 from raft_actors.analysis.exit_codes import Question
 from raft_actors.client.remote_recorder import find_recorder
-from raft_actors.errors import RaftActorsError
+from raft_actors.errors import UnsupportedEnvironment
 from raft_actors.kv.cli.demo_actor import run_tickets
 from raft_actors.kv.cli.demo_jobs import run_jobs
 from raft_actors.kv.cli.demo_kills import own_kills_unreported
@@ -56,6 +54,7 @@ from raft_actors.kv.cli.demo_setup import (
     load,
     ray_running,
 )
+from raft_actors.kv.cli.demo_steps import STALL_S, results_of, step
 from raft_actors.kv.cli.options import say
 from raft_actors.kv.cli.top import live_screen, screen
 from raft_actors.network.actors import find_actor
@@ -133,11 +132,6 @@ def _in_a_line(row: Mapping[str, Any]) -> str:
 
 POLL_S: Final = 0.1
 FAULTS_SHOWN: Final = 20
-START_S: Final = 600.0
-"""Long enough for an overloaded machine. A slow start prints its progress, and a failing one ends at once."""
-NEW_LEADER_S: Final = 30.0
-RESTART_S: Final = 30.0
-ASK_S: Final = 10.0
 CHECK_S: Final = 10.0
 """Time budget of the linearizability search. The write numbers decide most runs without a search."""
 VERDICTS: Final = {
@@ -158,62 +152,79 @@ def run_demo(
     record_dir: str,
     seed: int,
 ) -> int:
-    """Runs the demo with the command's options. Returns 0 if nothing was lost, else 1. Raises `RaftActorsError`s, and
-    `NoRay` for a wrong address."""
-    record_dir = str(Path(record_dir).expanduser().absolute())
-    words = library_words(keys)
-    say(f"The test data is {len(words):,} word counts from Python's standard library.")
-    temporary = fresh_directory("demo") if data_dir is None else None
+    """Runs the demo with the command's options. Returns 0 if nothing was lost, else 1. Raises a `ClickException` that
+    names the step that could not run."""
+    with step("preparing the test data"):
+        record_dir = str(Path(record_dir).expanduser().absolute())
+        words = library_words(keys)
+        say(f"The test data is {len(words):,} word counts from Python's standard library.")
+        temporary = fresh_directory("demo") if data_dir is None else None
     data_dir = data_dir or str(temporary)
     name = fresh_name("demo")
     with ExitStack() as stack:
-        stack.enter_context(own_kills_unreported())
-        stack.enter_context(ray_running(address))
-        stack.enter_context(ended_afterwards(name))
 
         def start(**options: Any) -> kv.Client:
             began_s = time.monotonic()
-            store = kv.start(name, members=members, data_dir=data_dir, start_timeout_s=START_S, **options)
-            say(f"Store {name!r} {store.began} with {members} members in {_since(began_s)}. Its data is in {data_dir}.")
-            return store
+            with kv.start(name, members=members, data_dir=data_dir, start_timeout_s=STALL_S, **options) as started:
+                how = f"{started.began} with {members} members in {_since(began_s)}"
+                say(f"Store {name!r} {how}. Its data is in {data_dir}.")
+                return stack.enter_context(kv.connect(name, timeout_s=STALL_S, connect_timeout_s=STALL_S))
 
-        with start(record_dir=record_dir) as store:
+        with step("starting Ray" if address is None else "connecting to Ray"):
+            stack.enter_context(own_kills_unreported())
+            stack.enter_context(ray_running(address))
+            stack.enter_context(ended_afterwards(name))
+        with step("starting the store", shows_progress=True):
+            store = start(record_dir=record_dir)
+        with step("loading the data", shows_progress=sys.stderr.isatty()):
             _load(store, words)
-            recorder = find_actor(recorder_name(name))
-            run_path: str = ray.get(recorder.directory.remote(), timeout=ASK_S)
+        with step("killing the leader under load", shows_progress=True):
             workers = [
                 DemoClient(
                     number=number,
-                    store=kv.connect(name, label=f"client-{number}"),
+                    store=kv.connect(name, label=f"client-{number}", connect_timeout_s=STALL_S),
                     words=words,
                     rng=random.Random(seed * 1000 + number),
                 )
                 for number in range(clients)
             ]
-            _work_through_a_kill(name, workers, seconds, ray.get(recorder.now_ns.remote(), timeout=ASK_S) / 1e9)
+            recorder = find_actor(recorder_name(name))
+            run_path, run_ns = results_of([recorder.directory.remote(), recorder.now_ns.remote()])
+            _work_through_a_kill(name, workers, seconds, run_ns / 1e9)
+        with step("killing a durable actor"):
             tickets = run_tickets(store)
-        say("Shutting down all members, and restarting them on the same data.")
-        kv.shutdown(name)
-        folder = folder_for_the_archive(data_dir)
-        store = stack.enter_context(start(storage_path=folder))
-        jobs = run_jobs(store)
-        if folder is not None:
-            store.flush(timeout_s=ASK_S)
+        with step("shutting the store down"):
+            say("Shutting down all members, and restarting them on the same data.")
             store.close()
-            say(
-                f"Killing the store's processes and deleting its data directories. Only the archive in {folder} "
-                "remains."
-            )
-            lose(name, data_dir)
-            take_over = kv.ArchiveConfig(take_over=True)  # skips the 30 s wait for the owner
-            store = stack.enter_context(start(storage_path=folder, archive=take_over))
-        say("Reading all data back.")
-        faults = [*faults_of(store, words, workers), *jobs.faults(), *tickets.faults()]
-        store.close()
-        kv.shutdown(name, flush=False)
-    if temporary is not None and not faults:
-        shutil.rmtree(temporary)
-    has_no_violation = show_run(run_path)
+            kv.shutdown(name)
+        with step("restarting the store", shows_progress=True):
+            folder = folder_for_the_archive(data_dir)
+            store = start(storage_path=folder)
+        with step("killing a worker that holds a job"):
+            jobs = run_jobs(store)
+        if folder is not None:
+            with step("deleting the store's data"):
+                store.flush(timeout_s=STALL_S)
+                store.close()
+                say(
+                    f"Killing the store's processes and deleting its data directories. Only the archive in {folder} "
+                    "remains."
+                )
+                lose(name, data_dir)
+            with step("restoring the store from its archive", shows_progress=True):
+                take_over = kv.ArchiveConfig(take_over=True)  # skips the 30 s wait for the owner
+                store = start(storage_path=folder, archive=take_over)
+        with step("reading the data back"):
+            say("Reading all data back.")
+            faults = [*faults_of(store, words, workers), *jobs.faults(), *tickets.faults()]
+        with step("cleaning up"):
+            store.close()
+            kv.shutdown(name, flush=False)
+            stack.close()
+            if temporary is not None and not faults:
+                shutil.rmtree(temporary)
+    with step("analysing the recorded run"):
+        has_no_violation = show_run(run_path)
     click.echo(f"{jobs}\n{tickets}")
     return max(show_verdict(words, workers, faults, data_dir), int(not has_no_violation))
 
@@ -248,12 +259,12 @@ def _work_through_a_kill(name: str, clients: Sequence[DemoClient], seconds: floa
             killed = _kill(name, poller)
             peer = f"member {killed.member}, peer process {killed.pid}"
             view.say(f"Killed the leader of term {killed.term} with SIGKILL ({peer}).")
-            run_until(time.monotonic() + NEW_LEADER_S, killed.is_replaced)
+            run_until(time.monotonic() + STALL_S, killed.is_replaced)
             status = poller.wait_for(killed.is_replaced, "a new leader", timeout_s=0.0)
             # No duration is shown, because polling the status waits for the dead member. The recorded run has it.
             view.say(f"Member {status.leader} is the new leader. (This display lags; exact times follow at the end.)")
             run_until(began_s + seconds)
-            run_until(time.monotonic() + RESTART_S, killed.is_back)  # a busy machine needs longer than the clients work
+            run_until(time.monotonic() + STALL_S, killed.is_back)  # a busy machine needs longer than the clients work
         finally:
             for client in clients:
                 client.stop.set()
@@ -271,7 +282,7 @@ def _raise_failure(client_runs: Sequence[Future[None]], within_s: float) -> None
 
 def _kill(name: str, poller: StatusPoller) -> Killed:
     """Kills the leader's process, and records the kill in the run."""
-    status = poller.wait_for(lambda status: status.leader is not None, "a leader", NEW_LEADER_S)
+    status = poller.wait_for(lambda status: status.leader is not None, "a leader", STALL_S)
     recorder = find_recorder(name)
     killed = kill_leader(status)
     if recorder is not None:
@@ -397,8 +408,7 @@ def demo(context: click.Context, /, address: str | None, **sizes: Any) -> None:
     """
     address = address or context.find_root().params.get("address")
     try:
-        require_supported_system()  # fail before starting a Ray cluster
-        code = run_demo(address, **sizes)
-    except (RaftActorsError, RayError) as error:
+        require_supported_system()  # fail before the first step
+    except UnsupportedEnvironment as error:
         raise click.ClickException(str(error)) from error
-    context.exit(code)
+    context.exit(run_demo(address, **sizes))

@@ -17,14 +17,14 @@ import ray.util
 
 from raft_actors import kv
 from raft_actors.kv.cli.demo_kills import kill_process
+from raft_actors.kv.cli.demo_steps import STALL_S, results_of
 from raft_actors.kv.cli.options import say
 from raft_actors.network.actors import IN_NO_GROUP, head_timeout, was_restarted
 from raft_actors.network.head import ask_head
+from raft_actors.network.priority import with_priority
 
 CALL_COUNT: Final = 200
 KEY: Final = "demo/tickets"
-TIMEOUT_S: Final = 60.0
-"""Seconds for the actor's start, and again for its calls. Generous, so that no call times out on a busy machine."""
 
 
 class Tickets:
@@ -36,7 +36,7 @@ class Tickets:
     def take(self) -> int:
         self.issued += 1
         if self.issued == CALL_COUNT and not _is_restarted():
-            time.sleep(TIMEOUT_S)  # keeps a call in flight until the kill, however late the kill comes
+            time.sleep(STALL_S)  # keeps a call in flight until the kill, however late the kill comes
         return self.issued
 
     def process(self) -> tuple[int, str]:
@@ -49,7 +49,7 @@ class Tickets:
 
 
 def _is_restarted() -> bool:
-    with head_timeout(TIMEOUT_S):
+    with head_timeout(STALL_S):
         return ask_head(was_restarted)
 
 
@@ -79,21 +79,21 @@ class TicketsOutcome:
 
 
 def run_tickets(store: kv.Client) -> TicketsOutcome:
-    """Sends all calls at once, and kills the actor when a third is answered. Raises `OperationError` and `RayError`."""
+    """Sends all calls at once, and kills the actor when a third is answered. Raises `RaftActorsError` or `RayError`."""
     say(f"Sending {CALL_COUNT} calls to a durable actor. Each call adds 1 to a counter.")
     durable = kv.durable(store.group, key=KEY)(type(Tickets.__name__, (Tickets,), {}))
-    actor_class: Any = ray.remote(num_cpus=0, **IN_NO_GROUP)(durable)
-    with head_timeout(TIMEOUT_S):
+    actor_class: Any = ray.remote(num_cpus=0, **with_priority(IN_NO_GROUP))(durable)
+    with head_timeout(STALL_S):
         actor = ask_head(actor_class.remote, once=True)
     try:
-        pid, node = ray.get(actor.process.remote(), timeout=TIMEOUT_S)
+        [(pid, node)] = results_of([actor.process.remote()])
         calls = [actor.take.remote() for _ in range(CALL_COUNT)]
-        ray.get(calls[CALL_COUNT // 3], timeout=TIMEOUT_S)
+        results_of(calls[: CALL_COUNT // 3])
         kill_process(pid, node)
         answered = len(ray.wait(calls, num_returns=CALL_COUNT, timeout=0)[0])
         say(f"Killed the actor (process {pid}) with {CALL_COUNT - answered} calls in flight. Ray restarts it.")
-        tickets = ray.get(calls, timeout=TIMEOUT_S)
-        ray.wait([actor.end.remote()], timeout=TIMEOUT_S)  # a kill would lose the last recorded rows
+        tickets = results_of(calls)
+        ray.wait([actor.end.remote()], timeout=STALL_S)  # a kill would lose the last recorded rows
     finally:
         ray.kill(actor)
     return TicketsOutcome(tickets=tickets, stored=kv.read_durable(store, KEY)["issued"], killed_after=answered)

@@ -18,9 +18,11 @@ import ray.util
 
 from raft_actors import kv
 from raft_actors.kv.cli.demo_kills import kill_process
+from raft_actors.kv.cli.demo_steps import STALL_S, NotInTime, results_of
 from raft_actors.kv.cli.options import say
 from raft_actors.network.actors import IN_NO_GROUP, head_timeout
 from raft_actors.network.head import ask_head
+from raft_actors.network.priority import with_priority
 
 JOB_COUNT: Final = 100
 WORKER_COUNT: Final = 3
@@ -29,10 +31,8 @@ RESULTS: Final = "demo/result/"
 """Prefix of the key that a job writes. The value is the number of the worker that did it."""
 TTL_S: Final = 5.0
 """The shortest time to live that a store permits by default. The killed worker's job is retried after this time."""
-POLL_S: Final = 1.0
-"""Seconds between two checks of whether a worker has failed."""
-TIMEOUT_S: Final = 60.0
-"""Seconds for a worker's start, and again for all jobs. Generous, so that no job times out on a busy machine."""
+POLL_S: Final = 0.2
+"""Seconds between two checks of the queue and the workers."""
 
 
 class JobWorker:
@@ -51,8 +51,8 @@ class JobWorker:
         return self._held.value, os.getpid(), ray.util.get_node_ip_address()
 
     def work(self) -> None:
-        """Processes jobs until the queue has been empty for `TIMEOUT_S`."""
-        while (claim := self._jobs.claim(ttl_s=TTL_S, timeout_s=TIMEOUT_S)) is not None:
+        """Processes jobs until the queue has been empty for `STALL_S`."""
+        while (claim := self._jobs.claim(ttl_s=TTL_S, timeout_s=STALL_S)) is not None:
             with suppress(kv.LeaseEnded, kv.NotHeld), claim:  # a job whose claim is lost goes to the next worker
                 self._store.put(f"{RESULTS}{claim.value}", self._number, fence=claim)
 
@@ -82,17 +82,17 @@ class JobsOutcome:
 
 
 def run_jobs(store: kv.Client) -> JobsOutcome:
-    """Enqueues the jobs, starts the workers, and kills worker 0. Raises `OperationError` and `RayError`."""
+    """Enqueues the jobs, starts the workers, and kills worker 0. Raises `RaftActorsError` or `RayError`."""
     say(f"Starting {WORKER_COUNT} Ray workers that take {JOB_COUNT} jobs from a queue.")
     jobs = store.queue(QUEUE)
     jobs.put_nowait_batch(range(JOB_COUNT))
-    actor: Any = ray.remote(JobWorker).options(num_cpus=0, **IN_NO_GROUP)
-    with head_timeout(TIMEOUT_S):
+    actor: Any = ray.remote(JobWorker).options(num_cpus=0, **with_priority(IN_NO_GROUP))
+    with head_timeout(STALL_S):
         victim, *survivors = ask_head(lambda: [actor.remote(store, each) for each in range(WORKER_COUNT)], once=True)
     with ExitStack() as stack:
         for worker in (victim, *survivors):
             stack.callback(ray.kill, worker)
-        held, pid, node = ray.get(victim.hold_one.remote(), timeout=TIMEOUT_S)
+        [(held, pid, node)] = results_of([victim.hold_one.remote()])
         at_work = [worker.work.remote() for worker in survivors]
         kill_process(pid, node)
         say(f"Killed worker 0 (process {pid}) while it held job {held}. Its claim expires within {TTL_S:.0f} s.")
@@ -106,11 +106,13 @@ def run_jobs(store: kv.Client) -> JobsOutcome:
 
 
 def _wait_until_drained(jobs: kv.types.Queue, at_work: list[Any]) -> None:
-    """Waits until no job is unfinished, for `TIMEOUT_S` at most. Raises the exception of a worker."""
-    deadline_s = time.monotonic() + TIMEOUT_S
-    while time.monotonic() < deadline_s:
-        with suppress(kv.Timeout):
-            jobs.join(timeout_s=POLL_S)
-            return
+    """Waits until no job is unfinished. Raises the exception of a worker, or `NotInTime` if the workers stall."""
+    unfinished_before, progress_s = JOB_COUNT, time.monotonic()
+    while unfinished := jobs.state().unfinished:
+        if unfinished < unfinished_before:
+            unfinished_before, progress_s = unfinished, time.monotonic()
+        elif time.monotonic() - progress_s > STALL_S:
+            raise NotInTime(f"{unfinished} of {JOB_COUNT} jobs are unfinished, and none was done in {STALL_S:.0f} s")
         ended, _ = ray.wait(at_work, timeout=0)
         ray.get(ended)  # raises if a worker has failed
+        time.sleep(POLL_S)

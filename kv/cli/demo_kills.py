@@ -16,11 +16,12 @@ import ray
 import ray.util
 
 from raft_actors.cluster.nodes import pin_to_address
+from raft_actors.kv.cli.demo_steps import STALL_S, results_of
 from raft_actors.network.actors import IN_NO_GROUP, head_timeout
 from raft_actors.network.head import ask_head
+from raft_actors.network.priority import with_priority
 from raft_actors.network.ray_internals import reports_hidden
 
-KILL_TIMEOUT_S: Final = 30.0
 DEATH_REPORT: Final = re.compile(r"A worker died or was killed .* Worker PID: (\d+)")
 RETRY_REPORT: Final = re.compile(r"Task Tickets\.take failed\. There are \w+ retries remaining")
 """Matches Ray's report about each call that was in flight when the durable actor was killed (demo_actor.py)."""
@@ -35,10 +36,11 @@ def kill_process(pid: int, node: str) -> None:
     if node == ray.util.get_node_ip_address():
         _kill_here(pid)
     else:
-        kill: Any = ray.remote(_kill_here).options(num_cpus=0, max_retries=0, **IN_NO_GROUP, **pin_to_address(node))
-        with head_timeout(KILL_TIMEOUT_S):
+        options = with_priority(IN_NO_GROUP | pin_to_address(node))
+        kill: Any = ray.remote(_kill_here).options(num_cpus=0, max_retries=0, **options)
+        with head_timeout(STALL_S):
             killing = ask_head(lambda: kill.remote(pid), once=True)
-        ray.get(killing, timeout=KILL_TIMEOUT_S)
+        results_of([killing])
 
 
 def _kill_here(pid: int) -> None:

@@ -17,21 +17,23 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Final, Self
 
 import ray
+from ray.exceptions import RayError
 
 from raft_actors import kv
 from raft_actors.analysis.checker.history import UNSEEN, Call, Found, Op, Outcome, Written
 from raft_actors.analysis.checker.search import Judgement, judge
 from raft_actors.errors import PeerFailed, RaftActorsError, UnknownStore
 from raft_actors.kv.cli.demo_kills import kill_process
+from raft_actors.kv.cli.demo_steps import STALL_S, NotInTime
 from raft_actors.kv.cli.ray_connection import connect_to_ray, create_token_quietly
-from raft_actors.network import ray_internals
+from raft_actors.network.local_ray import local_ray
 
 # -- a temporary cluster and store ------------------------------------------------------------------------------------
 
@@ -53,23 +55,15 @@ def ray_running(address: str | None) -> Iterator[None]:
     if ray.is_initialized():
         yield
         return
-    if address is not None:
-        connect_to_ray(address)
-    else:
-        create_token_quietly()
-        with ray_internals.outside_the_job():
-            ray.init(
-                address="local",  # a new cluster, even if $RAY_ADDRESS is set
-                num_cpus=RAY_CPUS,
-                include_dashboard=False,
-                object_store_memory=OBJECT_STORE_BYTES,
-                log_to_driver=False,
-                logging_level=logging.ERROR,
-            )
-    try:
+    with ExitStack() as stack:
+        if address is not None:
+            connect_to_ray(address)
+            stack.callback(ray.shutdown)
+        else:
+            create_token_quietly()
+            quiet = {"log_to_driver": False, "logging_level": logging.ERROR}
+            stack.enter_context(local_ray(num_cpus=RAY_CPUS, object_store_memory=OBJECT_STORE_BYTES, **quiet))
         yield
-    finally:
-        ray.shutdown()
 
 
 def fresh_directory(purpose: str) -> Path:
@@ -87,9 +81,12 @@ def ended_afterwards(name: str) -> Iterator[None]:
     """Shuts the store `name` down however the block ends. Its actors would otherwise outlive this process."""
     try:
         yield
-    finally:
-        with suppress(UnknownStore, PeerFailed):  # already shut down, or its failures were already reported
+    except BaseException:
+        with suppress(RaftActorsError, RayError):  # the block's own failure is the one to report
             kv.shutdown(name, flush=False)
+        raise
+    with suppress(UnknownStore, PeerFailed):  # already shut down, or its failures were already reported
+        kv.shutdown(name, flush=False)
 
 
 # -- words ------------------------------------------------------------------------------------------------------------
@@ -127,10 +124,6 @@ def _words_of(root: Path, path: str) -> list[tuple[str, int]]:
 # -- watching and killing members -------------------------------------------------------------------------------------
 
 POLL_S: Final = 0.2
-
-
-class NotInTime(RaftActorsError, TimeoutError):
-    """The members did not reach a state in time. The message names that state and their actual states."""
 
 
 class StatusPoller:
@@ -172,10 +165,7 @@ class StatusPoller:
                         f"member {each.id} {each.state}, {each.role or 'no role'} in term {each.term}"
                         for each in self.latest.members
                     )
-                    raise NotInTime(
-                        f"Timed out after {timeout_s:.0f} s waiting for {what} ({states}). The machine may be "
-                        "overloaded; try again."
-                    )
+                    raise NotInTime(f"waited in vain for {what} ({states})")
             return self.latest
 
     def _run(self) -> None:
@@ -238,9 +228,6 @@ LOAD_BATCH: Final = 1000
 READ_BATCH: Final = 2000
 """Keys in one call; 2,000 paths and counts are some 100 KB."""
 
-CALL_TIMEOUT_S: Final = 30.0
-"""Timeout for loading and reading back: long, so that a busy machine causes no unknown outcomes."""
-
 REJECTED_PAUSE_S: Final = 0.05
 
 
@@ -248,7 +235,7 @@ def load(store: kv.Client, words: Mapping[str, int]) -> Iterator[int]:
     """Puts all words, and yields the size of each acknowledged batch. Raises `OperationError`."""
     remaining = iter(words.items())
     while batch := dict(islice(remaining, LOAD_BATCH)):
-        store.put_many(batch, timeout_s=CALL_TIMEOUT_S)
+        store.put_many(batch, timeout_s=STALL_S)
         yield len(batch)
 
 
@@ -323,7 +310,7 @@ def faults_of(store: kv.Client, words: Mapping[str, int], clients: Sequence[Demo
     """Reads all data, and describes each key whose writes are not present exactly once. Raises `OperationError`."""
     keys = list(words)
     for first in range(0, len(keys), READ_BATCH):
-        found = store.get_many(keys[first : first + READ_BATCH], timeout_s=CALL_TIMEOUT_S)
+        found = store.get_many(keys[first : first + READ_BATCH], timeout_s=STALL_S)
         for key in keys[first : first + READ_BATCH]:
             if found.get(key) != words[key]:
                 yield f"{key}: loaded with {words[key]}, found {found.get(key, 'nothing')}"
@@ -336,7 +323,7 @@ def faults_of(store: kv.Client, words: Mapping[str, int], clients: Sequence[Demo
     # End each key's history with a read of its final value, which the recorded writes must then explain.
     for key in sorted({call.key for call in calls}):
         now_ns = time.monotonic_ns()
-        final = seen(store.get_versioned(key, timeout_s=CALL_TIMEOUT_S))
+        final = seen(store.get_versioned(key, timeout_s=STALL_S))
         times = {"invoked": now_ns, "returned": now_ns}
         calls.append(Call(op_id=key, client="last", op=Op.GET, key=key, outcome=Outcome.OK, result=final, **times))
     for verdict in judge(calls):

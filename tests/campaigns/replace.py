@@ -19,7 +19,8 @@ from typing import Final
 from raft_actors import kv
 from raft_actors.config import MIB
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.cli.demo_setup import NotInTime, StatusPoller, fresh_directory
+from raft_actors.kv.cli.demo_setup import StatusPoller, fresh_directory
+from raft_actors.kv.cli.demo_steps import NotInTime
 from tests.benchmarks.figures import Figure, as_unit_result
 from tests.benchmarks.load import Puts
 from tests.benchmarks.nodes import ray_of_nodes
