@@ -272,8 +272,7 @@ class RayPeer(Peer):
 def _exit_permanently(me: Any) -> None:
     """End this actor and its process permanently.
 
-    Avoids `exit_actor`, which waits for every call this process made, even to itself or a stalled peer. Meanwhile the
-    actor would keep its name without answering calls, so no replacement could start.
+    Uses `ray.kill`, because the actor must release its name at once: no replacement can start until then.
     """
     try:
         ray.kill(me, no_restart=True)

@@ -71,8 +71,7 @@ def call_own_actor(method: str, argument: object) -> Future[Any]:
     """Calls a method of this process's own actor through Ray, as an outside caller would. Works in any thread. The
     handle that it uses does not keep the actor alive.
 
-    The call has no retries. After `exit_actor`, a process waits for the calls that it has made before it exits. It
-    would wait for ever for a retry, because the actor that should run the retry is the one that is exiting."""
+    The call must have no retries, so that it ends together with this process."""
     own_actor = runtime_context().current_actor
     future: Future[Any] = getattr(own_actor, method).options(max_task_retries=0).remote(argument).future()
     return future
