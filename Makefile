@@ -258,18 +258,15 @@ bench: $(STAMP) $(if $(filter serve,$(NAME)),build/libraries/.celery) $(if $(fil
 
 ## Compare the store with a plain Ray actor, etcd, redis and PySyncObj (the default).
 bench.rivals = $(RUN) tests.benchmarks rivals
-## Compare the working tree with the commit BASE=HEAD~1.
-bench.against = $(RUN) tests.benchmarks against $(or $(BASE),HEAD~1)
+## Compare the working tree with BASE, a commit or a folder with a checkout (default: HEAD~1).
+bench.against = $(RUN) tests.benchmarks against $(if $(BASE),--base $(BASE))
 ## Compare locks, watches, leases and queues with their alternatives.
 bench.coordination = $(RUN) tests.benchmarks coordination
-## Measure the cost of archiving to a local S3 server. ARGS=--day-only: only a day of small puts, and its restore.
+## Measure the cost of archiving to a local S3 server. ARGS=--day-only: only a day of small puts. Takes BASE.
 bench.archive = $(RUN) tests.benchmarks archive $(if $(BASE),--base $(BASE))
-## Compare durable actors with a plain actor, checkpoints and each commit in BASE. RIVALS=1: with Restate, DBOS and Redis.
-bench.durable-actors = $(if $(RIVALS),$(WITH_RIVALS) $(RUN) tests.benchmarks durable-rivals,$(RUN) tests.benchmarks durable-actors $(BASE:%=--base=%))
-## Judge kv.List, a lone writer, a lone reader and a restart by their goals.
-bench.durable-goals = $(RUN) tests.benchmarks durable-actors --base=56dd9560 --bases-only \
-	$(addprefix --shape=,history history-growth buffer-sample history-read-all count get count-restart)
-## Compare entities with durable actors, an earlier commit and Restate, and time a host's start among 100,000 entities.
+## Compare durable actors with a plain actor and checkpoints. Takes BASE. RIVALS=1: instead with Restate, DBOS and Redis.
+bench.durable-actors = $(if $(RIVALS),$(WITH_RIVALS) $(RUN) tests.benchmarks durable-rivals,$(RUN) tests.benchmarks durable-actors $(if $(BASE),--base $(BASE)))
+## Compare entities with durable actors and Restate, and time a host's start among 100,000 entities. Takes BASE.
 bench.entities = PATH="$$PWD/build/restate/bin:$$PATH" PYTHONPATH="$$PWD/build/restate/python" \
 	$(RUN) tests.benchmarks entities $(if $(BASE),--base $(BASE))
 ## Compare Serve task throughput with Ray's Celery adapter on redis.
@@ -278,6 +275,8 @@ bench.serve = build/libraries/bin/python -m tests.benchmarks.serve_tasks
 bench.failover = $(RUN) tests.benchmarks failover
 ## Compare the CPU use of an idle store with that of six empty Ray actors.
 bench.idle = $(RUN) tests.benchmarks idle
+## Measure the CPU time of each step of a put and a get, without Ray. Takes BASE.
+bench.micro = $(RUN) tests.benchmarks micro $(if $(BASE),--base $(BASE))
 ## Measure and profile the speed of the simulation.
 bench.sim = $(RUN) tests.simulation.sim speed --rounds 3
 

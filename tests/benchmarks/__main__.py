@@ -23,7 +23,7 @@ from raft_actors.analysis.exit_codes import Question, Questions
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.cli.demo_setup import fresh_directory, ray_running
 from raft_actors.kv.cli.render import rows_text
-from tests.benchmarks.against import cpu_rows, gain_rows, run_against
+from tests.benchmarks.against import compared_trees, cpu_rows, gain_rows, run_against, running_sides
 from tests.benchmarks.archiving import local_s3, run_archive, run_day
 from tests.benchmarks.coordination import run_coordination
 from tests.benchmarks.durable.comparison import (
@@ -34,21 +34,21 @@ from tests.benchmarks.durable.comparison import (
     cost_rows,
     goal_rows,
     measure_durable,
-    running_sides,
 )
 from tests.benchmarks.durable.rivals.comparison import COUNTER_SHAPES, counter_rows, run_counters
 from tests.benchmarks.entities.comparison import (
     PARTS,
-    bases_of_parts,
     capacity_rows,
     entity_figures,
     factor_rows,
+    result_rows,
     run_entities,
 )
 from tests.benchmarks.failover import run_failover
 from tests.benchmarks.figures import MARKDOWN_HEAD, Figure, busy_cores, machine, markdown_row, table
 from tests.benchmarks.idle import run_idle
 from tests.benchmarks.lone_round import run_lone_round
+from tests.benchmarks.micro import run_micro
 from tests.benchmarks.publish import PUBLISHABLE, in_table_order
 from tests.benchmarks.recording_cost import run_recording_cost
 from tests.benchmarks.rivals.comparison import COMPARED, ONLY_OURS, own_rows, rival_rows, run_rivals
@@ -72,6 +72,11 @@ def _record_option(command: Callable[..., None]) -> Callable[..., None]:
     return click.option("--record", type=path, help="Append the figures to this file, as a row of a markdown table.")(
         command
     )
+
+
+def _base_option(default: str | None = None) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    text = "Compare the working tree with this commit, or folder with a checkout. `make bench` passes BASE here."
+    return click.option("--base", default=default, show_default=True, metavar="COMMIT", help=text)
 
 
 def _turn_options(shapes: Sequence[str]) -> Callable[[Callable[..., None]], Callable[..., None]]:
@@ -109,6 +114,14 @@ def lone_round(durable: bool, record: Path | None) -> None:
         _report("lone round", run_lone_round(store, is_durable=durable), record)
 
 
+@main.command(cls=Question)
+@_base_option()
+def micro(base: str | None) -> None:
+    """CPU time of each step of a put and a get, without Ray, network or disk."""
+    with compared_trees(base) as trees:
+        click.echo(f"Microseconds of CPU time:\n{_text(run_micro(trees))}")
+
+
 @main.command("recording-cost", cls=Question)
 @click.option("--turns", default=15, show_default=True, type=click.IntRange(1))
 @_record_option
@@ -119,19 +132,18 @@ def recording_cost(turns: int, record: Path | None) -> None:
 
 
 @main.command("durable-actors", cls=Question)
-@click.option("--base", "bases", multiple=True, metavar="COMMIT", help="Measure this commit or folder too; repeatable.")
-@click.option("--bases-only", is_flag=True, help="Leave out the plain actor and the checkpoints.")
+@_base_option()
 @click.option("--resume", is_flag=True, help="Add to the last run: its missing shapes, or each --shape.")
 @_turn_options(list(GOALS))
-def durable_actors(bases: Sequence[str], bases_only: bool, resume: bool, shapes: Sequence[str], **size: Any) -> None:
+def durable_actors(base: str | None, resume: bool, shapes: Sequence[str], **size: Any) -> None:
     """Durable actors beside a plain actor and hand-written checkpoints, in turns; about 12 minutes."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
     path, began_s = RESULTS / "durable-actors.json", time.monotonic()
     run = (resume and Run.read(path)) or Run({}, f"{conditions(Size(**size))}.")
     chosen = in_table_order(shapes or GOALS.keys() - run.results.keys())
-    with running_sides(bases, SIZE.cpus) as sides, until_a_failure(_say):
+    with running_sides(base, SIZE.cpus) as sides, until_a_failure(_say):
         for number, name in enumerate(chosen, start=1):
-            run.results[name] = measure_durable(name, sides, Size(**size), bases_only=bases_only)
+            run.results[name] = measure_durable(name, sides, Size(**size))
             run.write(path)  # so that even a SIGKILL loses only one shape
             _say(f"{number} of {len(chosen)} after {time.monotonic() - began_s:.0f} s: {name}")
             for row in (row for rows in (goal_rows, base_rows) for row in rows({name: run.results[name]})):
@@ -156,26 +168,22 @@ def durable_rivals(shapes: Sequence[str], **size: Any) -> None:
 
 
 @main.command(cls=Question)
-@click.option("--base", default="85a771dd", show_default=True, metavar="COMMIT", help="Of the durable actors.")
-@click.option("--speed-base", default="260d569c", show_default=True, metavar="COMMIT", help="Of the factors.")
-@click.option("--lone-base", show_default="--speed-base", metavar="COMMIT", help="Of the lone caller's factor.")
+@_base_option()
 @_turn_options(PARTS)
 @click.option(
     "--sleeping", "keys", default=100_000, show_default=True, type=click.IntRange(1), help="Entities with a timer."
 )
-def entities(base: str, speed_base: str, lone_base: str | None, shapes: Sequence[str], **size: Any) -> None:
-    """The memory, speed, quota and start of entities, beside durable actors, an earlier commit and Restate, in turns.
+def entities(base: str | None, shapes: Sequence[str], **size: Any) -> None:
+    """The memory, speed, quota and start of entities, beside durable actors and Restate, in turns.
 
     `make bench NAME=entities` installs Restate, and runs this command.
     """
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
     chosen = [part for part in PARTS if part in (shapes or PARTS)]
-    run = run_entities(bases_of_parts(base, speed_base, lone_base or speed_base), chosen, Size(**size), _say)
+    run = run_entities(base, chosen, Size(**size), _say)
     if figures := entity_figures(run.results, size["keys"]):
         click.echo(f"\n{table(figures)}")
-    if rows := factor_rows(run.results):
-        click.echo(f"\nHow many times as good the present files are:\n\n{_text(rows)}")
-    if rows := capacity_rows(run.results):
+    for rows in filter(None, (result_rows(run.results), capacity_rows(run.results), factor_rows(run.results))):
         click.echo(f"\n{_text(rows)}")
     click.echo(f"\n{run.conditions}")
     _keep("entities", run, chosen)
@@ -185,10 +193,10 @@ def entities(base: str, speed_base: str, lone_base: str | None, shapes: Sequence
 @click.option("--keys", default=1_000_000, show_default=True, type=click.IntRange(1), help="Of the large store.")
 @click.option("--turns", default=7, show_default=True, type=click.IntRange(1))
 @click.option("--seconds", default=5.0, show_default=True, type=click.FloatRange(0.1), help="A turn of puts.")
-@click.option("--base", default="260d569c", show_default=True, metavar="COMMIT", help="The day's targets refer to it.")
+@_base_option()
 @click.option("--day-only", is_flag=True, help="Only a day of small puts to a large store, and the restore after it.")
 @_record_option
-def archive(keys: int, turns: int, seconds: float, base: str, day_only: bool, record: Path | None) -> None:
+def archive(keys: int, turns: int, seconds: float, base: str | None, day_only: bool, record: Path | None) -> None:
     """What a storage_path costs, with an S3 server on this machine; about 15 minutes."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
     figures = []
@@ -199,12 +207,12 @@ def archive(keys: int, turns: int, seconds: float, base: str, day_only: bool, re
 
 
 @main.command(cls=Question)
-@click.argument("base", metavar="COMMIT")
+@_base_option(default="HEAD~1")
 @_turn_options(list(SHAPES))
 @click.option("--keys", default=SIZE.keys, show_default=True, type=click.IntRange(1), help="Of the restart.")
 @click.option("--cpus", default=SIZE.cpus, show_default=True, type=click.IntRange(1), help="Of each side's Ray.")
 def against(base: str, shapes: Sequence[str], keys: int, **size: Any) -> None:
-    """The present files against another COMMIT, or a folder with a checkout, in turns; about 10 minutes."""
+    """The store of the working tree against the store of the base, in turns; about 10 minutes."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
     chosen = in_table_order(shapes or list(SHAPES))
     run = run_against(base, chosen, Size(keys=keys, **size), _say)

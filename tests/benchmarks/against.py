@@ -8,7 +8,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from statistics import median
 from typing import Final
@@ -18,12 +18,14 @@ import click
 from raft_actors.kv.cli.demo_setup import fresh_directory
 from tests.benchmarks.figures import short
 from tests.benchmarks.shapes.side import KINDS, PLAIN, STORE, Turn
-from tests.benchmarks.shapes.table import SHAPES, Load, Target, gain
+from tests.benchmarks.shapes.table import SHAPES, Load, gain
 from tests.benchmarks.shapes.turns import (
     REPOSITORY,
+    SIDE,
     Contender,
     Results,
     Run,
+    SideProcess,
     Size,
     conditions,
     measure,
@@ -31,22 +33,21 @@ from tests.benchmarks.shapes.turns import (
     until_a_failure,
 )
 
+HERE: Final = "here"
+BASE: Final = "base"
 CONTROL_SHARE: Final = 0.3
 
 
 def run_against(base: str, shapes: Sequence[str], size: Size, say: Callable[[str], object]) -> Run:
     """Measure both. `base` is a commit, or a folder with a checkout. Raises `ClickException` if it is neither."""
     results, sentence = {}, f"{conditions(size)}; the base is {base}"
-    with (
-        checkout(REPOSITORY, base) as tree,
-        running_side("base", tree, size.cpus) as there,
-        running_side("here", REPOSITORY, size.cpus) as here,
-        until_a_failure(say),
-    ):
+    with running_sides(base, size.cpus) as sides, until_a_failure(say):
         for name in shapes:
-            contenders = {side.name: Contender(side, STORE) for side in (there, here)}
+            contenders = {label: Contender(side, STORE) for label, side in sides.items()}
             if isinstance(SHAPES[name].work, Load):
-                contenders |= {f"{side.name} control": Contender(side, PLAIN, CONTROL_SHARE) for side in (there, here)}
+                contenders |= {
+                    f"{label} control": Contender(side, PLAIN, CONTROL_SHARE) for label, side in sides.items()
+                }
             results[name] = measure(name, contenders, size, say)
             for row in gain_rows({name: results[name]}):
                 say(f"{name}, {row['measure']}: {row['times better']} times better")
@@ -58,25 +59,24 @@ def gain_rows(results: Results) -> list[dict[str, str]]:
     rows = []
     for name, turns in results.items():
         for target in SHAPES[name].targets:
-            gains = _gains(target.measure, turns["here"], turns["base"])
+            gains = _gains(target.measure, turns[HERE], turns[BASE])
             control = _gains(target.measure, turns.get("here control", []), turns.get("base control", []))
             rows.append(
                 {
                     "shape": name,
                     "measure": target.measure,
-                    **{side: short(median(turn[target.measure] for turn in turns[side])) for side in ("base", "here")},
+                    **{side: short(median(turn[target.measure] for turn in turns[side])) for side in (BASE, HERE)},
                     "times better": f"{median(gains):.2f}",
                     "range": f"{min(gains):.2f} to {max(gains):.2f}" if len(gains) > 1 else "-",
                     "control": f"{median(control):.2f}" if control else "-",
                     "must": "-" if target.must is None else f"{target.must:g}",
-                    "aim": "-" if target.aim is None else f"{target.aim:g}",
-                    "reached": reached(target, median(gains)),
+                    "reached": reached(median(gains), target.must),
                 }
             )
     return rows
 
 
-def cpu_rows(results: Results, sides: Sequence[str] = ("base", "here")) -> list[dict[str, str]]:
+def cpu_rows(results: Results, sides: Sequence[str] = (BASE, HERE)) -> list[dict[str, str]]:
     """Microseconds of CPU time for one operation, by kind of process: one row for each load and side."""
     return [
         {
@@ -95,11 +95,31 @@ def _gains(name: str, here: Sequence[Turn], base: Sequence[Turn]) -> list[float]
     return [gain(name, ours[name], theirs[name]) for ours, theirs in zip(here, base, strict=True)]
 
 
-def reached(target: Target, times: float) -> str:
-    """Which part of the target a gain of so many times has reached."""
-    if target.must is None:
+def reached(times: float, must: float | None, aim: float | None = None) -> str:
+    """Which part of a target a gain of so many times has reached."""
+    if must is None:
         return "-"
-    return "aim" if target.aim is not None and times >= target.aim else "must" if times >= target.must else "MISSED"
+    return "aim" if aim is not None and times >= aim else "must" if times >= must else "MISSED"
+
+
+@contextmanager
+def running_sides(base: str | None, cpus: int, command: Sequence[str] = SIDE) -> Iterator[dict[str, SideProcess]]:
+    """Starts a side for each tree of `compared_trees`. The base's side is named after its commit."""
+    with compared_trees(base) as trees, ExitStack() as stack:
+        yield {
+            label: stack.enter_context(running_side(commit_of(tree) if label == BASE else label, tree, cpus, command))
+            for label, tree in trees.items()
+        }
+
+
+@contextmanager
+def compared_trees(base: str | None) -> Iterator[dict[str, Path]]:
+    """The checkout of `base`, if there is a base, as `BASE`, and the working tree as `HERE`."""
+    if base is None:
+        yield {HERE: REPOSITORY}
+        return
+    with checkout(REPOSITORY, base) as tree:
+        yield {BASE: tree, HERE: REPOSITORY}
 
 
 @contextmanager

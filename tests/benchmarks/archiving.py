@@ -25,9 +25,10 @@ from raft_actors.archive.bucket import complete
 from raft_actors.archive.real_bucket import open_bucket
 from raft_actors.kv.cli.demo_setup import ended_afterwards, fresh_directory, fresh_name
 from tests.benchmarks import archived_day
-from tests.benchmarks.against import checkout
+from tests.benchmarks.against import BASE, HERE, running_sides
 from tests.benchmarks.figures import Figure, median_ratio, timed_ms
-from tests.benchmarks.shapes.turns import REPOSITORY, Size, running_side
+from tests.benchmarks.shapes.table import NO_WORSE
+from tests.benchmarks.shapes.turns import Size, call_each
 from tests.benchmarks.stores import fresh_store
 from tests.support.bucket_servers import BUCKET
 from tests.support.s3 import CREDENTIALS, S3, options_for, s3_server
@@ -111,32 +112,29 @@ def run_starts(server: Server, keys: int, turns: int = START_TURNS) -> list[Figu
     ]
 
 
-def run_day(base: str, progress: Callable[[str], None]) -> list[Figure]:
-    """Compares a day of small puts to a large store (archived_day.py), and its restore, with the commit `base`."""
-    side = sys.executable, "-m", archived_day.__name__
-    with (
-        checkout(REPOSITORY, base) as tree,
-        running_side("base", tree, Size().cpus, side) as there,
-        running_side("here", REPOSITORY, Size().cpus, side) as here,
-    ):
+def run_day(base: str | None, progress: Callable[[str], None]) -> list[Figure]:
+    """Measures a day of small puts to a large store (archived_day.py), and its restore, also at `base` if given."""
+    with running_sides(base, Size().cpus, (sys.executable, "-m", archived_day.__name__)) as sides:
         progress("a day of small puts, on a simulated clock")
-        there.send("simulate")
-        own_bytes, base_bytes = here.call("simulate"), there.receive()
-        progress(f"uploaded in a day: {base_bytes / 1e6:,.0f} MB at the base, {own_bytes / 1e6:,.0f} MB here")
-        figures = [
-            Figure(name="uploaded in a day of one small put every 5 s", value=own_bytes / 1e6, unit="MB"),
-            Figure(name=f"times fewer bytes than {base} (aim: 8)", value=base_bytes / own_bytes, at_least=4),
-        ]
+        uploaded = call_each(sides.values(), "simulate")
+        megabytes = {label: [size / 1e6] for label, size in zip(sides, uploaded, strict=True)}
+        figures = _cost_figures("uploaded in a day of one small put every 5 s", "MB", megabytes)
         for place in ("bucket", "folder"):
-            turns = []
+            seconds: dict[str, list[float]] = {label: [] for label in sides}
             for _ in range(START_TURNS):
-                turns.append([side.call(f"restore_from_{place}") for side in (there, here)])
-                progress("a restore from a {}: {:.1f} s at the base, {:.1f} s here".format(place, *turns[-1]))
-            base_s, own_s = zip(*turns, strict=True)
-            figures += [
-                Figure(name=f"restore from a {place}, just before a snapshot", value=median(own_s), unit="s"),
-                Figure(name=f"{place}: times as fast (aim: 0.8)", value=median_ratio(base_s, own_s), at_least=0.5),
-            ]
+                for label, side in sides.items():
+                    seconds[label].append(side.call(f"restore_from_{place}"))
+                    progress(f"a restore from a {place}, {label}: {seconds[label][-1]:.1f} s")
+            figures += _cost_figures(f"restore from a {place}, just before a snapshot", "s", seconds)
+    return figures
+
+
+def _cost_figures(name: str, unit: str, costs: dict[str, list[float]]) -> list[Figure]:
+    """The median cost of the working tree, and its gain over the base if a base was measured."""
+    figures = [Figure(name=name, value=median(costs[HERE]), unit=unit)]
+    if BASE in costs:
+        times = median_ratio(costs[BASE], costs[HERE])
+        figures.append(Figure(name="  times better than the base", value=times, at_least=NO_WORSE))
     return figures
 
 

@@ -1,8 +1,7 @@
 """A microbenchmark of the CPU time that each step of a put and a get takes, without Ray, network or disk.
 
-    python -m tests.benchmarks.micro [OTHER_CHECKOUT ...]
-
-Other checkouts are measured in alternation with this one, because the speed of a shared machine varies.
+`run_micro` runs this file as a script, with the package of each checkout in alternation, because the speed of a shared
+machine varies.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ import pickle
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
@@ -89,8 +88,8 @@ def _cost_us(step: Callable[[], object]) -> float:
 
 def _turn(tree: Path) -> dict[str, float]:
     done = subprocess.run(
-        [sys.executable, "-P", __file__, "--json"],
-        env={**os.environ, "PYTHONPATH": str(tree)},
+        [sys.executable, "-P", __file__],
+        env={**os.environ, "PYTHONPATH": str(tree.resolve())},
         stdout=subprocess.PIPE,
         check=True,
     )
@@ -98,20 +97,17 @@ def _turn(tree: Path) -> dict[str, float]:
     return measured
 
 
-def main(words: Sequence[str]) -> None:
-    """Print one line for each step, one column for each checkout, this one last.
+def run_micro(trees: Mapping[str, Path]) -> list[dict[str, str]]:
+    """One row for each step, with the microseconds of each checkout.
 
-    It is the least of all turns: what else the machine does can only add to it.
+    A cell is the least of all turns: what else the machine does can only add to the time.
     """
-    if words == ["--json"]:
-        print(json.dumps(measure()))
-        return
-    trees = [*(Path(word).resolve() for word in words), Path(__file__).resolve().parents[2]]
-    turns = [[_turn(tree) for tree in trees] for _ in range(TURNS)]
-    for step in turns[0][0]:
-        costs_us = [min(turn[at][step] for turn in turns) for at in range(len(trees))]
-        print(f"{step:32}", *(f"{cost_us:8.2f} µs" for cost_us in costs_us))
+    turns = [{label: _turn(tree) for label, tree in trees.items()} for _ in range(TURNS)]
+    return [
+        {"step": step} | {label: f"{min(turn[label][step] for turn in turns):.2f}" for label in trees}
+        for step in next(iter(turns[0].values()))
+    ]
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    print(json.dumps(measure()))

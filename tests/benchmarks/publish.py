@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from tests.benchmarks.against import cpu_rows
+from tests.benchmarks.against import HERE, cpu_rows
 from tests.benchmarks.durable.actors import DURABLE, EVERY_CALL
 from tests.benchmarks.durable.comparison import GOALS, call_rows, cost_rows, rate
 from tests.benchmarks.durable.rivals.comparison import counter_rows
@@ -71,11 +71,7 @@ def filled(text: str, folder: Path) -> str:
     if (counters := Run.read(folder / "durable-rivals.json")) is not None:
         parts["durable_rivals"] = f"{markdown(counter_rows(counters.results))}\n\n{counters.conditions}"
     if (hosts := Run.read(folder / "entities.json")) is not None:
-        rows = [
-            {"measure": x["measure"], "now": x[entities.HERE], "other": x[entities.OTHER], "times as good": x["factor"]}
-            for x in entities.factor_rows(hosts.results)
-        ]
-        parts["entities"] = f"{markdown(rows)}\n\n{hosts.conditions}"
+        parts["entities"] = f"{markdown(entities.result_rows(hosts.results))}\n\n{hosts.conditions}"
         parts["capacity"] = markdown(entities.capacity_rows(hosts.results))
     if durable is not None and counters is not None and hosts is not None:
         parts["readme_durable"] = markdown(_durable_summary(durable.results, counters.results, hosts.results))
@@ -102,10 +98,10 @@ def _durable_summary(durable: Results, counters: Results, hosts: Results) -> lis
         row(
             "1,000 entities in one host, 64 calls in flight",
             hosts["restate"],
-            entities.HERE,
+            HERE,
             entities.PLAIN,
             None,
-            entities.OTHER,
+            entities.RESTATE,
         ),
     ]
 

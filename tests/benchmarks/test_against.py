@@ -11,7 +11,7 @@ import pytest
 from tests.benchmarks import against
 from tests.benchmarks.durable.actors import DURABLE
 from tests.benchmarks.durable.comparison import base_rows, byte_rows, goal_rows
-from tests.benchmarks.durable.table import BEFORE_LEASES, NOT_SAVED
+from tests.benchmarks.durable.table import NOT_SAVED
 from tests.benchmarks.shapes.side import Turn
 
 
@@ -23,7 +23,7 @@ def test_a_slow_turn_slows_both_and_changes_no_ratio() -> None:
     measured = {"base": turns(10, 100, 20), "here": turns(30, 300, 20)}
     controls = {"base control": turns(5, 50, 10), "here control": turns(5, 50, 20)}
     (row,) = against.gain_rows({"far-16-put": measured | controls})
-    assert list(row.values()) == ["far-16-put", "per_s", "20", "30", "3.00", "1.00 to 3.00", "1.00", "0.9", "-", "must"]
+    assert list(row.values()) == ["far-16-put", "per_s", "20", "30", "3.00", "1.00 to 3.00", "1.00", "0.9", "must"]
 
 
 @pytest.mark.parametrize(("here_ms", "reached"), [(4, "must"), (11, "must"), (12, "MISSED")])
@@ -32,16 +32,20 @@ def test_a_shorter_time_is_a_gain(here_ms: float, reached: str) -> None:
     assert row["reached"] == reached
 
 
-def test_a_goal_applies_only_against_the_base_that_it_names() -> None:
-    measured = {DURABLE: turns(20, 60), BEFORE_LEASES: turns(10, 30), "other": turns(20, 60), NOT_SAVED: turns(99, 99)}
-    results = {"get": measured, "dict": measured | {"other": turns(25, 75)}}
+def test_every_shape_has_the_same_target_against_the_base_whatever_its_goal() -> None:
+    measured = {DURABLE: turns(20, 60), "a commit": turns(20, 60), NOT_SAVED: turns(50, 150)}
+    results = {
+        "history": {DURABLE: turns(60), "a saved plain list": turns(1)},
+        "behind": measured,
+        "dict": measured | {"a commit": turns(25, 75)},
+    }
     assert [list(row.values()) for row in goal_rows(results)] == [
-        ["get", BEFORE_LEASES, "2.00", "2.00 to 2.00", "2.5", "4", "MISSED"]
+        ["history", "a saved plain list", "60.00", "60.00 to 60.00", "25", "50", "aim"],
+        ["behind", NOT_SAVED, "0.40", "0.40 to 0.40", "0.5", "0.85", "MISSED"],
     ]
     assert [(row["shape"], row["against"], row["must"], row["reached"]) for row in base_rows(results)] == [
-        ("get", "other", "0.9", "must"),
-        ("dict", BEFORE_LEASES, "0.9", "must"),
-        ("dict", "other", "0.9", "MISSED"),
+        ("behind", "a commit", "0.9", "must"),
+        ("dict", "a commit", "0.9", "MISSED"),
     ]
 
 
@@ -67,7 +71,7 @@ def test_checkout_provides_the_commits_files_and_removes_them_afterwards(reposit
     with against.checkout(repository, "HEAD~1") as tree:
         assert (tree / "file").read_text() == "old"
         assert against.commit_of(tree) != against.commit_of(repository)
-        assert len(against.commit_of(tree)) == len(BEFORE_LEASES)
+        assert len(against.commit_of(tree)) == 8
     assert not tree.parent.exists()
     listed = subprocess.run(
         ["git", "-C", str(repository), "worktree", "list"], capture_output=True, text=True, check=True

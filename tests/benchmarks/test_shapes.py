@@ -15,10 +15,11 @@ import pytest
 from raft_actors.core.types import MemberId
 from raft_actors.network.names import server_name
 from tests.benchmarks import publish
+from tests.benchmarks.against import BASE, HERE
 from tests.benchmarks.durable.actors import DURABLE
 from tests.benchmarks.durable.rivals.comparison import CONTENDERS, COUNTER_SHAPES
 from tests.benchmarks.durable.table import DURABLE_SHAPES, NOT_SAVED
-from tests.benchmarks.entities.comparison import HERE, OTHER, factor_rows
+from tests.benchmarks.entities.comparison import factor_rows, result_rows
 from tests.benchmarks.rivals.figure import draw
 from tests.benchmarks.shapes import far
 from tests.benchmarks.shapes.callers import awaited_loop
@@ -54,18 +55,24 @@ def test_contenders_take_turns_forwards_and_backwards_and_a_warm_up_does_not_cou
 
 
 @pytest.mark.parametrize(
-    ("part", "unit", "here", "other", "expected"),
+    ("part", "unit", "here", "base", "expected"),
     [
-        ("live", "cpu_ms", (1, 2, 9), (2, 1, 18), ("2", "aim")),  # the ratio of the medians would be 1
-        ("waking", "cpu_ms", (1,), (2,), ("2", "must")),
+        ("waking", "cpu_ms", (1, 2, 9), (2, 1, 18), ("2", "must")),  # the ratio of the medians would be 1
+        ("waking", "cpu_ms", (10,), (9,), ("0.9", "must")),
         ("lone", "per_s", (100,), (200,), ("0.5", "MISSED")),
     ],
 )
 def test_a_factor_of_entities_is_the_median_of_the_turns_and_higher_is_better(
-    part: str, unit: str, here: tuple[float, ...], other: tuple[float, ...], expected: tuple[str, str]
+    part: str, unit: str, here: tuple[float, ...], base: tuple[float, ...], expected: tuple[str, str]
 ) -> None:
-    (row,) = factor_rows({part: {HERE: [{unit: x} for x in here], OTHER: [{unit: x} for x in other]}})
-    assert (row["factor"], row["reached"]) == expected
+    (row,) = factor_rows({part: {HERE: [{unit: x} for x in here], BASE: [{unit: x} for x in base]}})
+    assert (row["times better"], row["reached"]) == expected
+
+
+def test_entities_without_a_base_have_results_and_no_factors() -> None:
+    results = {"lone": {HERE: [{"per_s": 50.0}]}}
+    assert [row["result"] for row in result_rows(results)] == ["50"]
+    assert factor_rows(results) == []
 
 
 def test_the_kinds_of_processes_share_an_operations_cpu_time() -> None:
@@ -109,7 +116,7 @@ def test_published_runs_fill_the_documents(tmp_path: Path) -> None:
     durable.write(tmp_path / "durable-actors.json")
     counters = dict.fromkeys(CONTENDERS, fast) | {CONTENDERS[0]: [{"per_s": 1200.0}]}
     Run(dict.fromkeys(COUNTER_SHAPES, counters), "On a Wednesday.").write(tmp_path / "durable-rivals.json")
-    sides = {"here": [{"per_s": 5.0}], "other": [{"per_s": 10.0}], "empty Ray actor": fast}
+    sides = {"here": [{"per_s": 5.0}], "Restate": [{"per_s": 10.0}], "empty Ray actor": fast}
     Run({"restate": sides}, "On a Thursday.").write(tmp_path / "entities.json")
     part = publish.filled("<!-- measured: durable_rivals -->\n<!-- end -->", tmp_path)
     assert "| durable actor, default | 1,200 (1.0×) |" in part
@@ -118,7 +125,7 @@ def test_published_runs_fill_the_documents(tmp_path: Path) -> None:
     assert "| 16 processes, far: `put`, per second | 3,000 | 2 | - |" in readme
     assert "| counter, write-behind | 2 | 3,000 | - | - |" in readme
     assert "| 1,000 entities in one host, 64 calls in flight | 5 | 3,000 | - | 10 |" in readme
-    assert "| calls a second with one host, against Restate | 5 | 10 | 0.5 |" in page
+    assert "| calls a second with one host | 5 |\n| calls a second of Restate, under the same load | 10 |" in page
     assert "| restart with a counter | 0.5 s |" in page
     assert "| `start` of a new store, s | 3,000 |" in page
     assert "On a Monday." in page

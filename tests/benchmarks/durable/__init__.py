@@ -1,4 +1,4 @@
-"""Benchmarks durable actors against a plain actor, hand-written checkpoints, and optionally older commits.
+"""Benchmarks durable actors against a plain actor, hand-written checkpoints, and optionally a base commit.
 
 - subjects.py: the actor classes. table.py: the workloads, and their targets.
 - actors.py: runs in each side's process (shapes/side.py), and measures one turn.

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterable, Mapping, Sequence
 from statistics import median
 from typing import Final
 
-from tests.benchmarks.against import checkout, commit_of, reached
+from tests.benchmarks.against import HERE, reached
 from tests.benchmarks.durable.actors import DURABLE, EVERY_CALL, EVERY_SECOND
 from tests.benchmarks.durable.lists import LIST_SHAPES, measure_list
 from tests.benchmarks.durable.subjects import CHECKPOINT_EVERY_S
 from tests.benchmarks.durable.table import DURABLE_SHAPES, NOT_SAVED, WRITE_BEHIND, DurableShape, Goal
 from tests.benchmarks.figures import short
 from tests.benchmarks.shapes.side import Turn
-from tests.benchmarks.shapes.table import NO_WORSE, Target
-from tests.benchmarks.shapes.turns import REPOSITORY, Contender, Results, SideProcess, Size, alternate, running_side
+from tests.benchmarks.shapes.table import NO_WORSE
+from tests.benchmarks.shapes.turns import Contender, Results, SideProcess, Size, alternate, call_each
 
 GOALS: Final = {name: shape.goal for name, shape in (LIST_SHAPES | DURABLE_SHAPES).items()}
 """Every shape, in the order of a run, with its goal or None."""
@@ -28,30 +27,19 @@ LONG_TURN: Final = 1.0
 WARM_UP_S: Final = 0.2
 
 
-@contextmanager
-def running_sides(bases: Sequence[str], cpus: int) -> Iterator[dict[str, SideProcess]]:
-    """The sides of the working tree and of `bases`, by contender. A base is a commit, or a folder with a checkout."""
-    with ExitStack() as stack:
-        trees = [stack.enter_context(checkout(REPOSITORY, base)) for base in bases]
-        named = {DURABLE: REPOSITORY} | {commit_of(tree): tree for tree in trees}
-        yield {label: stack.enter_context(running_side(label, tree, cpus)) for label, tree in named.items()}
-
-
-def measure_durable(
-    name: str, sides: Mapping[str, SideProcess], size: Size, *, bases_only: bool
-) -> dict[str, list[Turn]]:
-    """The turns of one shape, by contender. `bases_only` leaves out the plain actor and the checkpoints."""
+def measure_durable(name: str, sides: Mapping[str, SideProcess], size: Size) -> dict[str, list[Turn]]:
+    """The turns of one shape, by contender. `sides` come from `running_sides`."""
     if name in LIST_SHAPES:
         return measure_list(LIST_SHAPES[name], size)
-    shape, here = DURABLE_SHAPES[name], sides[DURABLE]
-    _on_each(sides.values(), "prepare_durable", shape)
+    shape, here = DURABLE_SHAPES[name], sides[HERE]
+    call_each(sides.values(), "prepare_durable", shape)
     if shape.work == "bytes":
         return alternate({DURABLE: Contender(here, DURABLE)}, 1, size.seconds)
     share = LONG_TURN if shape.settings == WRITE_BEHIND else SHORT_TURN
-    contenders = {label: Contender(side, DURABLE, share) for label, side in sides.items()}
+    contenders = {DURABLE if side is here else side.name: Contender(side, DURABLE, share) for side in sides.values()}
     if shape.counts_calls:
-        _on_each(sides.values(), "turn", DURABLE, WARM_UP_S)  # which also starts and fills the actors
-        for label, contender in ({} if bases_only else _not_durable(shape, here, share, size)).items():
+        call_each(sides.values(), "turn", DURABLE, WARM_UP_S)  # which also starts and fills the actors
+        for label, contender in _not_durable(shape, here, share, size).items():
             contender.turn(WARM_UP_S)
             contenders[label] = contender
     return alternate(contenders, size.turns, size.seconds)
@@ -62,14 +50,6 @@ def _not_durable(shape: DurableShape, here: SideProcess, share: float, size: Siz
     if shape.has_checkpoints:
         shares |= {EVERY_CALL: SHORT_TURN / 2, EVERY_SECOND: CHECKPOINT_EVERY_S / size.seconds}
     return {label: Contender(here, label, each) for label, each in shares.items()}
-
-
-def _on_each(sides: Collection[SideProcess], method: str, *arguments: object) -> None:
-    """Calls the method on all sides at the same time."""
-    for side in sides:
-        side.send(method, *arguments)
-    for side in sides:
-        side.receive()
 
 
 def call_rows(results: Results, shapes: Iterable[str] = DURABLE_SHAPES) -> list[dict[str, str]]:
@@ -92,18 +72,17 @@ def cost_rows(results: Results) -> list[dict[str, str]]:
 
 
 def goal_rows(results: Results) -> list[dict[str, str]]:
-    """One row for each goal whose other contender was measured."""
-    goals = {name: goal for name, goal in GOALS.items() if goal and name in results}
-    return [_judged(name, results[name], goal) for name, goal in goals.items() if goal.against in results[name]]
+    """One row for each measured shape that has a goal."""
+    return [_judged(name, results[name], goal) for name, goal in GOALS.items() if goal and name in results]
 
 
 def base_rows(results: Results) -> list[dict[str, str]]:
-    """One row for each shape and each base that the shape's goal does not name."""
+    """One row for each shape that was also measured at a base."""
     return [
         _judged(name, turns, Goal(label, NO_WORSE))
         for name, turns in results.items()
         for label in turns
-        if label not in CANDIDATES and not ((goal := GOALS[name]) and goal.against == label)
+        if name in DURABLE_SHAPES and label not in CANDIDATES
     ]
 
 
@@ -126,7 +105,7 @@ def _judged(name: str, turns: Mapping[str, Sequence[Turn]], goal: Goal) -> dict[
         "range": f"{min(times):.2f} to {max(times):.2f}",
         "must": f"{goal.must:g}",
         "aim": f"{goal.aim or '-'}",
-        "reached": reached(Target("per_s", goal.must, goal.aim), median(times)),
+        "reached": reached(median(times), goal.must, goal.aim),
     }
 
 

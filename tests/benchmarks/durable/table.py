@@ -1,7 +1,7 @@
 """The workloads of durable actors, each with its targets.
 
-A shape must keep 0.9 of the speed of every base commit. Its `Goal`, if it has one, replaces that target against the
-one commit, or the plain actor, that the goal names.
+A shape must keep 0.9 of the speed of the base commit, if one is given. A `Goal` compares a shape with another contender
+of the working tree, such as the plain actor.
 """
 
 from __future__ import annotations
@@ -12,8 +12,6 @@ from typing import Final, Literal, TypeAlias
 from tests.benchmarks.durable import subjects
 
 NOT_SAVED: Final = "plain actor"
-BEFORE_LEASES: Final = "56dd9560"
-"""The commit before actors answered reads under their own lease. A base is named by eight digits of its hash."""
 WRITE_BEHIND_S: Final = 0.05
 ONE_MEMBER_STORE: Final = "single"
 SETTINGS: Final[dict[str, dict[str, object]]] = {
@@ -73,8 +71,8 @@ def _large(title: str, subject: type[subjects.Counter]) -> DurableShape:
 
 
 def _restart(state: str, subject: type[subjects.Counter]) -> DurableShape:
-    """The first write waits for the end of the killed process's lease, which the goal allows for."""
-    return DurableShape(f"restart with {state}", subject, "restart", goal=Goal(BEFORE_LEASES, 0.8, 0.9))
+    """The first write waits for the end of the killed process's lease."""
+    return DurableShape(f"restart with {state}", subject, "restart")
 
 
 def _bytes(shape: DurableShape, bytes_max: int) -> DurableShape:
@@ -85,10 +83,10 @@ _COUNTER, _AT_ONCE = subjects.Counter, f"{SENT_AT_ONCE} calls sent at once"
 
 DURABLE_SHAPES: Final = {
     # Neighbours with the same class and settings share their actors.
-    "count": DurableShape("counter", _COUNTER, goal=Goal(BEFORE_LEASES, 1, 1.4), has_checkpoints=True),
+    "count": DurableShape("counter", _COUNTER, has_checkpoints=True),
     "count-200": DurableShape(f"counter, {_AT_ONCE}", _COUNTER, "at once"),
     "count-16": DurableShape("counter, 16 callers", _COUNTER, 16),
-    "get": DurableShape("read a counter", _COUNTER, method="get", goal=Goal(BEFORE_LEASES, 2.5, 4)),
+    "get": DurableShape("read a counter", _COUNTER, method="get"),
     "get-200": DurableShape(f"read a counter, {_AT_ONCE}", _COUNTER, "at once", method="get"),
     "count-restart": _restart("a counter", _COUNTER),
     "one-member": DurableShape("counter", _COUNTER, 1, ONE_MEMBER),

@@ -8,11 +8,9 @@ from contextlib import ExitStack
 from functools import partial
 from itertools import groupby
 from statistics import median
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from tests.benchmarks.against import checkout
-from tests.benchmarks.durable.actors import DURABLE
-from tests.benchmarks.durable.table import DURABLE_SHAPES
+from tests.benchmarks.against import BASE, HERE, reached, running_sides
 from tests.benchmarks.entities.capacity import LARGE_GIB, MESSAGE_BYTES, MESSAGE_COUNT, Capacity
 from tests.benchmarks.entities.workloads import (
     ACTOR,
@@ -36,6 +34,7 @@ from tests.benchmarks.entities.workloads import (
 )
 from tests.benchmarks.figures import Figure, median_ratio, short
 from tests.benchmarks.shapes.side import Turn
+from tests.benchmarks.shapes.table import NO_WORSE, gain
 from tests.benchmarks.shapes.turns import (
     REPOSITORY,
     Contender,
@@ -44,15 +43,13 @@ from tests.benchmarks.shapes.turns import (
     SideProcess,
     Size,
     alternate,
+    call_each,
     conditions,
     running_side,
     until_a_failure,
 )
 
-BASE: Final = "durable actor of the base"
-HERE: Final = "here"
-OTHER: Final = "other"
-"""In a part of `_FACTORS`, the contender that the present files are compared with."""
+RESTATE: Final = "Restate"
 _ON_BOTH_SIDES: Final[dict[str, Callable[[str], object]]] = {
     "lone": partial(Calls, name="lone", count=1, open_max=1),
     "live": partial(Calls, name="live"),
@@ -61,12 +58,12 @@ _ON_BOTH_SIDES: Final[dict[str, Callable[[str], object]]] = {
     "calls-quota": Quotas,
     "results-quota": Quotas,
 }
-"""The parts in which the present files and an earlier commit run the same workload."""
-PARTS: Final = ("sizes", "calls", "activation", "frame", "starts", *_ON_BOTH_SIDES, "restate", "chats", "capacity")
+"""The parts that the base runs too, if there is a base."""
+PARTS: Final = ("sizes", "activation", "frame", "starts", *_ON_BOTH_SIDES, "restate", "chats", "capacity")
 _QUOTA_FUNCTIONS: Final = {"calls-quota": "calls_quota_bytes", "results-quota": "results_quota_bytes"}
 RESTATE_SIDE: Final = ("unshare", "--map-root-user", "--net", sys.executable, "-m", f"{__package__}.restate_side")
 LONG_TURN: Final = 2.0
-"""A turn's first and last calls have few others in flight, so a factor's turn lasts this many times as long."""
+"""A turn's first and last calls have few others in flight, so a turn of `Calls` lasts this many times as long."""
 WARM_UP_S: Final = 0.5
 STARTS_MAX: Final = 3
 
@@ -84,10 +81,10 @@ class _Ratio(NamedTuple):
 
 _RATIOS: Final = (
     _Ratio("memory", "sizes", "memory_bytes", (ACTOR, ENTITY), at_least=700),
-    _Ratio("quota", "sizes", "quota_bytes", (ENTITY, BASE), at_most=0.2),
-    _Ratio("calls a second", "calls", "per_s", (ENTITY, BASE), at_least=2),
+    _Ratio("quota", "sizes", "quota_bytes", (ENTITY, ACTOR)),
+    _Ratio("calls a second with one host", "restate", "per_s", (HERE, RESTATE), at_least=1.1),
     _Ratio("calls a second with one host", "restate", "per_s", (HERE, PLAIN)),
-    _Ratio("calls a second beside Restate", "restate", "per_s", (PLAIN, OTHER)),
+    _Ratio("calls a second beside Restate", "restate", "per_s", (PLAIN, RESTATE)),
     _Ratio("CPU time of a call", "activation", "cpu_ms", (INACTIVE, LIVE), at_most=4),
     _Ratio("wall time of a call", "activation", "wall_ms", (INACTIVE, LIVE), at_most=4),
     _Ratio("CPU time to read an entity", "frame", "cpu_ms", (EACH, FRAME), at_least=10),
@@ -97,60 +94,49 @@ _RATIOS: Final = (
 )
 
 
-class _Factor(NamedTuple):
-    """A target: how many times as good as `OTHER` the present files must be in one measure, and should be."""
+class _Measure(NamedTuple):
+    """One number from the turns of a part of `_ON_BOTH_SIDES`."""
 
     title: str
     part: str
     measure: str
-    must: float
-    aim: float | None
 
 
-_FACTORS: Final = (
-    _Factor("CPU time of a live call, ms", "live", "cpu_ms", 1.3, 1.6),
-    _Factor("CPU time of a call that activates its entity, ms", "waking", "cpu_ms", 1.6, 2.2),
-    _Factor("calls a second with one host, against Restate", "restate", "per_s", 1.1, 2),
-    _Factor("quota used by 100 calls to one entity, bytes", "calls-quota", "quota_bytes", 3, 6),
-    _Factor("quota for ten minutes of results of 40 kB, bytes", "results-quota", "quota_bytes", 8, 10),
-    _Factor("longest call beside 600 overdue timers, s", "herd", "longest_s", 4, 15),
-    _Factor("time until those timers have all run, s", "herd", "timers_s", 0.8, 1.5),
-    _Factor("a lone caller of an entity, calls a second", "lone", "per_s", 0.9, None),
+_MEASURES: Final = (
+    _Measure("calls a second of live entities", "live", "per_s"),
+    _Measure("CPU time of a live call, ms", "live", "cpu_ms"),
+    _Measure("CPU time of a call that activates its entity, ms", "waking", "cpu_ms"),
+    _Measure("quota used by 100 calls to one entity, bytes", "calls-quota", "quota_bytes"),
+    _Measure("quota for ten minutes of results of 40 kB, bytes", "results-quota", "quota_bytes"),
+    _Measure("longest call beside 600 overdue timers, s", "herd", "longest_s"),
+    _Measure("time until those timers have all run, s", "herd", "timers_s"),
+    _Measure("a lone caller of an entity, calls a second", "lone", "per_s"),
 )
 
 
-def bases_of_parts(durable: str, speed: str, lone: str) -> dict[str, str]:
-    """Returns the commit, or the folder with a checkout, for each part that needs one."""
-    return {"sizes": durable, "calls": durable} | dict.fromkeys(_ON_BOTH_SIDES, speed) | {"lone": lone}
-
-
-def run_entities(bases: Mapping[str, str], parts: Sequence[str], size: Size, say: Callable[[str], object]) -> Run:
-    """`bases`: from `bases_of_parts`. The large collection has `size.keys` entities."""
+def run_entities(base: str | None, parts: Sequence[str], size: Size, say: Callable[[str], object]) -> Run:
+    """`base` is a commit, or a folder with a checkout. The large collection has `size.keys` entities."""
     results, facts = {}, [conditions(size)]
     with until_a_failure(say):
-        # Each base gets a new side `here` too, so that both stores have the same history.
-        for base, group in groupby(parts, bases.get):
-            with ExitStack() as stack:
-                sides = [stack.enter_context(running_side("here", REPOSITORY, size.cpus))]
-                if base is not None:
-                    tree = stack.enter_context(checkout(REPOSITORY, base))
-                    sides.append(stack.enter_context(running_side("base", tree, size.cpus)))
-                for part in (measured := list(group)):
+        # The compared parts get a new side `HERE` too, so that both stores have the same history.
+        for is_compared, group in groupby(parts, lambda part: part in _ON_BOTH_SIDES):
+            with running_sides(base if is_compared else None, size.cpus) as sides, ExitStack() as stack:
+                if BASE in sides:
+                    facts.append(f"the base is {sides[BASE].name}")
+                for part in group:
                     if part == "restate":
-                        sides.append(stack.enter_context(running_side("Restate", REPOSITORY, size.cpus, RESTATE_SIDE)))
-                        facts.append(sides[-1].call("versions"))
+                        sides[RESTATE] = stack.enter_context(running_side(RESTATE, REPOSITORY, size.cpus, RESTATE_SIDE))
+                        facts.append(sides[RESTATE].call("versions"))
                     results[part] = _measure(part, sides, size)
                     say(f"{len(results)} of {len(parts)}: {part}")
-                if base is not None:
-                    facts.append(f"the base of {', '.join(measured)} is {base}")
     if "starts" in results:
         facts.append(f"the large collection has {size.keys:,} entities, and one host")
     return Run(results, "; ".join(facts) + ".")
 
 
-def _measure(part: str, sides: Sequence[SideProcess], size: Size) -> dict[str, list[Turn]]:
-    """`sides`: that of the present files, and then that of the part's base or of Restate, if any."""
-    here, there = sides[0], sides[-1]
+def _measure(part: str, sides: Mapping[str, SideProcess], size: Size) -> dict[str, list[Turn]]:
+    """`sides` has `HERE`, and also `BASE` or `RESTATE` if the part is compared with that side."""
+    here = sides[HERE]
     if part == "starts":
         here.call("prepare_workload", partial(Starts, count=size.keys))
         return alternate({name: Contender(here, name) for name in (EMPTY, LARGE)}, min(size.turns, STARTS_MAX), 0)
@@ -158,25 +144,19 @@ def _measure(part: str, sides: Sequence[SideProcess], size: Size) -> dict[str, l
         here.call("prepare_workload", Capacity)
         return alternate({HERE: Contender(here, part)}, 1, 0)
     if part == "sizes":
-        for side in (here, there):
-            side.call("prepare_workload", Sizes)
-        contenders = {ENTITY: Contender(here, ENTITY), ACTOR: Contender(here, ACTOR), BASE: Contender(there, ACTOR)}
-        return alternate(contenders, 1, 0)
-    contenders = {HERE: Contender(here, ENTITY, LONG_TURN), OTHER: Contender(there, ENTITY, LONG_TURN)}
+        here.call("prepare_workload", Sizes)
+        return alternate({name: Contender(here, name) for name in (ENTITY, ACTOR)}, 1, 0)
+    contenders = {label: Contender(side, ENTITY, LONG_TURN) for label, side in sides.items()}
     if part in _ON_BOTH_SIDES:
-        _call_both(sides, "prepare_workload", _ON_BOTH_SIDES[part])
+        call_each(sides.values(), "prepare_workload", _ON_BOTH_SIDES[part])
         if part in _QUOTA_FUNCTIONS:  # bytes do not depend on the machine's load
-            ours, theirs = _call_both(sides, "turn", _QUOTA_FUNCTIONS[part], 0)
-            return {HERE: [ours], OTHER: [theirs]}
+            turns = call_each(sides.values(), "turn", _QUOTA_FUNCTIONS[part], 0)
+            return {label: [turn] for label, turn in zip(sides, turns, strict=True)}
         if part == "herd":  # each turn starts new hosts, so nothing could be warmed up
             return alternate(contenders, size.turns, 0)
     elif part == "restate":
         here.call("prepare_workload", CallsBesideAnEmptyActor)
         contenders[PLAIN] = Contender(here, PLAIN, LONG_TURN)
-    elif part == "calls":
-        here.call("prepare_workload", partial(Calls, name="calls"))
-        there.call("prepare_durable", DURABLE_SHAPES["count-16"])
-        contenders = {ENTITY: Contender(here, ENTITY), BASE: Contender(there, DURABLE)}
     elif part == "frame":
         here.call("prepare_workload", Reading)
         contenders = {name: Contender(here, name) for name in (EACH, FRAME)}
@@ -188,28 +168,34 @@ def _measure(part: str, sides: Sequence[SideProcess], size: Size) -> dict[str, l
     return alternate(contenders, size.turns, size.seconds)
 
 
-def _call_both(sides: Sequence[SideProcess], method: str, *arguments: object) -> list[Any]:
-    """Calls the method in both sides at the same time."""
-    for side in sides:
-        side.send(method, *arguments)
-    return [side.receive() for side in sides]
+def result_rows(results: Results) -> list[dict[str, str]]:
+    """The working tree's median of each measure, and the calls a second of one host and of Restate."""
+    rows = [(title, part, HERE, measure) for title, part, measure in _MEASURES]
+    rows += [
+        ("calls a second with one host", "restate", HERE, "per_s"),
+        ("calls a second of Restate, under the same load", "restate", RESTATE, "per_s"),
+    ]
+    return [
+        {"measure": title, "result": short(median(turn[measure] for turn in results[part][contender]))}
+        for title, part, contender, measure in rows
+        if part in results
+    ]
 
 
 def factor_rows(results: Results) -> list[dict[str, str]]:
-    """For each factor the medians of both contenders, and the median of the factors within each turn."""
+    """For each measure that has a base: the medians of both sides, and the median of the gains within each turn."""
     rows = []
-    for title, part, measure, must, aim in (each for each in _FACTORS if each.part in results):
-        here, other = ([turn[measure] for turn in results[part][name]] for name in (HERE, OTHER))
-        factor = median_ratio(here, other) if measure == "per_s" else median_ratio(other, here)
+    for title, part, measure in (each for each in _MEASURES if BASE in results.get(each.part, {})):
+        here, base = ([turn[measure] for turn in results[part][name]] for name in (HERE, BASE))
+        times = median(gain(measure, ours, theirs) for ours, theirs in zip(here, base, strict=True))
         rows.append(
             {
                 "measure": title,
+                BASE: short(median(base)),
                 HERE: short(median(here)),
-                OTHER: short(median(other)),
-                "factor": short(factor),
-                "must": f"{must:g}",
-                "aim": "" if aim is None else f"{aim:g}",
-                "reached": "MISSED" if factor < must else "must" if aim is None or factor < aim else "aim",
+                "times better": short(times),
+                "must": f"{NO_WORSE:g}",
+                "reached": reached(times, NO_WORSE),
             }
         )
     return rows

@@ -12,15 +12,15 @@ StoreName: TypeAlias = Literal["near", "far", "slow", "quiet", "large", "states"
 take 5 ms. `quiet` gets no lease reads, `large` is filled first, and `states`, with one member, holds durable actors."""
 
 NO_WORSE: Final = 0.9
+"""The only target against a base: the working tree is at least this many times as good, which allows for noise."""
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """How many times better than the base commit a measure must be, and should be."""
+    """How many times better than the base commit a measure must be."""
 
     measure: str
     must: float | None = None
-    aim: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

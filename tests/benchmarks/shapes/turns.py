@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from multiprocessing import Pipe
@@ -158,6 +158,13 @@ def _end(process: psutil.Popen, connection: Connection) -> None:
         with suppress(psutil.NoSuchProcess):
             each.kill()
     psutil.wait_procs(started, END_TIMEOUT_S)
+
+
+def call_each(sides: Collection[SideProcess], method: str, *arguments: object) -> list[Any]:
+    """Calls the method on all sides at the same time, and returns their results."""
+    for side in sides:
+        side.send(method, *arguments)
+    return [side.receive() for side in sides]
 
 
 def measure(
