@@ -275,6 +275,8 @@ bench.serve = build/libraries/bin/python -m tests.benchmarks.serve_tasks
 bench.failover = $(RUN) tests.benchmarks failover
 ## Compare the CPU use of an idle store with that of six empty Ray actors.
 bench.idle = $(RUN) tests.benchmarks idle
+## Measure a put and an entity's call beside one busy process for each core. Takes BASE.
+bench.busy = $(RUN) tests.benchmarks busy $(if $(BASE),--base $(BASE))
 ## Measure the CPU time of each step of a put and a get, without Ray. Takes BASE.
 bench.micro = $(RUN) tests.benchmarks micro $(if $(BASE),--base $(BASE))
 ## Measure and profile the speed of the simulation.

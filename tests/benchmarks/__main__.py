@@ -25,6 +25,7 @@ from raft_actors.kv.cli.demo_setup import fresh_directory, ray_running
 from raft_actors.kv.cli.render import rows_text
 from tests.benchmarks.against import compared_trees, cpu_rows, gain_rows, run_against, running_sides
 from tests.benchmarks.archiving import local_s3, run_archive, run_day
+from tests.benchmarks.busy import run_busy
 from tests.benchmarks.coordination import run_coordination
 from tests.benchmarks.durable.comparison import (
     GOALS,
@@ -120,6 +121,15 @@ def micro(base: str | None) -> None:
     """CPU time of each step of a put and a get, without Ray, network or disk."""
     with compared_trees(base) as trees:
         click.echo(f"Microseconds of CPU time:\n{_text(run_micro(trees))}")
+
+
+@main.command(cls=Question)
+@_base_option()
+@click.option("--rounds", default=3, show_default=True, type=click.IntRange(1))
+def busy(base: str | None, rounds: int) -> None:
+    """A put and an entity's call beside one busy process for each core, and their starts; about a minute."""
+    with compared_trees(base) as trees:
+        click.echo(_text(run_busy(trees, rounds, _say)))
 
 
 @main.command("recording-cost", cls=Question)

@@ -43,4 +43,5 @@ def test_only_the_users_own_actor_gets_rays_niceness() -> None:
     saw = json.loads(done.stdout.split("SAW ")[1].splitlines()[0])
     added_max = NICENESS_MAX - psutil.Process().nice()
     assert saw["user"] != 0
-    assert saw["added"] == dict.fromkeys(OURS, 0) | {"ChosenHost": min(3, added_max), "UsersOwn": min(15, added_max)}
+    users = {"ChosenHost": min(3, added_max), "UsersOwn": min(15, added_max), "Advised": 0}
+    assert saw["added"] == dict.fromkeys(OURS, 0) | users

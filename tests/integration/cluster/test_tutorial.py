@@ -16,7 +16,7 @@ import pytest
 from tests.support.cluster.world import PATIENCE_S
 from tests.support.repository.tutorial import PAGE, follow
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster, pytest.mark.usefixtures("a_real_disk")]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("a_real_disk")]
 
 
 def printed_by(command: str, folder: Path) -> str:

@@ -47,9 +47,10 @@ def main(root: Path) -> dict[str, Any]:
         kv.entities(durable_class("Default"), "default", hosts=1, start_timeout_s=PATIENCE_S)
         options = {"runtime_env": {"env_vars": {"RAY_worker_niceness": "3"}}}
         kv.entities(durable_class("Chosen"), "chosen", hosts=1, ray_actor_options=options, start_timeout_s=PATIENCE_S)
-        own = ray.remote(durable_class("UsersOwn")).remote("own")
-        # Ray knows the pid of an actor only after its constructor, which is slow at a low priority.
-        ray.get(own.ping.remote(), timeout=PATIENCE_S)
+        own = ray.remote(num_cpus=0)(durable_class("UsersOwn")).remote("own")
+        advice = {"env_vars": {"RAY_worker_niceness": "0"}}  # from the troubleshooting page
+        advised = ray.remote(num_cpus=0)(durable_class("Advised")).options(runtime_env=advice).remote("advised")
+        ray.get([own.ping.remote(), advised.ping.remote()], timeout=PATIENCE_S)
         alive = [row for row in actors().values() if row["State"] == "ALIVE"]
         return {"user": os.geteuid(), "added": {row["ActorClassName"]: added_niceness(row["Pid"]) for row in alive}}
 
