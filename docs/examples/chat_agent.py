@@ -16,7 +16,7 @@ def refund(context: RunContext[list[int]], amount: PositiveInt) -> str:
 
 
 async def fake_model(messages, info):
-    """Calls the tool for a text such as "refund 20", and repeats any other text or result."""
+    """Calls the tool for a prompt such as "refund 20", and repeats any other prompt or tool result."""
     text = messages[-1].parts[-1].content
     if found := re.fullmatch(r"refund ([1-9]\d*)", text):
         yield {0: DeltaToolCall("refund", f'{{"amount": {found[1]}}}')}
