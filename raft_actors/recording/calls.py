@@ -22,15 +22,20 @@ class CallRecords:
         self._src = src
 
     def watch(
-        self, dst: int, method: str, size_bytes: int, ended: Callable[[Future[Any]], None], **columns: int | None
+        self,
+        dst: int,
+        method: str,
+        size_bytes: int,
+        ended: Callable[[Future[Any]], None],
+        *,
+        term: int | None = None,
+        entries: int | None = None,
+        operations: int | None = None,
     ) -> Callable[[Future[Any]], None]:
-        """Starts timing a call. Returns a callback that records its row, if recording is on, and calls `ended`.
-
-        `columns` are the keyword arguments of `begin`.
-        """
+        """Starts timing a call. Returns a callback that records its row, if recording is on, and calls `ended`."""
         if not self.recorder.enabled:
             return ended
-        record = self.begin(dst, method, size_bytes, **columns)
+        record = self.begin(dst, method, size_bytes, term=term, entries=entries, operations=operations)
 
         def on_done(future: Future[Any]) -> None:
             failure = future.exception()
