@@ -482,7 +482,7 @@ class Client:
             InvalidArgument: The transaction uses more than 10,000 keys and queue items, or scans more than 10,000 keys.
                 Also raised if the function writes to the store other than through its transaction.
         """
-        return recipes.transact.transact_blocking(self._waiter, function, self._calls.until_s(timeout_s), fence)
+        return recipes.transact_blocking(self._waiter, function, self._calls.until_s(timeout_s), fence)
 
     def transaction(
         self, *, fence: LeaseToken | None = None, timeout_s: float | UseDefault | None = USE_DEFAULT
@@ -497,7 +497,7 @@ class Client:
                 raises `NotHeld` or `LeaseEnded`.
             timeout_s: Timeout for the whole block, in seconds. Defaults to the client's timeout.
         """
-        return recipes.transaction.Transaction(self._waiter, self._calls.until_s(timeout_s), fence)
+        return recipes.Transaction(self._waiter, self._calls.until_s(timeout_s), fence)
 
     @blocking
     def commit(
@@ -550,7 +550,7 @@ class Client:
             HistoryGone: No member still has the changes after `since`. A watch with `since` also raises this during
                 iteration, if its reader falls that far behind.
         """
-        return recipes.watch.Watch(self._waiter, prefix, since, silence_s)
+        return recipes.Watch(self._waiter, prefix, since, silence_s)
 
     @blocking
     async def wait_for(
@@ -574,7 +574,7 @@ class Client:
             Timeout: The key had no such value within `timeout_s`.
         """
         until_s = -math.inf if timeout_s == 0 else self._calls.until_s(timeout_s)
-        return await recipes.watch.wait_for_value(self._waiter, key, predicate, until_s)
+        return await recipes.wait_for_value(self._waiter, key, predicate, until_s)
 
     # -- leases, locks and elections ----------------------------------------------------------------------------------
 
@@ -602,7 +602,7 @@ class Client:
             timeout_s: Seconds to wait for the lock before `Timeout` is raised. None waits without a limit, and logs a
                 warning once a minute.
         """
-        return recipes.lock.Lock(self, name, ttl_s, timeout_s)
+        return recipes.Lock(self, name, ttl_s, timeout_s)
 
     def semaphore(
         self,
@@ -624,7 +624,7 @@ class Client:
             timeout_s: Seconds to wait for a permit before `Timeout` is raised. None waits without a limit, and logs a
                 warning once a minute.
         """
-        return recipes.lock.Semaphore(self, name, ttl_s, timeout_s, permits=permits)
+        return recipes.Semaphore(self, name, ttl_s, timeout_s, permits=permits)
 
     def election(self, name: str, *, ttl_s: float = LEASE_TTL_S) -> Election:
         """Returns an election, which has one leader at a time. When the leader stops, another candidate takes over.
@@ -636,7 +636,7 @@ class Client:
             ttl_s: If the holder crashes, freezes or is cut off from the store, it loses its hold this many seconds
                 after its last renewal.
         """
-        return recipes.election.Election(self.lock(name, ttl_s=ttl_s))
+        return recipes.Election(self.lock(name, ttl_s=ttl_s))
 
     def barrier(
         self, name: str, *, parties: int | None = None, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None
@@ -654,7 +654,7 @@ class Client:
             timeout_s: Seconds that `wait` waits before it raises `Timeout`. None waits without a limit, and logs a
                 warning once a minute.
         """
-        return recipes.barrier.Barrier(self, name, ttl_s, timeout_s, parties=parties)
+        return recipes.Barrier(self, name, ttl_s, timeout_s, parties=parties)
 
     @blocking
     def contenders(
@@ -712,7 +712,7 @@ class Client:
             backoff_s: The first and the longest delay after a failed try, in seconds. The delay doubles with each try.
                 The default is `(1, 60)`.
         """
-        return recipes.queue.Queue(self, name, maxsize=maxsize, tries=tries, backoff_s=backoff_s)
+        return recipes.Queue(self, name, maxsize=maxsize, tries=tries, backoff_s=backoff_s)
 
     def counter(self, key: str) -> Counter:
         """Returns a counter that any number of callers can update concurrently: `store.counter("requests").add(1)`.
@@ -720,7 +720,7 @@ class Client:
         Args:
             key: The key that holds the count, as an ordinary int.
         """
-        return recipes.counter.Counter(self, key)
+        return recipes.Counter(self, key)
 
     def rate_limiter(self, name: str, *, per_s: float | None = None, burst: int | None = None) -> RateLimiter:
         """Returns a rate limiter that all processes share.
@@ -733,7 +733,7 @@ class Client:
             burst: How many calls may be made at once after an idle period. Defaults to the stored number, or else to
                 one second's worth of calls.
         """
-        return recipes.rate_limiter.RateLimiter(self, name, per_s=per_s, burst=burst)
+        return recipes.RateLimiter(self, name, per_s=per_s, burst=burst)
 
     @blocking
     async def names(self, prefix: str = "", *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> list[Named]:
@@ -990,20 +990,20 @@ class AsyncClient:
         timeout_s: float | UseDefault | None = USE_DEFAULT,
     ) -> T:
         """Like `Client.transact`, but `function` is a coroutine function, which awaits the transaction's reads."""
-        return await recipes.transact.transact_async(self._waiter, function, self._calls.until_s(timeout_s), fence)
+        return await recipes.transact_async(self._waiter, function, self._calls.until_s(timeout_s), fence)
 
     def transaction(
         self, *, fence: LeaseToken | None = None, timeout_s: float | UseDefault | None = USE_DEFAULT
     ) -> AsyncTransaction:
         """Like `Client.transaction`. Use it as `async with store.aio.transaction() as t:`."""
-        return recipes.transaction.AsyncTransaction(self._waiter, self._calls.until_s(timeout_s), fence)
+        return recipes.AsyncTransaction(self._waiter, self._calls.until_s(timeout_s), fence)
 
     def watch(self, prefix: str = "", *, since: int | None = None, silence_s: float = SILENCE_S) -> AsyncWatch:
         """Like `Client.watch`. Use it as `async for change in store.aio.watch("engines/")`.
 
         The watch begins when it is awaited, entered with `async with`, or first iterated.
         """
-        return recipes.watch.AsyncWatch(self._waiter, prefix, since, silence_s)
+        return recipes.AsyncWatch(self._waiter, prefix, since, silence_s)
 
     def lease(self, *, ttl_s: float = LEASE_TTL_S, timeout_s: float | UseDefault | None = USE_DEFAULT) -> AsyncLease:
         """Like `Client.lease`. Use it as `async with store.aio.lease() as lease:`, or `await store.aio.lease()`.
@@ -1015,7 +1015,7 @@ class AsyncClient:
 
     def lock(self, name: str, *, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None) -> AsyncLock:
         """Like `Client.lock`."""
-        return recipes.lock.AsyncLock(self, name, ttl_s, timeout_s)
+        return recipes.AsyncLock(self, name, ttl_s, timeout_s)
 
     def semaphore(
         self,
@@ -1026,17 +1026,17 @@ class AsyncClient:
         timeout_s: float | None = None,
     ) -> AsyncSemaphore:
         """Like `Client.semaphore`."""
-        return recipes.lock.AsyncSemaphore(self, name, ttl_s, timeout_s, permits=permits)
+        return recipes.AsyncSemaphore(self, name, ttl_s, timeout_s, permits=permits)
 
     def election(self, name: str, *, ttl_s: float = LEASE_TTL_S) -> AsyncElection:
         """Like `Client.election`."""
-        return recipes.election.AsyncElection(self.lock(name, ttl_s=ttl_s))
+        return recipes.AsyncElection(self.lock(name, ttl_s=ttl_s))
 
     def barrier(
         self, name: str, *, parties: int | None = None, ttl_s: float = LEASE_TTL_S, timeout_s: float | None = None
     ) -> AsyncBarrier:
         """Like `Client.barrier`."""
-        return recipes.barrier.AsyncBarrier(self, name, ttl_s, timeout_s, parties=parties)
+        return recipes.AsyncBarrier(self, name, ttl_s, timeout_s, parties=parties)
 
     def queue(
         self,
@@ -1047,12 +1047,12 @@ class AsyncClient:
         backoff_s: tuple[float, float] | None = None,
     ) -> AsyncQueue:
         """Like `Client.queue`."""
-        return recipes.queue.AsyncQueue(self, name, maxsize=maxsize, tries=tries, backoff_s=backoff_s)
+        return recipes.AsyncQueue(self, name, maxsize=maxsize, tries=tries, backoff_s=backoff_s)
 
     def counter(self, key: str) -> AsyncCounter:
         """Like `Client.counter`."""
-        return recipes.counter.AsyncCounter(self, key)
+        return recipes.AsyncCounter(self, key)
 
     def rate_limiter(self, name: str, *, per_s: float | None = None, burst: int | None = None) -> AsyncRateLimiter:
         """Like `Client.rate_limiter`."""
-        return recipes.rate_limiter.AsyncRateLimiter(self, name, per_s=per_s, burst=burst)
+        return recipes.AsyncRateLimiter(self, name, per_s=per_s, burst=burst)

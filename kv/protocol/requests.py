@@ -29,7 +29,7 @@ from raft_actors.client.generations import SameGeneration
 from raft_actors.client.operation import FlushRequest, Request
 from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import NOT_A_NUMBER, InvalidArgument, LeaseEnded, NotHeld, SizeLimitExceeded
-from raft_actors.kv.protocol import commands, names, queues, results, transactions
+from raft_actors.kv.protocol import commands, names, results, transactions
 from raft_actors.kv.protocol import history_rows as rows
 from raft_actors.kv.protocol import leases as lease_commands
 from raft_actors.kv.protocol import queues as queue_commands
@@ -44,6 +44,24 @@ from raft_actors.kv.protocol.conditions import MISSING, Condition, Missing
 from raft_actors.kv.protocol.encoded import Encoded, Versioned
 from raft_actors.kv.protocol.leases import CONTENDERS_MAX, Enter
 from raft_actors.kv.protocol.names import Declared, Named, NameKind, Settings
+from raft_actors.kv.protocol.queues import (
+    DELAY_MS_MAX,
+    PURGED_MAX,
+    RESERVATIONS_MAX,
+    TEXT_BYTES_MAX,
+    AwaitCapacity,
+    ClaimItems,
+    Dequeue,
+    Enqueue,
+    Granted,
+    Item,
+    NewItem,
+    Peeked,
+    Purge,
+    Purged,
+    QueueState,
+    Release,
+)
 from raft_actors.kv.protocol.rate_limits import encode_take
 from raft_actors.kv.protocol.results import (
     Committed,
@@ -379,7 +397,7 @@ class Requests:
         adds: Mapping[str, int],
         acks: Sequence[StoreRequest[int]],
         enqueues: Sequence[StoreRequest[int]],
-        dequeues: Sequence[queues.Dequeue] = (),
+        dequeues: Sequence[Dequeue] = (),
     ) -> StoreRequest[Committed]:
         """Wraps a commit without `otherwise`, so that it also adds, acknowledges, dequeues and enqueues."""
         further = [self.add(key, amount) for key, amount in adds.items()], acks, enqueues
@@ -424,12 +442,12 @@ class Requests:
         """Request to change the settings of a name. Its `count`, like that of `forget`, is the number of waiters that
         the change may admit."""
         data = names.encode_configure(kind, name, changes)
-        return StoreRequest("configure", data, results.decode_number, count=queues.RESERVATIONS_MAX).about(name)
+        return StoreRequest("configure", data, results.decode_number, count=RESERVATIONS_MAX).about(name)
 
     def forget(self, kind: NameKind, name: str) -> StoreRequest[bool]:
         """Request to remove the settings of a name. Its result says whether there were any."""
-        data, count = names.encode_forget(kind, name), queues.RESERVATIONS_MAX
-        return StoreRequest("forget", data, results.decode_removed, is_exempt=True, count=count).about(name)
+        data = names.encode_forget(kind, name)
+        return StoreRequest("forget", data, results.decode_removed, is_exempt=True, count=RESERVATIONS_MAX).about(name)
 
     def names(self, kind: NameKind, prefix: str, start_after: str, limit: int) -> StoreRequest[list[Named]]:
         query = names.encode_names_query(kind, plain(prefix), start_after, limit)
@@ -516,46 +534,45 @@ class Requests:
         data = lease_commands.encode_for_lease(Opcode.END_LEASE, LeaseToken(self.group, plain(lease_id)).id)
         return StoreRequest("end_lease", data, results.decode_removed, is_urgent=True).about(name, rows.release_columns)
 
-    def new_item(self, value: Any, key: str | None = None, delay_s: float = 0) -> queues.NewItem:
+    def new_item(self, value: Any, key: str | None = None, delay_s: float = 0) -> NewItem:
         """An item for a queue. Raises `InvalidArgument`, and the errors of `encode`."""
         encoded_key = b"" if key is None else self.item_key(key)
-        return queues.NewItem(self.encode(value).data, encoded_key, self.delay_ms(delay_s))
+        return NewItem(self.encode(value).data, encoded_key, self.delay_ms(delay_s))
 
     def item_key(self, key: str) -> bytes:
         """Encodes the `key=` of an item. Raises `InvalidArgument`."""
         try:
             return commands.encode_name(plain(key))
         except InvalidArgument:
-            sentence = f"key={key!r:.80} must be a str of 1 to {queues.TEXT_BYTES_MAX} bytes of UTF-8"
-            raise InvalidArgument(sentence) from None
+            raise InvalidArgument(f"key={key!r:.80} must be a str of 1 to {TEXT_BYTES_MAX} bytes of UTF-8") from None
 
-    def new_items(self, values: Iterable[Any]) -> list[queues.NewItem]:
+    def new_items(self, values: Iterable[Any]) -> list[NewItem]:
         if not isinstance(values, Iterable):
             raise InvalidArgument(f"a {type(values).__name__} is not a batch of items: pass a list or another iterable")
-        return [queues.NewItem(self.encode(value).data) for value in _bounded(values, "items")]
+        return [NewItem(self.encode(value).data) for value in _bounded(values, "items")]
 
     def delay_ms(self, delay_s: float) -> int:
         """Converts an item's delay to milliseconds. Raises `InvalidArgument`."""
         delay_s = plain(delay_s)
-        if type(delay_s) not in (int, float) or not 0 <= delay_s <= queues.DELAY_MS_MAX / 1000:
+        if type(delay_s) not in (int, float) or not 0 <= delay_s <= DELAY_MS_MAX / 1000:
             raise InvalidArgument(f"delay_s={delay_s!r:.80} must be seconds, from 0 to a year")
         return math.ceil(round(delay_s * 1000, 6))  # the rounding keeps a float's error from adding a millisecond
 
-    def enqueue(self, enqueue: queues.Enqueue) -> StoreRequest[int]:
+    def enqueue(self, enqueue: Enqueue) -> StoreRequest[int]:
         """Request to append items. Its result is the number that were added."""
         data, count = queue_commands.encode_enqueue(enqueue, limits=self.limits), len(enqueue.items)
         is_exempt = enqueue.is_forced or not count
         request = StoreRequest("enqueue", data, results.decode_number, is_exempt=is_exempt, count=count or 1)
         return request.about(enqueue.name, rows.enqueue_columns if count else None)
 
-    def claim(self, claim: queues.ClaimItems, acked_count: int) -> StoreRequest[queues.Granted | None]:
+    def claim(self, claim: ClaimItems, acked_count: int) -> StoreRequest[Granted | None]:
         """`acked_count`: the number of items that it acknowledges."""
         data = queue_commands.encode_claim(claim, limits=self.limits)
         count = max(claim.most, acked_count)
         request = StoreRequest("claim", data, queue_commands.decode_granted, is_exempt=True, count=count)
         return request.about(claim.name, partial(rows.grant_columns, "empty"))
 
-    def await_capacity(self, asked: queues.AwaitCapacity) -> StoreRequest[queues.Granted | None]:
+    def await_capacity(self, asked: AwaitCapacity) -> StoreRequest[Granted | None]:
         data = queue_commands.encode_await_capacity(asked)
         request = StoreRequest("await_room", data, queue_commands.decode_granted, is_exempt=True)
         return request.about(asked.name, partial(rows.grant_columns, "rejected"))
@@ -565,32 +582,32 @@ class Requests:
         request = StoreRequest("ack", data, results.decode_number, is_exempt=True, count=count)
         return request.about(name, partial(rows.always, "released"))
 
-    def release(self, lease_id: int, release: queues.Release, count: int, name: bytes) -> StoreRequest[bool]:
+    def release(self, lease_id: int, release: Release, count: int, name: bytes) -> StoreRequest[bool]:
         """Request to end a claim on `count` items, or a queue's waiter. Its result: whether the lease was active."""
         data = queue_commands.encode_release(lease_id, release)
         request = StoreRequest("end_lease", data, results.decode_removed, is_urgent=True, count=count)
         return request.about(name, rows.release_columns)
 
-    def claimed(self, lease_id: int, start_after: int, count: int) -> StoreRequest[list[queues.Item]]:
+    def claimed(self, lease_id: int, start_after: int, count: int) -> StoreRequest[list[Item]]:
         query = queue_commands.encode_claimed_query(lease_id, start_after)
         return StoreRequest("claimed", query, queue_commands.decode_items, "linearizable", count=count)
 
-    def dead_letters(self, name: str, start_after: int, limit: int) -> StoreRequest[list[queues.Item]]:
+    def dead_letters(self, name: str, start_after: int, limit: int) -> StoreRequest[list[Item]]:
         query = queue_commands.encode_dead_query(commands.encode_name(name), start_after, limit)
         return StoreRequest("dead_letters", query, queue_commands.decode_items, "linearizable", count=limit).about(name)
 
-    def peek(self, name: str, start_after: int, limit: int) -> StoreRequest[queues.Peeked]:
+    def peek(self, name: str, start_after: int, limit: int) -> StoreRequest[Peeked]:
         query = queue_commands.encode_peek(commands.encode_name(name), start_after, limit)
         return StoreRequest("peek", query, queue_commands.decode_peeked, "linearizable", count=limit).about(name)
 
-    def queue(self, name: str, items_max: int) -> StoreRequest[queues.QueueState]:
+    def queue(self, name: str, items_max: int) -> StoreRequest[QueueState]:
         query = queue_commands.encode_queue_query(commands.encode_name(name), items_max)
         return StoreRequest("queue", query, queue_commands.decode_queue, "linearizable", count=max(1, items_max)).about(
             name
         )
 
-    def purge(self, purge: queues.Purge) -> StoreRequest[queues.Purged]:
-        data, count = queue_commands.encode_purge(purge), min(purge.last - purge.first + 1, queues.PURGED_MAX)
+    def purge(self, purge: Purge) -> StoreRequest[Purged]:
+        data, count = queue_commands.encode_purge(purge), min(purge.last - purge.first + 1, PURGED_MAX)
         return StoreRequest("purge_queue", data, queue_commands.decode_purged, is_exempt=True, count=count).about(
             purge.name
         )

@@ -35,9 +35,23 @@ from raft_actors.network.actors import answers_of, inherited_environment, this_n
 from raft_actors.network.head import ask_head
 from raft_actors.network.priority import with_priority
 from raft_actors.preflight import require_calls
-from raft_actors.storage import inspection
 from raft_actors.storage.files import Files
-from raft_actors.storage.inspection import Holds
+from raft_actors.storage.inspection import (
+    HOME_VARIABLE,
+    Holds,
+    ephemeral_scope,
+    fits_twice,
+    holds_anything,
+    inode_of,
+    inspect_directory,
+    is_recovery_interrupted,
+    member_directories,
+    member_path,
+    peek_identity,
+    quarantine,
+    read_settings,
+    try_location,
+)
 from raft_actors.system import boot_id
 
 T = TypeVar("T")
@@ -202,7 +216,7 @@ def own_variables() -> dict[str, Any]:
     """
     inherited = inherited_environment().get("env_vars") or {}
     # Ray expands each `${name}` on the node.
-    own = {name: f"${{{name}}}" for name in (inspection.HOME_VARIABLE, "HOME") if name in inherited}
+    own = {name: f"${{{name}}}" for name in (HOME_VARIABLE, "HOME") if name in inherited}
     return with_packages(with_priority(with_variables(own)))
 
 
@@ -320,11 +334,10 @@ def _probe(node: RayNode, data_dir: str | None, group: str) -> NodeReport:
         raise ImportError(f"raft-actors {installed} is installed there, and {__version__} is needed")
     group_path = _group_path(data_dir, group)
     seen = NodeReport(
-        node=node, found=(), problem=None, group_path=group_path, ephemeral_scope=inspection.ephemeral_scope(group_path)
+        node=node, found=(), problem=None, group_path=group_path, ephemeral_scope=ephemeral_scope(group_path)
     )
-    member_ids = inspection.member_directories(data_dir, group)
-    paths = {member_id: inspection.member_path(data_dir, group, member_id) for member_id in member_ids}
-    if cut_off := tuple(member_id for member_id, path in paths.items() if inspection.is_recovery_interrupted(path)):
+    paths = {member_id: member_path(data_dir, group, member_id) for member_id in member_directories(data_dir, group)}
+    if cut_off := tuple(member_id for member_id, path in paths.items() if is_recovery_interrupted(path)):
         first = (
             f"the recovery of member {cut_off[0]} was interrupted before it finished writing {paths[cut_off[0]]}: run "
             "`raft-kv recover` again"
@@ -333,8 +346,8 @@ def _probe(node: RayNode, data_dir: str | None, group: str) -> NodeReport:
     found = []
     for member_id, path in paths.items():
         if os.path.lexists(path):
-            directory_id = inspection.peek_identity(path, group=group, member_id=member_id)
-            empty = directory_id is not None and not inspection.holds_anything(path)
+            directory_id = peek_identity(path, group=group, member_id=member_id)
+            empty = directory_id is not None and not holds_anything(path)
             inode = "" if directory_id is None else _inode_of(path)
             found.append(
                 FoundDirectory(
@@ -343,14 +356,14 @@ def _probe(node: RayNode, data_dir: str | None, group: str) -> NodeReport:
                     path=path,
                     empty=empty,
                     inode=inode,
-                    fits_twice=inspection.fits_twice(path),
+                    fits_twice=fits_twice(path),
                 )
             )
     return replace(seen, found=tuple(found))
 
 
 def _group_path(data_dir: str | None, group: str) -> str:
-    return os.path.dirname(inspection.member_path(data_dir, group, MemberId(0)))
+    return os.path.dirname(member_path(data_dir, group, MemberId(0)))
 
 
 class Preflight:
@@ -386,7 +399,7 @@ def _preflight(location: tuple[str | None, str, bool] | None) -> str | None:
         require_calls()
         if location is not None:
             data_dir, group, allow_unsafe = location
-            inspection.try_location(_group_path(data_dir, group), allow_unsafe_data_dir=allow_unsafe, files=Files())
+            try_location(_group_path(data_dir, group), allow_unsafe_data_dir=allow_unsafe, files=Files())
     except StorageFailed as failure:  # the error's own message assumes a running member, which would retry
         return f"{failure.path} cannot be written ({failure.__cause__}): check the disk, or give another data_dir"
     except RaftActorsError as rejection:
@@ -395,7 +408,7 @@ def _preflight(location: tuple[str | None, str, bool] | None) -> str | None:
 
 
 def _inode_of(path: str) -> str:
-    numbers = inspection.inode_of(path)
+    numbers = inode_of(path)
     return "" if numbers is None else f"{boot_id()} {numbers[0]}:{numbers[1]}"
 
 
@@ -418,12 +431,12 @@ def begin_quarantine(
 
 def contents_of(held: Sequence[tuple[RayNode, FoundDirectory]], group: str, timeout_s: float) -> list[Holds | str]:
     """Reads directories that are not in use. Returns each directory's content, or why it could not be read in time."""
-    return _read_each(held, group, timeout_s, inspection.inspect_directory)
+    return _read_each(held, group, timeout_s, inspect_directory)
 
 
 def settings_in(held: Sequence[tuple[RayNode, FoundDirectory]], group: str, timeout_s: float) -> list[bytes]:
     """Returns the settings of the genesis in each of these directories that has one and could be read in time."""
-    return [each for each in _read_each(held, group, timeout_s, inspection.read_settings) if isinstance(each, bytes)]
+    return [each for each in _read_each(held, group, timeout_s, read_settings) if isinstance(each, bytes)]
 
 
 def _read_each(
@@ -462,12 +475,12 @@ def _read_all(group: str, directories: list[FoundDirectory], read: Callable[...,
 @TASK
 def _quarantine_if_possible(data_dir: str | None, group: str, member_id: MemberId, directory_id: DirectoryId) -> None:
     with suppress(OSError):  # the directory stays in place, and is quarantined when a new member needs its path
-        path = inspection.member_path(data_dir, group, member_id)
-        inspection.quarantine(path, group=group, member_id=member_id, directory_id=directory_id, permanently=True)
+        path = member_path(data_dir, group, member_id)
+        quarantine(path, group=group, member_id=member_id, directory_id=directory_id, permanently=True)
 
 
 @TASK
 def _quarantine(group: str, found: FoundDirectory, permanently: bool) -> str | None:
-    return inspection.quarantine(
+    return quarantine(
         found.path, group=group, member_id=found.member_id, directory_id=found.directory_id, permanently=permanently
     )

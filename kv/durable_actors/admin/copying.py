@@ -31,13 +31,25 @@ from typing import Final
 
 from raft_actors.errors import NotFound, OperationError
 from raft_actors.kv.client import Client
-from raft_actors.kv.durable_actors import layout
 from raft_actors.kv.durable_actors.admin.inspection import checked_key, is_collection, read_state
 from raft_actors.kv.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
 from raft_actors.kv.durable_actors.commit.reading import read_manifest
 from raft_actors.kv.durable_actors.commit.staging import in_steps
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.layout import Changes
+from raft_actors.kv.durable_actors.layout import (
+    KEYS_AT_ONCE,
+    LARGE_CALLS,
+    RELEASED,
+    RESULTS,
+    UNNAMED,
+    ActorHead,
+    ActorKeys,
+    ActorManifest,
+    Changes,
+    head_from_outside,
+    is_marked,
+    new_generation,
+)
 from raft_actors.kv.durable_actors.process import ray_process
 from raft_actors.kv.durable_actors.store import (
     Expiring,
@@ -109,13 +121,13 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
     )
 
 
-def _read_source(store: Client, key: str) -> tuple[layout.ActorManifest, Changes, Changes]:
+def _read_source(store: Client, key: str) -> tuple[ActorManifest, Changes, Changes]:
     """Returns the source's manifest, its stored values by "generation/path", and its messages to itself, by path and in
     the order of their commits.
 
     All are read as they were at one write of the store. Suppose instead that a timer fired between two reads. The copy
     could then have both the timer and its effect, or neither."""
-    keys, attempts_left = layout.ActorKeys(key), ATTEMPTS
+    keys, attempts_left = ActorKeys(key), ATTEMPTS
     while True:
         try:
             with read_at_one_moment(store, keys.messages) as messages_read:
@@ -133,7 +145,7 @@ def _require_only_own(key: str, messages: Iterable[str]) -> None:
     """Raises if one of these messages comes from another sender. Such a message was committed with a change of its
     sender, which is not copied. For example, Ann has paid 10, and the message credits Bob. Copying the message would
     credit twice, and replacing it would lose the credit."""
-    others_messages = layout.ActorKeys(key).others_messages
+    others_messages = ActorKeys(key).others_messages
     if any(name.startswith(others_messages) for name in messages):
         raise DurableActorError(
             f"a message of another sender waits for {key!r:.80}, so nothing was replaced: let the collection's hosts "
@@ -142,7 +154,7 @@ def _require_only_own(key: str, messages: Iterable[str]) -> None:
         )
 
 
-def _with_expiries(store: Client, source: str, manifest: layout.ActorManifest, stored: Changes) -> Changes:
+def _with_expiries(store: Client, source: str, manifest: ActorManifest, stored: Changes) -> Changes:
     """Returns `stored`, in which each expiring record and result has the time to live that it has left in the source.
 
     A key may have vanished from the source since `stored` was read. A vanished result is left out. A vanished record is
@@ -150,12 +162,12 @@ def _with_expiries(store: Client, source: str, manifest: layout.ActorManifest, s
 
     Raises `NotFound` if the source was deleted or replaced meanwhile, because the copy would then lack results that had
     not expired."""
-    keys, records = layout.ActorKeys(source), f"{manifest.records_generation}/"
+    keys, records = ActorKeys(source), f"{manifest.records_generation}/"
     left_ms = _expiries_ms(store, keys.data + records, [keys.data + x for x in stored if x.startswith(records)])
     # A deletion first removes the manifest, so a missing manifest reveals it. But the automatic clean-up of an unnamed
     # actor's state first marks or removes the head key, so check that key too.
-    is_cleaned_up = source.startswith(layout.UNNAMED) and (
-        (head := store.get_versioned(keys.head, consistency="linearizable")) is None or layout.is_marked(head)
+    is_cleaned_up = source.startswith(UNNAMED) and (
+        (head := store.get_versioned(keys.head, consistency="linearizable")) is None or is_marked(head)
     )
     present = None if is_cleaned_up else read_manifest(store, keys)
     if present is None or present.records_generation != manifest.records_generation:
@@ -164,7 +176,7 @@ def _with_expiries(store: Client, source: str, manifest: layout.ActorManifest, s
         )
     kept: Changes = {}
     for path, value in stored.items():
-        is_result = path.startswith(records + layout.RESULTS) and not path.startswith(records + layout.LARGE_CALLS)
+        is_result = path.startswith(records + RESULTS) and not path.startswith(records + LARGE_CALLS)
         # None leaves a vanished result out, and 0 keeps a key without an expiry.
         if (ttl_ms := left_ms.get(keys.data + path, None if is_result else 0)) is not None:
             kept[path] = Expiring(value, ttl_ms / 1000) if ttl_ms else value
@@ -191,14 +203,14 @@ class _Copy(OutsideWriter):
     """One attempt to write a copy. Each `commit` of the base class compares the keys in `versions`, and raises one of
     `INTERFERENCE` if another writer has changed them."""
 
-    def __init__(self, store: Client, key: str, source: layout.ActorManifest) -> None:
+    def __init__(self, store: Client, key: str, source: ActorManifest) -> None:
         """Checks that the target may be replaced, and changes nothing."""
-        _require_only_own(key, store.scan(layout.ActorKeys(key).others_messages, limit=1, consistency="linearizable"))
+        _require_only_own(key, store.scan(ActorKeys(key).others_messages, limit=1, consistency="linearizable"))
         super().__init__(store, key)
         self._key, self._source = key, source
-        self._stored = stored = None if self.manifest is None else layout.ActorManifest.decode(self.manifest.value)
+        self._stored = stored = None if self.manifest is None else ActorManifest.decode(self.manifest.value)
         """The manifest that the target has now."""
-        holder = None if self.head is None else layout.ActorHead.decode(self.head)
+        holder = None if self.head is None else ActorHead.decode(self.head)
         if stored and source.version < stored.version and holder and ray_process.is_running(holder.actor):
             raise DurableActorError(
                 f"the copy has version {source.version}, and the running actor of {key!r} would migrate it to version "
@@ -217,7 +229,7 @@ class _Copy(OutsideWriter):
 
     def complete(self, stored: Changes, messages: Changes) -> None:
         """Steps 2 and 3, with the results of `_read_source`."""
-        source, fields, records = self._source, layout.new_generation(), layout.new_generation()
+        source, fields, records = self._source, new_generation(), new_generation()
         prefixes = {source.fields_generation: fields, source.records_generation: records}
         parts = ((*name.partition("/"), value) for name, value in stored.items())
         values = ((self.keys.prefix(prefixes[old]) + path, x) for old, _, path, x in parts if old in prefixes)
@@ -240,7 +252,7 @@ class _Copy(OutsideWriter):
             self._remove_unused()
             self.commit({self.keys.guard: MISSING})
 
-    def _switch(self, manifest: layout.ActorManifest, messages: Changes) -> None:
+    def _switch(self, manifest: ActorManifest, messages: Changes) -> None:
         """Makes the commit of step 3. The transaction fails if the target's messages change between its scan and its
         commit, and is then repeated."""
         keys = self.keys
@@ -265,13 +277,13 @@ class _Copy(OutsideWriter):
         instance whose commit got no answer could mistake this write for that commit, and continue on the old state."""
         if self.head is None:
             return {}
-        return {self.keys.head: layout.head_from_outside(self.head, layout.RELEASED, time_of_day_s(self._store))}
+        return {self.keys.head: head_from_outside(self.head, RELEASED, time_of_day_s(self._store))}
 
     def _remove_unused(self) -> None:
         """Removes the generations that the manifest does not name."""
         keys, manifest = self.keys, self._stored
         used = () if manifest is None else (manifest.fields_generation, manifest.records_generation)
         kept = (keys.guard, keys.notes, keys.deleted, *map(keys.prefix, used))
-        every = self._store.scan_iter(keys.data, limit=layout.KEYS_AT_ONCE)
+        every = self._store.scan_iter(keys.data, limit=KEYS_AT_ONCE)
         for step in in_steps((key, MISSING) for key, _ in every if not key.startswith(kept)):
             self.commit(step)

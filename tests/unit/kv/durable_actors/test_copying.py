@@ -15,7 +15,6 @@ from unittest import mock
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors import layout
 from raft_actors.kv.durable_actors.admin import copying, inspection, removal
 from raft_actors.kv.durable_actors.commit import staging
 from raft_actors.kv.durable_actors.layout import UNNAMED, ActorKeys
@@ -153,7 +152,7 @@ def test_a_crash_before_any_request_leaves_all_or_nothing(old: Any, store: kv.Cl
 
 @pytest.mark.usefixtures("small_steps")
 def test_busy_actors_neither_delay_nor_tear_a_copy(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(layout, "KEYS_AT_ONCE", 3)  # the scans have several pages
+    monkeypatch.setattr(copying, "KEYS_AT_ONCE", 3)  # the scans have several pages
     source, target, numbers = shop("source"), shop(), itertools.count()
     copy(before=lambda: (call(str(number := next(numbers)), source.add, number), target.add("target")))
     copied = [each for each in orders(store) or () if each != "target"]
