@@ -111,7 +111,7 @@ verify: lint ## Run lint and the short tests that need no Ray.
 ##@ Tests
 
 test: $(STAMP) ## Run the quick tests, which cover every public call, also on a real Ray cluster. ## ARGS=--shuffle=7
-	@$(call run-parts,quick quick-on-ray)
+	@$(call run-parts,quick quick-kv quick-on-ray)
 
 test-rest: $(STAMP) ## Run the tests that `make test` leaves out: long ones, and those of internal parts.
 	@$(call run-parts,$(REST:part-%=%))
@@ -124,12 +124,17 @@ run-parts = start=$$(date +%s); rm -f $(1:%=build/tests/%.*); \
 # The parts run in parallel, because the tests on Ray spend much of their time waiting. `make part-long` runs one part.
 # The tests on Ray use at most two workers: on two cores, more Ray clusters slow each other down until starts time out.
 # The tests in CPU_ONLY do not depend on real time, so they run at the lowest priority on the CPU that the others leave.
-CPU_ONLY := tests/simulation tests/unit/analysis/test_figures.py
-REST := $(filter-out $(WITHOUT),part-long part-long-on-ray part-cpu-only)
+# The tests without Ray are split by folder, because each worker of pytest-xdist would import all test files.
+CPU_ONLY := tests/simulation $(addprefix tests/unit/,core protocol kv/protocol kv/server archive/test_retention.py \
+	storage/test_crashes.py storage/test_damage.py analysis/test_figures.py analysis/test_key_model.py \
+	analysis/test_plain_order.py analysis/test_write_order_oracle.py)
+REST := $(filter-out $(WITHOUT),part-long part-long-kv part-long-on-ray part-cpu-only)
 ON_RAY := tests/integration/cluster tests/repository
-part.quick        = $(PYTEST) -n 2 --dist loadfile -m 'quick and not cluster' --ignore=tests/integration
+part.quick        = $(PYTEST) -m 'quick and not cluster' --ignore=tests/integration --ignore=tests/unit/kv
+part.quick-kv     = $(PYTEST) -m 'quick and not cluster' tests/unit/kv
 part.quick-on-ray = $(PYTEST) -m 'quick and cluster and not catalogue and not slow_cluster' tests/integration/cluster
-part.long         = $(PYTEST) -n 2 --dist loadfile -m 'not quick and not cluster' $(addprefix --ignore=,tests/integration/cluster $(CPU_ONLY))
+part.long         = $(PYTEST) -m 'not quick and not cluster' $(addprefix --ignore=,tests/integration/cluster tests/unit/kv $(CPU_ONLY))
+part.long-kv      = $(PYTEST) -m 'not quick and not cluster' $(addprefix --ignore=,$(CPU_ONLY)) tests/unit/kv
 part.long-on-ray  = $(PYTEST) -n 2 --dist loadfile -m 'not quick and cluster and not catalogue and not slow_cluster' $(ON_RAY)
 part.cpu-only     = nice -n 19 $(SIMULATE) -m 'not quick and not catalogue' $(CPU_ONLY)
 

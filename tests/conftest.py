@@ -8,11 +8,11 @@ import os
 import secrets
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 from tests.support import as_macos, azurite
 from tests.support.bucket_servers import BUCKET, SERVER, Remote
@@ -34,7 +34,8 @@ if as_macos.VARIABLE in os.environ:
 # pyproject.toml turns the loading of installed plugins off.
 pytest_plugins = ["raft_actors.kv.pytest_plugin", "tests.support.leaks", "tests.support.reporting"]
 
-settings.register_profile("repeatable", deadline=None, derandomize=True)  # a failure must repeat on any machine
+# A failure must repeat on any machine, however busy the machine is.
+settings.register_profile("repeatable", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("repeatable")
 
 
@@ -43,9 +44,15 @@ QUICK_ON_RAY = (
     *("every_call", "store", "cli", "faults", "fixtures"),
     *("durable_actors", "durable_methods", "durable_restarts", "entities"),
 )
-QUICK_UNITS = ("core", "storage", "kv", "testing", "cli", "faults", "analysis", "serve", "optuna")
+QUICK_UNITS = ("core", "storage", "kv/recipes", "testing", "cli", "faults", "analysis", "serve", "optuna")
+QUICK_DURABLE = (
+    *("state", "lists", "once", "streams", "resumable", "versions", "write_behind", "type_rules", "copying"),
+    *("entities", "entity_frames", "messages", "listing_collections", "reading_from_outside"),
+)
 QUICK = (
     *(TESTS / "unit" / name for name in QUICK_UNITS),
+    *TESTS.glob("unit/kv/test_*.py"),
+    *(TESTS / f"unit/kv/durable_actors/test_{name}.py" for name in QUICK_DURABLE),
     TESTS / "unit/cluster/test_recovery_plan.py",
     TESTS / "unit/test_macos.py",
     TESTS / "repository/test_analysis_document.py",
@@ -59,7 +66,7 @@ CLUSTER_TIMEOUT_S = 600
 
 @functools.cache
 def is_in_quick(path: Path) -> bool:
-    return any(path.is_relative_to(each) for each in QUICK)
+    return not set(QUICK).isdisjoint((path, *path.parents))
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -85,9 +92,15 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.timeout(CLUSTER_TIMEOUT_S))
 
 
-def pytest_collection_finish() -> None:
-    """Modules and thousands of collected tests stay to the end; the garbage collector need not walk them again."""
-    gc.freeze()
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Modules and thousands of collected tests stay to the end, so the garbage collector need not walk them."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -1,4 +1,4 @@
-"""Keeps the processes that this package starts for itself at the CPU priority of their node (ADR 23).
+"""Keeps the processes that this package starts for itself at the CPU priority of their node.
 
 A Ray worker adds `$RAY_worker_niceness` to its niceness as it starts, by default 15. Beside one busy process, the
 worker then gets a thirtieth of a core. Only root can raise a priority again, but any user can ask Ray not to lower it,

@@ -11,12 +11,15 @@ assignments to the product's functions, classes and constants, because that sear
 from __future__ import annotations
 
 import asyncio
+import functools
+import operator
 import os
 import sys
 import threading
 import time
 import traceback
 from collections.abc import Generator, Iterable, Iterator
+from types import ModuleType
 from typing import Any, Final
 from unittest import mock
 
@@ -126,18 +129,20 @@ def _copy_definitions() -> list[tuple[Any, dict[str, object]]]:
     """Returns the modules that tests may patch and the product's classes, each with a copy of its attributes."""
     names = [name for name in sys.modules.copy() if name.startswith("raft_actors") or name in PATCHED_LIBRARIES]
     modules = [sys.modules[name] for name in names]
-    classes = [
-        value
-        for module in modules
-        for value in vars(module).values()
-        if isinstance(value, type) and value.__module__ == module.__name__
-    ]
-    return [(owner, dict(vars(owner))) for owner in (*modules, *classes)]
+    classes = [each for module in modules for each in _classes_of(module)]
+    return [(owner, vars(owner).copy()) for owner in (*modules, *classes)]
+
+
+@functools.cache
+def _classes_of(module: ModuleType) -> list[type]:
+    return [value for value in vars(module).values() if isinstance(value, type) and value.__module__ == module.__name__]
 
 
 def _definitions_replaced(definitions: Iterable[tuple[Any, dict[str, object]]]) -> Iterator[str]:
     for owner, before in definitions:
         now = vars(owner)
+        if all(map(operator.is_, map(now.get, before), before.values())):  # as nearly always; quicker than the loop
+            continue
         for name, value in before.items():
             if now.get(name) is not value and (callable(value) or name.isupper()):
                 yield f"a patch of {owner.__name__}.{name}"

@@ -19,7 +19,7 @@ import ray
 from raft_actors import analysis
 from raft_actors.analysis.wording import number
 from raft_actors.kv.cli.demo_kills import kill_process, own_kills_unreported
-from tests.support.cluster.world import REPOSITORY, eventually
+from tests.support.cluster.world import eventually, forking_variables
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -35,12 +35,19 @@ def output(directory: Path) -> str:
     arguments = ["--keys=2500", "--seconds=4", "--clients=4"]
     places = [f"--data-dir={directory / 'data'}", f"--record-dir={directory / 'runs'}"]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_AUTH")}
-    environment |= {"HOME": str(directory), "PYTHONPATH": str(REPOSITORY)}
+    environment["HOME"] = str(directory)
     environment["MPLCONFIGDIR"] = matplotlib.get_cachedir()  # a new home would list all fonts again
     command = [sys.executable, "-m", "raft_actors.kv", "demo", *arguments, *places]
-    done = subprocess.run(
-        command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=280, check=False
-    )
+    with forking_variables() as variables:
+        done = subprocess.run(
+            command,
+            env=environment | variables,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=280,
+            check=False,
+        )
     assert done.returncode == 0, done.stdout
     return done.stdout
 

@@ -205,6 +205,7 @@ def test_an_unnamed_actor_keeps_references_and_handles_and_its_state_ends_with_i
     assert kv.read_durable(store, "app/named")["count"] == 2
 
 
+@pytest.mark.long
 def test_tenants_with_uuids_as_namespaces_do_not_share_a_state(store: kv.Client) -> None:
     actor_class = ray.remote(**RESTARTING)(counter_class())
     carts = [actor_class.options(name="cart", namespace=str(uuid.uuid4())).remote() for _ in range(2)]

@@ -179,6 +179,7 @@ def test_an_async_actor_resumes_its_calls_and_its_task_and_interrupts_its_stream
 
 
 @pytest.mark.parametrize("is_async", [pytest.param(False, marks=pytest.mark.slow_cluster), True])
+@pytest.mark.long
 def test_a_retried_stream_raises_if_the_state_cannot_be_loaded(tmp_path: Path, is_async: bool) -> None:
     class Unloadable:
         def __setstate__(self, state: dict[str, Any]) -> None:
@@ -201,6 +202,7 @@ def test_a_retried_stream_raises_if_the_state_cannot_be_loaded(tmp_path: Path, i
     assert get(actor.get.remote("issued")) in (3, 4)
 
 
+@pytest.mark.long
 def test_the_four_early_warnings_come_while_the_calls_run(tmp_path: Path) -> None:
     def logged(actor: Any) -> Any:
         return get(actor.log.remote())

@@ -152,6 +152,7 @@ def test_the_users_own_options_win(store: kv.Client) -> None:
         get(counter.add.remote())
 
 
+@pytest.mark.long
 def test_a_detached_actor_with_a_large_argument_warns(store: kv.Client, caplog: pytest.LogCaptureFixture) -> None:
     unplaced = counter_class().options(lifetime="detached", name="large", get_if_exists=True, resources={"none": 1})
     ray.kill(unplaced.remote(bytes(200_000)))

@@ -191,6 +191,7 @@ def test_a_recursive_cancel_fails_no_other_request(is_async: bool, journals: Any
     assert [line for line in get(journal.read.remote()) if line != 4] == [0, 1, 2, 3, 5, 6, 7, 8, 9]
 
 
+@pytest.mark.long
 def test_a_cancelled_fold_lets_no_call_overtake(journals: Any, tmp_path: Path) -> None:
     journal, gate = journals["fold"], tmp_path / "gate"
     *_, behind_the_fold = [journal.add.remote(number, gate) for number in range(5)]
@@ -397,6 +398,7 @@ def host_count(name: str) -> int:
     return sum(f"/{name}/" in row["name"] for row in ray.util.list_named_actors(all_namespaces=True))
 
 
+@pytest.mark.long
 def test_hosts_get_their_options_and_a_deployment_without_room_gives_advice_that_works(
     name: str, store: kv.Client
 ) -> None:

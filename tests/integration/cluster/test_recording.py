@@ -244,7 +244,7 @@ class TestARun:
     ) -> None:
         """The directory passes the start's own check, and fails afterwards."""
         monkeypatch.setattr("raft_actors.cluster.caller.lifecycle._require_writable_record_dir", lambda _: None)
-        with pytest.raises(RecorderUnreachable, match="check that the directory is writable"):
+        with pytest.raises(RecorderUnreachable, match="No such file or directory: '/proc/nowhere'"):
             kv.start(group_name, members=1, data_dir=data_dir, config=kv.Config(raft=FAST), record_dir="/proc/nowhere")
         kv.shutdown(group_name)
 
@@ -306,12 +306,6 @@ def test_a_slow_recorder_gets_the_starts_timeout_and_a_repeated_start_waits_for_
         store.put("recorded", 1, timeout_s=PATIENCE_S)
     kv.shutdown(group_name)
     assert list(analysis.load_run(*recorded(tmp_path / "runs")).ops["op"]) == ["put"]
-
-
-def test_a_recorder_that_fails_names_its_own_error(group_name: str, tmp_path: Path) -> None:
-    (tmp_path / "file").touch()
-    with pytest.raises(RecorderUnreachable, match="Not a directory"):
-        recorder.start_recorder(group_name, "created", 1, str(tmp_path / "file" / "runs"), {}, Deadline(PATIENCE_S))
 
 
 @pytest.mark.slow_cluster

@@ -472,6 +472,7 @@ class TestUsersCode:
 
     # the test forks on purpose
     @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
+    @pytest.mark.long
     def test_a_forked_process_gets_an_error_that_recommends_spawn(self, store: kv.Client) -> None:
         """gunicorn with `preload` and PyTorch's DataLoader fork like this."""
         store.put("u", 1)
@@ -483,6 +484,7 @@ class TestUsersCode:
         assert store.get("u") == 1
 
 
+@pytest.mark.long
 def test_the_members_directories_are_under_data_dir(store: kv.Client, module_data_dir: str) -> None:
     assert sorted(path.name for path in (Path(module_data_dir) / NAME).iterdir()) == ["0", "1", "2"]
 

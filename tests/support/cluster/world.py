@@ -32,6 +32,7 @@ from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.core.types import MemberId
 from raft_actors.errors import OperationError, PeerFailed, UnknownStore
 from raft_actors.network.names import NAMESPACE, keeper_name, server_name
+from raft_actors.network.priority import LOCAL_RAY_VARIABLE, NICENESS_VARIABLE
 from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, encode_query
 from raft_actors.protocol.codec import split_fragments
 
@@ -92,6 +93,20 @@ def forkservers(count: int) -> Iterator[str]:
             assert server.stdin is not None
             all_of_them.callback(server.stdin.close)  # this stops the server
         yield os.pathsep.join(addresses)
+
+
+@contextlib.contextmanager
+def forking_variables() -> Iterator[dict[str, str]]:
+    """Yields the variables with which a program's own local Ray takes its workers from a fork server."""
+    with forkservers(1) as address:
+        yield {
+            "RAFT_ACTORS_TEST_FORKSERVERS": address,
+            "PYTHONPATH": f"{FOR_WORKERS}{os.pathsep}{REPOSITORY}",
+            # Without these two, each worker would have a runtime environment, and import Ray before it asks for a fork.
+            NICENESS_VARIABLE: "0",
+            LOCAL_RAY_VARIABLE: "1",
+            **FORKED_AGENTS,
+        }
 
 
 def kill_process(*pids: int | None) -> None:

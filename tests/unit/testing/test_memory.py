@@ -93,6 +93,7 @@ def test_a_client_never_reaches_the_next_tests_store() -> None:
         assert store.get("a") == 3
 
 
+@pytest.mark.long
 def test_every_store_is_empty_beside_a_thread_that_keeps_connecting() -> None:
     """A client that connected while a store ended used to leave its sender open, for all later stores of that name."""
     stop = threading.Event()

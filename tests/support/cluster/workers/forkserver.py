@@ -33,6 +33,8 @@ LOADED = (
     "raft_actors.peer.actor",
     "raft_actors.kv.server.actor",
     "raft_actors.kv.durable_actors.decorator",
+    "raft_actors.kv.durable_actors.entities.ray_route",
+    "raft_actors.kv.lifecycle",
 )
 
 

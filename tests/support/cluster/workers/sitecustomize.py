@@ -25,7 +25,9 @@ if "RAFT_ACTORS_TEST_AS_MACOS" in os.environ:
     imitate()
 
 # Block slow imports that Ray makes in advance. Members do not need them; if one did, a test would fail.
-sys.modules["pyarrow"] = None  # type: ignore[assignment]  # as if it were not installed
-if not sys.argv[0].endswith("/monitor.py"):  # the autoscaler checks its configuration with them
-    sys.modules["requests"] = ModuleType("requests")
-    sys.modules["jsonschema"] = ModuleType("jsonschema")
+is_driver = "/ray/" not in sys.argv[0] and not sys.argv[0].endswith("/forkserver.py")
+if not is_driver:
+    sys.modules["pyarrow"] = None  # type: ignore[assignment]  # as if it were not installed
+    if not sys.argv[0].endswith("/monitor.py"):  # the autoscaler checks its configuration with them
+        sys.modules["requests"] = ModuleType("requests")
+        sys.modules["jsonschema"] = ModuleType("jsonschema")
