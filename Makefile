@@ -70,6 +70,11 @@ $(STAMP): $(VENV)/.package
 	@$(call install,$(VENV),--group dev)
 	@touch $@
 
+# The Python of .ci/run: the oldest supported version.
+build/python/.installed:
+	micromamba create --yes --quiet --prefix "$$PWD/$(@D)" --channel conda-forge python=3.11
+	touch $@
+
 ##@ Getting started
 
 help: ## Show this list.
