@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import json
+import os
 import tarfile
 from dataclasses import dataclass
 from pathlib import Path
@@ -30,7 +31,11 @@ class ReleaseData:
     def unpack(cls, release: str, folder: Path) -> ReleaseData:
         """The archive keeps what a checkout would lose: the modes of the files, and their times."""
         with tarfile.open(FOLDER / f"{release}.tar.xz") as archive:
-            archive.extractall(folder / release, filter=_owned_by_this_user)
+            for member in archive:  # root would otherwise give the files to their first owner
+                member.uid, member.gid, member.uname, member.gname = os.geteuid(), os.getegid(), "", ""
+            # Our own archives need no filter. Debian 12's Python 3.11.2 lacks the argument `filter`.
+            archive.extraction_filter = lambda member, _: member
+            archive.extractall(folder / release)
         return cls(folder / release)
 
     @property
@@ -53,7 +58,3 @@ class ReleaseData:
     def facts(self) -> dict[str, Any]:
         """What the release itself computed from this data, and the numbers of its formats."""
         return dict(json.loads(self.facts_path.read_text()))
-
-
-def _owned_by_this_user(member: tarfile.TarInfo, folder: str) -> tarfile.TarInfo:
-    return tarfile.data_filter(member, folder).replace(mode=member.mode, deep=False)
