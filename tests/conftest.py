@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import gc
 import os
 import secrets
@@ -40,39 +39,44 @@ settings.load_profile("repeatable")
 
 
 TESTS = Path(__file__).parent
-QUICK_ON_RAY = (
-    *("every_call", "store", "cli", "faults", "fixtures"),
-    *("durable_actors", "durable_methods", "durable_restarts", "entities"),
-)
-QUICK_UNITS = ("core", "storage", "kv/recipes", "testing", "cli", "faults", "analysis", "serve", "optuna")
-QUICK_DURABLE = (
-    *("state", "lists", "once", "streams", "resumable", "versions", "write_behind", "type_rules", "copying"),
-    *("entities", "entity_frames", "messages", "listing_collections", "reading_from_outside"),
-)
-QUICK = (
-    *(TESTS / "unit" / name for name in QUICK_UNITS),
-    *TESTS.glob("unit/kv/test_*.py"),
-    *(TESTS / f"unit/kv/durable_actors/test_{name}.py" for name in QUICK_DURABLE),
-    TESTS / "unit/cluster/test_recovery_plan.py",
-    TESTS / "unit/test_macos.py",
-    TESTS / "repository/test_analysis_document.py",
-    *(TESTS / "simulation" / name for name in ("rig", "scenarios")),
-    *(TESTS / f"integration/cluster/test_{name}.py" for name in QUICK_ON_RAY),
+QUICK_FILES = {
+    "unit": "macos",
+    "unit/analysis": "actors availability check command_line latency porcupine replication timeline",
+    "unit/cli": "*",
+    "unit/cluster": "recovery_plan",
+    "unit/core": "*",
+    "unit/faults": "*",
+    "unit/faults/model": "plan profiles",
+    "unit/kv": "aio backup bad_input client consistency errors expiry prefixes quota release_data timeouts waiting",
+    "unit/kv/durable_actors": "copying entities entity_frames lists messages once resumable state write_behind",
+    "unit/kv/recipes": "counters elections handles leases locks peek queues rate_limiters transactions watch",
+    "unit/optuna": "*",
+    "unit/serve": "autoscaling batches consumer tasks",
+    "unit/storage": "backups contract directory golden snapshots",
+    "unit/testing": "*",
+    "repository": "analysis_document",
+    "simulation/scenarios": "*",
+    "integration/cluster": (
+        "cli durable_actors durable_methods durable_restarts entities every_call faults fixtures store"
+    ),
+}
+"""By folder: each word NAME stands for the file `test_NAME.py`."""
+QUICK = frozenset(
+    path
+    for folder, names in QUICK_FILES.items()
+    for name in names.split()
+    for path in (TESTS / folder).glob(f"test_{name}.py")
 )
 """What `make test` runs, except for the tests with the marker `long`: Raft's rules, the log, and all public calls."""
+QUICK_FOLDERS = frozenset(folder for path in QUICK for folder in path.parents)
 CLUSTER_TIMEOUT_S = 600
 """The time limit of a test on Ray. A busy machine takes minutes to start a few groups."""
 
 
-@functools.cache
-def is_in_quick(path: Path) -> bool:
-    return not set(QUICK).isdisjoint((path, *path.parents))
-
-
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """A run of only quick tests does not even import the other files, which would cost each worker many seconds."""
-    if config.getoption("markexpr").startswith("quick and ") and not is_in_quick(collection_path):
-        return None if any(each.is_relative_to(collection_path) for each in QUICK) else True
+    if config.getoption("markexpr").startswith("quick and ") and collection_path not in QUICK:
+        return None if collection_path in QUICK_FOLDERS else True
     return None
 
 
@@ -80,7 +84,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Adds the markers by which the Makefile selects tests and macOS skips some, and a longer time limit on Ray."""
     for item in items:
-        if is_in_quick(item.path) and not item.get_closest_marker("long"):
+        if item.path in QUICK and not item.get_closest_marker("long"):
             item.add_marker("quick")
         if as_macos.IS_MACOS and (mark := item.get_closest_marker("linux")):
             item.add_marker(pytest.mark.skip(reason=f"only Linux has {mark.args[0]}"))

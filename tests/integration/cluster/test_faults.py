@@ -408,7 +408,6 @@ class TestFaultRecords:
         assert (run.faults.t_end >= run.faults.t_start).all()
         assert run.faults.params.str.contains('"took_effect": true').all()
 
-    @pytest.mark.long
     def test_check_fails_if_a_fault_had_no_effect(self, injector: Faults) -> None:
         """A fault that touches none of 200 calls shows a mistake in the test plan, not a robust group."""
         fault = injector.duplicate(0.0)

@@ -27,6 +27,7 @@ def number_in(line: str, position: int) -> int:
 
 
 @pytest.mark.usefixtures("ray_cluster")
+@pytest.mark.slow_cluster
 def test_the_batch_job_reads_no_finished_file_again_and_cleans_up(tmp_path: Path) -> None:
     program, texts, report = Program("batch_job.py", tmp_path), tmp_path / "texts", tmp_path / "report.json"
     first, after_kill = program.outputs
@@ -53,6 +54,7 @@ def test_the_batch_job_reads_no_finished_file_again_and_cleans_up(tmp_path: Path
 
 
 @pytest.mark.usefixtures("ray_cluster")
+@pytest.mark.slow_cluster
 def test_the_parameter_server_ends_with_the_same_weights(tmp_path: Path) -> None:
     program, weights = Program("parameter_server.py", tmp_path), tmp_path / "weights.npy"
     first, after_kill, _ = program.outputs

@@ -164,6 +164,7 @@ class TestValues:
         assert one == other == {"type": "frozenset", "items": ["a", "b", "c"]}
 
     @given(st.text())
+    @pytest.mark.long
     def test_a_text_stays_on_its_line(self, text: str) -> None:
         (line,) = lines(put(0, 9, text, 1))
         assert line["Input"]["value"] == text

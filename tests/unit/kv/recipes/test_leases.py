@@ -213,6 +213,7 @@ class TestEnding:
         with pytest.raises(kv.LeaseEnded):
             store.put("a", 1, lease=lease)
 
+    @pytest.mark.long
     def test_a_release_during_an_outage_is_completed_afterwards(self, store: kv.Client, servers: FakeServers) -> None:
         """Others would wait until its time is over, though its holder has gone."""
         lease = store.lease()
@@ -453,6 +454,7 @@ class TestInACoroutine:
         asyncio.run(main())
         until_none_is_left(servers)
 
+    @pytest.mark.long
     def test_a_release_during_an_outage_is_completed_afterwards(self, store: kv.Client, servers: FakeServers) -> None:
         async def main() -> None:
             lease = await store.aio.lease()
