@@ -209,27 +209,29 @@ AGENT_PORTS: Final = Ability(
     "ray._private:services",
     "ray._private.services:start_raylet",
     "ray._private.utils:get_dashboard_dependency_error",
+    "ray._raylet:persist_port",
+    "ray._raylet:DASHBOARD_AGENT_LISTEN_PORT_NAME",
     "ray/_private/services.py:runtime_env_agent_port",
     "ray/_private/services.py:metrics_agent_port",
     "ray/_private/services.py:metrics_export_port",
     loss="the local Ray of the demo or of a test may time out at its start on a busy machine",
 )
 NO_PORT: Final = -1
-"""Ray's port number for a service that is not installed."""
+"""Ray's port number for a service that is not available."""
 AGENT_PORT_RANGE: Final = range(61_000, 65_536)
 """Above the ports that Linux hands out by itself, so a free port very likely stays free until its agent has started."""
 
 
 @contextmanager
 def preassigned_agent_ports() -> Iterator[None]:
-    """Wraps the start of a new local Ray, and chooses its agents' ports, as the options of `ray start` can.
+    """Wraps the start of a new local Ray without a dashboard, and chooses the ports of the node's agents.
 
     The node then need not wait for its agents' own choice. No setting of Ray 2.61 makes that wait longer.
     """
     if (found := AGENT_PORTS.find()) is None:
         yield
         return
-    services, start_raylet, dashboard_dependency_error, *_ = found
+    services, start_raylet, dashboard_dependency_error, persist_port, http_port_name, *_ = found
 
     def start_with_ports(*arguments: Any, **options: Any) -> Any:
         has_metrics = dashboard_dependency_error() is None
@@ -237,6 +239,9 @@ def preassigned_agent_ports() -> Iterator[None]:
         options["runtime_env_agent_port"] = next(free_ports, 0)  # 0 leaves the choice to the agent
         for name in ("metrics_agent_port", "metrics_export_port"):
             options[name] = next(free_ports, 0) if has_metrics else NO_PORT
+        # The node learns its last port only from a file. Only the dashboard would use that port.
+        given = inspect.signature(start_raylet).bind(*arguments, **options).arguments
+        persist_port(given["session_dir"], given["node_id"], http_port_name, NO_PORT)
         return start_raylet(*arguments, **options)
 
     services.start_raylet = start_with_ports

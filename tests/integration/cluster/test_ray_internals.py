@@ -6,15 +6,16 @@ the one file that may use such names (tests/repository/test_private_ray_names.py
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
-import psutil
 import pytest
 import ray
+from ray._private import services
+from ray._raylet import DASHBOARD_AGENT_LISTEN_PORT_NAME, wait_for_persisted_port
 
 from raft_actors import kv
 from raft_actors.cluster import memory, nodes, packages
@@ -153,13 +154,14 @@ def test_the_installed_ray_has_every_name() -> None:
     assert [each.problem() for each in lost if not (is_older and each is internals.EARLIER_PROCESSES)] == []
 
 
-def test_the_local_rays_node_has_not_waited_for_its_agents_ports(ray_cluster: None) -> None:
-    (raylet,) = (child for child in psutil.Process().children() if child.name() == "raylet")
-    ports = re.findall(
-        r"^--(?:metrics.agent|metrics_export|runtime_env_agent).port=(.*)", "\n".join(raylet.cmdline()), re.M
-    )
-    assert len(ports) == 3
-    assert "0" not in ports
+def test_a_local_rays_node_knows_all_ports_of_its_agents_before_they_start(tmp_path: Path) -> None:
+    def start_raylet(node_id: str, session_dir: str, **ports: int) -> list[int]:
+        return [*ports.values(), wait_for_persisted_port(session_dir, node_id, DASHBOARD_AGENT_LISTEN_PORT_NAME, 1000)]
+
+    with mock.patch.object(services, "start_raylet", start_raylet), removed(), internals.preassigned_agent_ports():
+        ports = services.start_raylet(ray.NodeID.from_random().hex(), str(tmp_path), metrics_agent_port=0)
+    assert len(ports) == 4
+    assert 0 not in ports
 
 
 def test_the_whole_table_of_actors_agrees_with_single_rows(ray_cluster: None) -> None:

@@ -98,6 +98,11 @@ def random_change(rng: random.Random, *, of_a_deque: bool) -> Callable[[Any], An
     return rng.choice([*changes, lambda x: len(operator.imul(x, at % 3 if len(x) < 9 else 1)), method("pop", "a")])
 
 
+def test_a_cleared_list_is_saved_empty() -> None:
+    filled().run(lambda self: self.items.clear())
+    assert saved() == []
+
+
 @pytest.mark.parametrize(("plain", "maxlen"), [([], None), *((deque(maxlen=x), x) for x in (None, 0, 5))])
 def test_random_changes_give_the_plain_results_across_restarts(plain: Any, maxlen: int | None) -> None:
     rng, plain, start = random.Random(1), plain.copy(), partial(release, partial(kv.List, maxlen=maxlen))
