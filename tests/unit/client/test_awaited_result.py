@@ -346,8 +346,8 @@ class TestCancellation:
             for limited in (with_timeout(), asyncio.wait_for(put(client, b"y"), 0.1)):
                 with pytest.raises(TimeoutError) as late:
                     await limited
-                assert late.value.__cause__ is not None
-                assert late.value.__cause__.__notes__ == [SENT if is_sent else NOT_SENT]
+                assert late.value.__context__ is not None
+                assert late.value.__context__.__notes__ == [SENT if is_sent else NOT_SENT]
 
         asyncio.run(main())
 

@@ -196,8 +196,8 @@ def test_a_cancellation_withdraws_an_unsent_call(
             async with asyncio.timeout(0.05):
                 await call(store.aio)
         servers.group.batches.clear()
-        assert late.value.__cause__ is not None
-        assert late.value.__cause__.__notes__ == [NOT_SENT]
+        assert late.value.__context__ is not None
+        assert late.value.__context__.__notes__ == [NOT_SENT]
         servers.group.elect(1)
         await store.aio.put("after", 1)
 

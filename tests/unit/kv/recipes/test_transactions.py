@@ -422,7 +422,7 @@ class TestCoroutines:
                 async with asyncio.timeout(0.05):
                     await store.aio.transact(wait)
             assert "cancelled before its commit: nothing was written" in str(
-                getattr(late.value.__cause__, "__notes__", None)
+                getattr(late.value.__context__, "__notes__", None)
             )
 
         asyncio.run(main())
