@@ -161,7 +161,14 @@ def run_demo(
         temporary = fresh_directory("demo") if data_dir is None else None
     data_dir = data_dir or str(temporary)
     name = fresh_name("demo")
+    faults: list[str] = []
+
+    def remove_temporary_data() -> None:
+        if temporary is not None and not faults:  # data that has failed a check is evidence
+            shutil.rmtree(temporary, ignore_errors=True)
+
     with ExitStack() as stack:
+        stack.callback(remove_temporary_data)
 
         def start(**options: Any) -> kv.Client:
             began_s = time.monotonic()
@@ -221,8 +228,6 @@ def run_demo(
             store.close()
             kv.shutdown(name, flush=False)
             stack.close()
-            if temporary is not None and not faults:
-                shutil.rmtree(temporary)
     with step("analysing the recorded run"):
         has_no_violation = show_run(run_path)
     click.echo(f"{jobs}\n{tickets}")

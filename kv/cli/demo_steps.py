@@ -20,8 +20,9 @@ import ray
 from ray.exceptions import RayError
 
 from raft_actors.cluster.caller.first_write import overload
-from raft_actors.errors import RaftActorsError
+from raft_actors.errors import ConfigError, RaftActorsError
 from raft_actors.kv.cli.options import say
+from raft_actors.kv.cli.ray_connection import NoRay
 from raft_actors.process import repeating
 
 STALL_S: Final = 600.0
@@ -56,6 +57,8 @@ def step(doing: str, *, shows_progress: bool = False) -> Iterator[None]:
 
 
 def _advice(failure: Exception) -> str:
+    if isinstance(failure, NoRay | ConfigError):  # the message says what to correct
+        return "Correct that, and run the demo again."
     if isinstance(failure, OSError) and failure.filename is not None:
         return "Run the demo again with a --data-dir and a --record-dir that are writable and have free space."
     if isinstance(failure, TimeoutError) and (sentence := overload()) is not None:

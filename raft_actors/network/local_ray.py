@@ -24,7 +24,7 @@ def local_ray(**options: Any) -> Iterator[None]:
     """
     variables = {
         NICENESS_VARIABLE: wanted_niceness(),
-        LOCAL_RAY_VARIABLE: "1",
+        LOCAL_RAY_VARIABLE: wanted_niceness(),
         "RAY_gcs_server_port_wait_time_s": str(PROCESS_START_S),
         "RAY_agent_register_timeout_ms": str(PROCESS_START_S * 1000),
     }

@@ -17,8 +17,8 @@ from typing import Any, Final
 from raft_actors.network.actors import inherited_environment
 
 NICENESS_VARIABLE: Final = "RAY_worker_niceness"
-LOCAL_RAY_VARIABLE: Final = "RAFT_ACTORS_LOCAL_RAY"
-"""Set in all processes of a Ray that local_ray.py has started, whose only node has `NICENESS_VARIABLE`."""
+LOCAL_RAY_VARIABLE: Final = "RAFT_ACTORS_LOCAL_RAY_NICENESS"
+"""Set in all processes of a Ray that local_ray.py has started: the value of `NICENESS_VARIABLE` on its only node."""
 
 
 def wanted_niceness() -> str:
@@ -36,7 +36,7 @@ def with_priority(options: Mapping[str, Any]) -> dict[str, Any]:
     inherited_variables = inherited_environment().get("env_vars") or {}
     if NICENESS_VARIABLE in variables or NICENESS_VARIABLE in inherited_variables:
         return dict(options)
-    if LOCAL_RAY_VARIABLE in os.environ and NICENESS_VARIABLE in os.environ:
+    if NICENESS_VARIABLE in os.environ and os.environ.get(LOCAL_RAY_VARIABLE) == wanted_niceness():
         return dict(options)  # the request would change nothing, but would make the worker import Ray twice
     variables = {**variables, NICENESS_VARIABLE: wanted_niceness()}
     return {**options, "runtime_env": {**runtime_env, "env_vars": variables}}

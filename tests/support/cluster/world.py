@@ -104,7 +104,7 @@ def forking_variables() -> Iterator[dict[str, str]]:
             "PYTHONPATH": f"{FOR_WORKERS}{os.pathsep}{REPOSITORY}",
             # Without these two, each worker would have a runtime environment, and import Ray before it asks for a fork.
             NICENESS_VARIABLE: "0",
-            LOCAL_RAY_VARIABLE: "1",
+            LOCAL_RAY_VARIABLE: "0",
             **FORKED_AGENTS,
         }
 

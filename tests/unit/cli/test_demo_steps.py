@@ -26,6 +26,7 @@ from raft_actors.kv.cli.main import cli
         (GetTimeoutError("Get timed out."), 10_000, "overloaded .* Stop other programs"),
         (GetTimeoutError("Get timed out."), 0, "see Ray's logs"),
         (PermissionError(13, "Permission denied", "/runs"), 10_000, "--record-dir that are writable"),
+        (kv.errors.ConfigError("give another record_dir"), 0, "Correct that"),
         (Exception("Ray raises plain exceptions too"), 0, "see Ray's logs"),
     ],
 )
@@ -43,8 +44,10 @@ def test_a_failing_clean_up_does_not_hide_the_failed_step(tmp_path: Path, monkey
     monkeypatch.setattr(demo, "library_words", lambda _: {})
     monkeypatch.setattr(kv, "start", mock.Mock(side_effect=GetTimeoutError("the first failure")))
     monkeypatch.setattr(kv, "shutdown", mock.Mock(side_effect=GetTimeoutError("the second failure")))
-    result = CliRunner().invoke(cli, ["demo", f"--data-dir={tmp_path}"])
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    result = CliRunner().invoke(cli, ["demo"])
     assert result.exit_code == 2
+    assert list(tmp_path.iterdir()) == [], "the temporary data is removed"
     assert "Error: The demo failed while starting the store: the first failure." in result.stderr
 
 

@@ -166,7 +166,8 @@ def test_a_peer_keeps_its_data_where_it_is_looked_for(monkeypatch: pytest.Monkey
         pytest.param({NICENESS_VARIABLE: "0"}, None, "0", id="other nodes may lack the creator's variable"),
         pytest.param({NICENESS_VARIABLE: "5"}, None, "5", id="the user's variable"),
         pytest.param({}, {NICENESS_VARIABLE: "5"}, None, id="the user's runtime environment"),
-        pytest.param({NICENESS_VARIABLE: "0", LOCAL_RAY_VARIABLE: "1"}, None, None, id="our own local Ray"),
+        pytest.param({NICENESS_VARIABLE: "0", LOCAL_RAY_VARIABLE: "0"}, None, None, id="our own local Ray"),
+        pytest.param({NICENESS_VARIABLE: "5", LOCAL_RAY_VARIABLE: "0"}, None, "5", id="set after that Ray's start"),
     ],
 )
 def test_members_ask_for_their_niceness(
