@@ -180,6 +180,7 @@ def test_an_async_actor_has_plain_methods_and_background_work(store: kv.Client) 
     assert get(waiter) >= 6
 
 
+@pytest.mark.long
 def test_an_unnamed_actor_keeps_references_and_handles_and_its_state_ends_with_it(store: kv.Client) -> None:
     def unnamed_keys() -> set[str]:
         return {state.key for state in kv.list_durable(store, ".unnamed/")}
@@ -507,6 +508,7 @@ def test_a_timer_survives_a_kill_and_keeps_no_actor_alive(store: kv.Client, tmp_
 
 
 @pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.long
 def test_a_failed_timer_is_named_and_repeated_and_can_end_its_actor(store: kv.Client, is_async: bool) -> None:
     class Worker:
         def __init__(self) -> None:

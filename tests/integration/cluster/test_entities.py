@@ -625,6 +625,7 @@ def test_a_recorded_run_has_each_death_of_a_host(group_name: str, data_dir: str,
     assert is_of_actors(run.ops).all()
 
 
+@pytest.mark.long
 def test_a_deactivation_a_deployment_and_a_stop_each_run_the_hook(name: str, tmp_path: Path) -> None:
     @kv.durable(store=STORE)
     class Session:

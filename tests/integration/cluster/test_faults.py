@@ -408,6 +408,13 @@ class TestFaultRecords:
         assert (run.faults.t_end >= run.faults.t_start).all()
         assert run.faults.params.str.contains('"took_effect": true').all()
 
+    def test_check_passes_if_each_fault_had_an_effect(self, injector: Faults) -> None:
+        injector.duplicate(1.0)
+        eventually(lambda: injector.faults()[-1]["params"]["took_effect"])
+        assert sum(row["offered"] for row in injector.counts()) > 0
+        injector.check()
+
+    @pytest.mark.long
     def test_check_fails_if_a_fault_had_no_effect(self, injector: Faults) -> None:
         """A fault that touches none of 200 calls shows a mistake in the test plan, not a robust group."""
         fault = injector.duplicate(0.0)

@@ -456,6 +456,7 @@ class TestThreads:
 class TestUsersCode:
     """A user's callback or fork must not disturb the process's other operations."""
 
+    @pytest.mark.long
     def test_a_callback_that_exits_or_blocks_does_not_stop_other_operations(self, store: kv.Client) -> None:
         stays, end = threading.Event(), threading.Event()
 
