@@ -1,4 +1,4 @@
-"""Starts a temporary Ray cluster of one node, for the demo and for tests, in a way that works on a busy machine."""
+"""Starts a temporary single-node Ray cluster for the demo and for tests, with timeouts that suit a busy machine."""
 
 from __future__ import annotations
 

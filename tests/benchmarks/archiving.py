@@ -118,7 +118,7 @@ def run_day(base: str | None, progress: Callable[[str], None]) -> list[Figure]:
         progress("a day of small puts, on a simulated clock")
         uploaded = call_each(sides.values(), "simulate")
         megabytes = {label: [size / 1e6] for label, size in zip(sides, uploaded, strict=True)}
-        figures = _cost_figures("uploaded in a day of one small put every 5 s", "MB", megabytes)
+        figures = _cost_figures("daily upload, with a small put every 5 s", "MB", megabytes)
         for place in ("bucket", "folder"):
             seconds: dict[str, list[float]] = {label: [] for label in sides}
             for _ in range(START_TURNS):

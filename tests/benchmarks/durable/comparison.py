@@ -28,7 +28,7 @@ WARM_UP_S: Final = 0.2
 
 
 def measure_durable(name: str, sides: Mapping[str, SideProcess], size: Size) -> dict[str, list[Turn]]:
-    """The turns of one shape, by contender. `sides` come from `running_sides`."""
+    """Measures one workload, and returns each contender's samples. `sides` is the result of `running_sides`."""
     if name in LIST_SHAPES:
         return measure_list(LIST_SHAPES[name], size)
     shape, here = DURABLE_SHAPES[name], sides[HERE]

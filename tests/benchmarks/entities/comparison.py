@@ -169,7 +169,7 @@ def _measure(part: str, sides: Mapping[str, SideProcess], size: Size) -> dict[st
 
 
 def result_rows(results: Results) -> list[dict[str, str]]:
-    """The working tree's median of each measure, and the calls a second of one host and of Restate."""
+    """Returns table rows: each metric's median in the working tree, and the throughput of a host and of Restate."""
     rows = [(title, part, HERE, measure) for title, part, measure in _MEASURES]
     rows += [
         ("calls a second with one host", "restate", HERE, "per_s"),
