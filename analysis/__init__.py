@@ -66,6 +66,7 @@ if TYPE_CHECKING:
     from raft_actors.analysis.plots.figures import resources as resources
     from raft_actors.analysis.plots.report import write_comparison as write_comparison
     from raft_actors.analysis.plots.report import write_report as write_report
+    from raft_actors.analysis.plots.sweep import plot_sweep as plot_sweep
     from raft_actors.analysis.plots.violation import save_timeline as save_timeline
     from raft_actors.analysis.run import Run as Run
     from raft_actors.analysis.stats.actors import actor_crashes as actor_crashes

@@ -79,13 +79,19 @@ def main() -> None:
     default=("op",),
     show_default=True,
     metavar="COLUMN",
-    help="Group the operations by this column of the run's `ops` table, such as op or client, or by phase. Repeat "
-    "the option to group by several columns.",
+    help="Group the operations by this column of the run's `ops` table, such as op or client, or by phase, or by "
+    "fault. Repeat the option to group by several columns.",
 )
 @click.option(
     "--include-failed", is_flag=True, help="Include operations that failed or timed out in the latency statistics."
 )
-def summary_command(run: Path, output: str, by: tuple[str, ...], include_failed: bool) -> None:
+@click.option(
+    "--failed-as-slowest",
+    is_flag=True,
+    help="Like --include-failed, but rank a failure as slower than every answer. A percentile among the failures then "
+    "has no number.",
+)
+def summary_command(run: Path, output: str, by: tuple[str, ...], include_failed: bool, failed_as_slowest: bool) -> None:
     """Show the throughput and latency of a run.
 
     RUN is the directory of a recorded run. The command also shows, for each change of leader, how long writes or reads
@@ -93,7 +99,9 @@ def summary_command(run: Path, output: str, by: tuple[str, ...], include_failed:
     """
     try:
         loaded = analysis.load_run(run)
-        table = analysis.summary(loaded, list(dict.fromkeys(by)), include_failed=include_failed)
+        table = analysis.summary(
+            loaded, list(dict.fromkeys(by)), include_failed="as_slowest" if failed_as_slowest else include_failed
+        )
         gaps = analysis.leader_gaps(loaded)
     except (RunError, ImportError, OSError) as error:
         raise click.ClickException(str(error)) from error
@@ -187,8 +195,8 @@ def report_command(run: Path, other: Path | None, output: Path | None, time_budg
 def compare_command(one: Path, other: Path, output: str) -> None:
     """Compare the speed of two runs.
 
-    ONE and OTHER are directories of recorded runs. For each kind of operation, the command compares the acknowledged
-    operations, and says whether OTHER was faster or slower than ONE, or whether the data cannot tell.
+    ONE and OTHER are directories of recorded runs. For each kind of operation, the command says whether OTHER was
+    faster or slower than ONE, whether more operations failed, or whether the data cannot tell.
     """
     try:
         runs = {path: analysis.load_run(path) for path in (one, other)}

@@ -16,12 +16,14 @@ from raft_actors.analysis.checker.verdict import RunVerdict
 from raft_actors.analysis.frames import is_of_actors
 from raft_actors.analysis.run import Run, processes_with_gaps, trimmed_until_ns
 from raft_actors.analysis.stats.actors import actor_crashes, by_collection, call_times, host_deaths, unconfirmed_calls
+from raft_actors.analysis.stats.failures import is_answered
 from raft_actors.analysis.stats.outages import longest_gap, unavailability
-from raft_actors.analysis.wording import actor_name, counted, duration, fault_name, left_out, main_phase
+from raft_actors.analysis.wording import actor_name, counted, duration, fault_name, left_out, main_phase, percent
 from raft_actors.recording.schema import ACTIVATION, DURABLE_KEYS, HOST_START
 
 SLOW_MS: Final = 1000
 HOSTS_NAMED_MAX: Final = 3
+FAULTS_NAMED_MAX: Final = 3
 AT_ONCE_S: Final = 0.1
 """A gap that begins less than this many seconds after a fault is reported at the fault's time."""
 HISTORY: Final = {
@@ -94,7 +96,10 @@ def _failures(run: Run) -> Iterator[Finding]:
 
 
 def was_anything_slow(run: Run) -> list[Finding]:
-    """Returns the longest wait as the headline, then the longest of each other kind, and what the run cannot show."""
+    """Returns the longest wait as the headline, then the longest of each other kind, and what the run cannot show.
+
+    A failure counts as the longest wait of all, because its caller never got an answer.
+    """
     waits = [*_longest_crash(run), *_slowest_load(run), *_slowest_call(run), *_slowest_operation(run)]
     waits += _dead_hosts(run)
     doubts = [*_unmeasured(run)]
@@ -103,6 +108,7 @@ def was_anything_slow(run: Run) -> list[Finding]:
     else:
         waits += _longest_silence(run)
     facts = [Finding("open" if ms >= SLOW_MS else "plain", text) for ms, text in sorted(waits, reverse=True)]
+    facts = [*_unanswered(run), *facts]
     if not facts:
         headline = Finding("open", "The run cannot tell: it has no answered call.")
     elif facts[0].tone == "open":
@@ -110,6 +116,16 @@ def was_anything_slow(run: Run) -> list[Finding]:
     else:
         headline = Finding("open" if doubts else "good", "No recorded wait took as long as a second.")
     return [headline, *facts, *_busiest_method(run), *doubts]
+
+
+def _unanswered(run: Run) -> Iterator[Finding]:
+    of_actors = is_of_actors(run.ops)
+    for ops, whose in ((run.ops[~of_actors], "your program"), (run.ops[of_actors], "durable actors")):
+        if len(failed := ops[~is_answered(ops)]):
+            text = f"{len(failed):,} of {counted(len(ops), 'operation')} of {whose} failed"
+            text += f" ({percent(len(failed) / len(ops))})"
+            errors = failed["error"].astype("string").fillna(failed["status"].astype("string")).value_counts()
+            yield Finding("open", f"{text}: {', '.join(f'{count:,} {name}' for name, count in errors.items())}.")
 
 
 def _longest_crash(run: Run) -> Iterator[tuple[float, str]]:
@@ -161,21 +177,23 @@ def _longest_silence(run: Run) -> Iterator[tuple[float, str]]:
     longest = longest_gap(run)
     if not (gap_ms := longest["gap_ms"]) > 0:
         return
-    text, until = f"The store's longest gap in its answers was {duration(gap_ms)}", longest["first_ok_after"]
-    faults = run.faults.merge(unavailability(run)[["fault_id", "gap_ms"]], on="fault_id", how="left")
-    earlier = faults if until is None else faults[faults["t_start"] < until]
-    if earlier.empty:
-        yield gap_ms, f"{text}, until {'the run ended' if until is None else f'{until / 1e9:,.1f} s'}."
+    text = f"The store's longest gap in its answers was {duration(gap_ms)}"
+    began_s = longest["t_gap_start"] / 1e9
+    costs = unavailability(run)
+    with_this_gap = costs.loc[costs["t_gap_start"].isin([longest["t_gap_start"]]), "fault_id"]
+    faults = run.faults[run.faults["fault_id"].isin(with_this_gap)]
+    if faults.empty:
+        yield gap_ms, f"{text}, until {began_s + gap_ms / 1000:,.1f} s."
         return
-    # Name the first fault whose own gap this is, or else the last fault that began before the gap ended.
-    with_this_gap = earlier[earlier["gap_ms"] == gap_ms]
-    fault = with_this_gap.iloc[0] if len(with_this_gap) else earlier.iloc[-1]
-    name = fault_name(fault["kind"], fault["target"], fault["params"])
-    began_s, fault_s = (longest["last_ok_before"] or 0) / 1e9, fault["t_start"] / 1e9
+    names = [f"“{name}”" for name in map(fault_name, faults["kind"], faults["target"], faults["params"])]
+    if len(names) > FAULTS_NAMED_MAX:
+        names[FAULTS_NAMED_MAX:] = [counted(len(names) - FAULTS_NAMED_MAX, "more fault")]
+    others = f" It also overlaps {' and '.join(names[1:])}." if names[1:] else ""
+    fault_s = faults["t_start"].iloc[0] / 1e9
     if began_s - fault_s < AT_ONCE_S:
-        yield gap_ms, f"{text}, after “{name}” at {fault_s:,.1f} s."
+        yield gap_ms, f"{text}, after {names[0]} at {fault_s:,.1f} s.{others}"
     else:
-        yield gap_ms, f"{text}, at {began_s:,.1f} s: {began_s - fault_s:,.1f} s after “{name}”."
+        yield gap_ms, f"{text}, at {began_s:,.1f} s: {began_s - fault_s:,.1f} s after {names[0]}.{others}"
 
 
 def _busiest_method(run: Run) -> Iterator[Finding]:

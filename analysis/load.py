@@ -67,6 +67,7 @@ OPS_ALWAYS: Final = (
     "t_invoke",
     "t_return",
     "latency_ms",
+    "server",
     "term",
     "consistency",
 )

@@ -13,7 +13,16 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     import pandas as pd
 
-TIMES: Final = ("t_start", "t_end", "t_leader", "last_ok_before", "first_ok_after", "t_last_seen", "t_next_start")
+TIMES: Final = (
+    "t_start",
+    "t_end",
+    "t_leader",
+    "last_ok_before",
+    "first_ok_after",
+    "t_gap_start",
+    "t_last_seen",
+    "t_next_start",
+)
 """Columns in ns since the run's start; a person reads them in seconds."""
 PHASE_NAMES: Final = {"wait_ms": "waiting", "run_ms": "running", "pickle_ms": "pickling", "commit_ms": "committing"}
 NAME_CHARACTERS: Final = 30
@@ -24,8 +33,15 @@ def number(value: float) -> str:
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
 
 
+def percent(share: float) -> str:
+    """0 %, 0.0123 %, 38.4 %."""
+    return f"{number(100 * share)} %"
+
+
 def measure(column: str, value: float) -> str:
     """A value in a table. Seconds keep their milliseconds, even late in a run."""
+    if column.endswith("failed_share"):
+        return percent(value)
     return f"{value:,.3f}" if column.endswith("_s") else number(value)
 
 

@@ -28,18 +28,19 @@ from matplotlib.axes import Axes
 from matplotlib.axis import Axis
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
-from matplotlib.patches import Patch
+from matplotlib.patches import Patch, StepPatch
 from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 
 from raft_actors.analysis.arguments import columns_of, require_run
 from raft_actors.analysis.frames import concat, is_of_actors
 from raft_actors.analysis.plots.time_axis import end_ns, mark_leaders, name_faults, shade_faults
 from raft_actors.analysis.run import Run
+from raft_actors.analysis.stats.failures import is_answered
 from raft_actors.analysis.stats.replication import TOGETHER_NS, replication_lag
 from raft_actors.analysis.stats.roles import ABSENT, SILENT_NS, spans_of
 from raft_actors.analysis.stats.series import QUANTILES, ecdf, edges_at_faults, percentiles_between, rate_between
-from raft_actors.analysis.stats.summary import end_of
-from raft_actors.analysis.wording import counted
+from raft_actors.analysis.stats.summary import end_of, grouped_ops
+from raft_actors.analysis.wording import counted, percent
 
 FAILURES: Final = {"not_done": "#F0E442", "unknown": "#D55E00"}
 ROLES: Final = {
@@ -74,6 +75,8 @@ LINE_CHARACTERS: Final = 160
 LAG_AXIS_MIN: Final = 20
 """The minimum height of the lag axis, in entries. A lag of a few entries is normal, and should look small."""
 LEGEND_ROWS_MAX: Final = 12
+FAILED_HEIGHT_MIN: Final = 0.02
+"""The lowest bar for a share of failures, as a fraction of the plot's height, so that a single failure shows."""
 TERM_WIDTH: Final = 0.06
 """Minimum width of a term that gets a label, as a fraction of the picture's width."""
 STYLE: Final[dict[Any, Any]] = {"font.size": 9, "axes.spines.top": False, "axes.spines.right": False}
@@ -151,15 +154,15 @@ def _counted(count: int | None, what: str) -> str:
 
 
 def _load(ops: pd.DataFrame) -> str:
-    """Describes the load, as in "open loop, values of 100 B".
+    """Describes the load, as in "timed from due times, values of 100 B".
 
-    An open loop sends on a schedule. A closed loop waits for answers, so it asks less of a slow store, and its
-    latencies mean less.
+    A run does not show how its clients chose when to call. It only shows whether they gave due times.
     """
     if ops.empty:
         return ""
-    is_open = ops["t_intended"].notna()
-    load = "open loop" if is_open.all() else "open and closed loops" if is_open.any() else "closed loop"
+    is_due = ops["t_intended"].notna()
+    origin = "due times" if is_due.all() else "due times where given" if is_due.any() else "invocations"
+    load = f"timed from {origin}"
     if "value_size" not in ops:  # it need not have been loaded
         return load
     sizes = ops.loc[ops["op"].isin(SIZED), "value_size"].dropna()
@@ -170,7 +173,7 @@ def _load(ops: pd.DataFrame) -> str:
 
 
 def plot_rate(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
-    """Plots the acknowledged operations per second, by operation, and the failed ones. Each fault starts a new window.
+    """Plots the answered operations per second, by operation, and the failed ones. Each fault starts a new window.
 
     Args:
         run: A run, from `load_run`.
@@ -181,13 +184,13 @@ def plot_rate(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
         The axes.
     """
     axes, ops = axes_for(ax, run), run.ops
-    edges, is_ok = edges_at_faults(run, window), ops["status"] == "ok"
-    # An acknowledged operation is counted under its kind, and a failed one under its status.
-    names = ops["op"].astype("string").where(is_ok, ops["status"].astype("string"))
+    edges = edges_at_faults(run, window)
+    # An answered operation is counted under its kind, and a failed one under its status.
+    names = ops["op"].astype("string").where(is_answered(ops), ops["status"].astype("string"))
     rates, styles = rate_between(edges, end_of(ops).to_numpy(), names), _op_styles(run)
     if len(rates):
-        acknowledged = rates.drop(columns=list(FAILURES), errors="ignore").sum(axis="columns")
-        axes.stairs(acknowledged, edges / 1e9, fill=True, color="#000000", alpha=0.13, linewidth=0, label="all ok")
+        answered = rates.drop(columns=list(FAILURES), errors="ignore").sum(axis="columns")
+        axes.stairs(answered, edges / 1e9, fill=True, color="#000000", alpha=0.13, linewidth=0, label="all answered")
     for name in (name for name in styles if name in rates):
         _stairs(axes, edges, _while_present(rates[name]), **styles[name], label=name)
     for name in (name for name in FAILURES if name in rates):
@@ -217,6 +220,7 @@ def plot_latency(run: Run, *, ax: Axes | None = None) -> Axes:
         The axes.
     """
     axes, ops = axes_for(ax, run), run.ops[run.ops["latency_ms"].notna()]
+    ops = ops.assign(status=ops["status"].mask(is_answered(ops), "ok"))  # a rejection is drawn as any other answer
     title = "Latency of each operation, at its invocation"
     if len(ops) > POINTS_MAX:
         title = f"Latency of {POINTS_MAX:,} of {len(ops):,} operations, the slowest and those that failed among them"
@@ -241,13 +245,14 @@ def plot_latency(run: Run, *, ax: Axes | None = None) -> Axes:
     for status in (status for status in FAILURES if (points["status"] == status).any()):
         legend_entries.append(entry(color=FAILURES[status], marker="o", markeredgecolor="#000000", label=status))
     latency_axis(axes)
-    return over_time(axes, run, title, named=legend_entries)
+    return over_time(axes, run, title + _failed_note(run.ops), named=legend_entries)
 
 
 def plot_percentiles(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
-    """Plots latency quantiles of the operations acknowledged in each time window.
+    """Plots latency quantiles of the operations that ended in each time window, and the share that failed.
 
-    A quantile is omitted where a window has too few operations. Each fault starts a new window.
+    A failure ranks as slower than every answer. A quantile is omitted where it is among the failures, or where a
+    window has too few operations. Each fault starts a new window.
 
     Args:
         run: A run, from `load_run`.
@@ -259,11 +264,21 @@ def plot_percentiles(run: Run, window: str = "1s", *, ax: Axes | None = None) ->
     """
     axes, edges = axes_for(ax, run), edges_at_faults(run, window)
     found = percentiles_between(edges, end_of(run.ops).to_numpy(), run.ops, (*QUANTILES, 1))
+    if (failed_shares := found.pop("failed_share").fillna(0)).any():
+        heights = failed_shares.mask(failed_shares > 0, failed_shares.clip(lower=FAILED_HEIGHT_MIN))
+        style = {"color": FAILURES["unknown"], "alpha": 0.3, "linewidth": 0, "label": "share that failed\n(top: 100 %)"}
+        axes.add_artist(StepPatch(heights, edges / 1e9, transform=axes.get_xaxis_transform(), **style))
     styles = dict(zip(found, _styles(), strict=False)) | {"max_ms": {"color": "#777777", "linewidth": 0.9}}
     for name in found.dropna(axis="columns", how="all").columns[::-1]:  # the legend has the order of the lines
         _stairs(axes, edges, found[name], **styles[name], label=name.removesuffix("_ms"))
     latency_axis(axes)
-    return over_time(axes, run, f"Latency by quantile, of the operations acknowledged in windows of about {window}")
+    return over_time(axes, run, f"Latency by quantile, in windows of about {window}{_failed_note(run.ops)}")
+
+
+def _failed_note(ops: pd.DataFrame) -> str:
+    """Returns the end of a title or label, such as " (2.5 % failed)"; "" if no operation failed."""
+    has_failed = ~is_answered(ops)
+    return f" ({percent(has_failed.mean())} failed)" if has_failed.any() else ""
 
 
 def plot_members(run: Run, *, ax: Axes | None = None) -> Axes:
@@ -365,7 +380,9 @@ def _member_lines(axes: Axes, run: Run, samples: pd.DataFrame, column: str) -> l
 
 
 def plot_tail(run: Run, by: str = "op", *, ax: Axes | None = None) -> Axes:
-    """Plots, for each latency, the fraction of acknowledged operations that took longer, on log-log axes.
+    """Plots, for each latency, the fraction of operations that took longer, on log-log axes.
+
+    A failure ranks as slower than every answer, so a line levels off at the share that failed.
 
     Args:
         run: A run, from `load_run`.
@@ -375,11 +392,12 @@ def plot_tail(run: Run, by: str = "op", *, ax: Axes | None = None) -> Axes:
     Returns:
         The axes.
     """
-    return _tail(axes_for(ax, run), ecdf(run, by), by, _op_styles(run) if by == "op" else {})
+    ops, _ = grouped_ops(require_run(run), by)
+    return _tail(axes_for(ax, run), ops, by, _op_styles(run) if by == "op" else {})
 
 
 def plot_tails(runs: Mapping[str, Run], *, ax: Axes | None = None) -> Axes:
-    """Like `plot_tail`, for several runs by name: a line for each, of all their acknowledged operations.
+    """Like `plot_tail`, for several runs by name: a line for each, of all their operations.
 
     Args:
         runs: The runs, by name.
@@ -388,15 +406,24 @@ def plot_tails(runs: Mapping[str, Run], *, ax: Axes | None = None) -> Axes:
     Returns:
         The axes.
     """
-    found = ecdf(concat(runs), "run")
-    return _tail(axes_for(ax, *runs.values()), found, "run", {})
+    ops = concat(runs)
+    return _tail(axes_for(ax, *runs.values()), ops, "run", {})
 
 
-def _tail(axes: Axes, distribution: pd.DataFrame, by: str, styles: Mapping[Any, dict[str, Any]]) -> Axes:
-    for style, (name, group) in zip(_styles(), distribution.groupby(by, observed=True), strict=False):
+def _tail(axes: Axes, ops: pd.DataFrame, by: str, styles: Mapping[Any, dict[str, Any]]) -> Axes:
+    for style, (name, group) in zip(_styles(), ops.groupby(by, observed=True, dropna=False), strict=False):
+        distribution = ecdf(group, by)
         # The step that ends at a latency shows the share that took at least that long, so shift by one row.
-        longer = 1 - group["share"].shift(fill_value=0)
-        axes.step(group["latency_ms"], longer.where(longer > 0), **styles.get(name, style), label=str(name))
+        latencies_ms, longer = (
+            distribution["latency_ms"].to_numpy(),
+            1 - distribution["share"].shift(fill_value=0).to_numpy(),
+        )
+        if failed_share := (~is_answered(group)).mean():
+            level_from_ms = latencies_ms.max(initial=ops["latency_ms"].min())
+            latencies_ms = np.append(latencies_ms, [level_from_ms, 2 * ops["latency_ms"].max()])
+            longer = np.append(longer, [failed_share, failed_share])
+        label = f"{name}{_failed_note(group)}"
+        axes.step(latencies_ms, np.where(longer > 0, longer, np.nan), **styles.get(name, style), label=label)
     axes.set_xscale("log")
     axes.set_yscale("log")
     _plain_numbers(axes.xaxis)
@@ -406,8 +433,8 @@ def _tail(axes: Axes, distribution: pd.DataFrame, by: str, styles: Mapping[Any, 
     axes.set_xlabel("latency in ms")
     axes.set_ylabel("share that took longer")
     axes.set_title("Tail of the latency", loc="left", fontsize=10)
-    if len(distribution):
-        axes.legend(loc="upper right", frameon=False, fontsize=9)  # few latencies are long: that corner is free
+    if len(ops):
+        axes.legend(loc="lower left", frameon=False, fontsize=9)  # every line begins at 100 %: that corner is free
     return axes
 
 

@@ -33,36 +33,43 @@ from raft_actors.analysis.plots.figures import (
     resources,
 )
 from raft_actors.analysis.plots.page import answers, headline, picture, table, write_page
+from raft_actors.analysis.plots.sweep import plot_sweep, swept_parameter
 from raft_actors.analysis.plots.time_axis import end_ns
 from raft_actors.analysis.plots.violation import timeline_of
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.actors import actor_crashes, attribute_writes, call_times, host_deaths
 from raft_actors.analysis.stats.comparison import compare
+from raft_actors.analysis.stats.failures import is_answered
 from raft_actors.analysis.stats.outages import leader_gaps, unavailability
 from raft_actors.analysis.stats.replication import elections, rpc_latency
-from raft_actors.analysis.stats.summary import summary
-from raft_actors.analysis.wording import actor_name, byte_size, counted, fault_name, main_phase, number
+from raft_actors.analysis.stats.summary import QUANTILES, summary
+from raft_actors.analysis.wording import actor_name, byte_size, counted, fault_name, main_phase, number, percent
 from raft_actors.errors import WrongArgumentType
 from raft_actors.recording.schema import ACTIVATION
 
 TIMELINES_MAX: Final = 3
 """Maximum number of timelines of illegal keys."""
 OPERATIONS_NOTE: Final = (
-    "rate: acknowledged operations per second of active_s, the time in which such operations ran. Latencies are of "
-    "acknowledged operations. A quantile with too few samples is left out: a p99 needs a hundred."
+    "failed_share: operations without an answer. rate: ok operations per second of active_s, the time in which such "
+    "operations ran. Latencies are of ok operations. A quantile with too few samples is left out: p99 needs 100."
 )
+RANKED_NOTE: Final = (
+    "A failure ranks as slower than every answer. A quantile has no number if it is among the failures, or has too few "
+    "samples."
+)
+BY_FAULT_NOTE: Final = f"An operation counts where it was due, or else invoked. {RANKED_NOTE}"
 COLLECTIONS_NOTE: Final = (
     "The last counts of the run. live: entities in memory. sleeping: entities only in the store. overdue: messages "
     "that have been due for over a minute. failing: messages whose last delivery has failed."
 )
 PHASES_NOTE: Final = "during: in flight during a fault. after: invoked within 10 s of a fault's end. steady: the rest."
 FAULTS_NOTE: Final = (
-    "gap: the longest time in which writes or reads waited and none was answered, until the fault was over and a new "
-    "leader had answered, or else until the next fault; it follows the answer at last_ok_before. "
+    "gap: the longest time in which writes or reads waited and none was answered, while the fault was in force and "
+    "until the store had recovered. Faults that overlap show the same gap and election. "
     "detect, elect, first_commit: from the fault until a member "
     "campaigned, until one led, and until it had answered a write. longest: the slowest operation meanwhile."
 )
-CHANGES_NOTE: Final = "gap: as for faults. It is the time between the answers at last_ok_before and first_ok_after."
+CHANGES_NOTE: Final = "gap: as for faults. It lies between the answers at last_ok_before and first_ok_after."
 ELECTIONS_NOTE: Final = "campaign: from the start of the winner's campaign until it led."
 CALLS_NOTE: Final = (
     "wait, run, pickle, commit: the parts of the mean call. The time in Ray's queue, before the actor takes a call, is "
@@ -76,8 +83,15 @@ CRASHES_NOTE: Final = (
 )
 INTERNAL: Final = ("boot_id", "format", "monotonic_start_ns", "t_end", "utc_start_ns")
 """Fields of meta.json that the page shows in another form, or that mean nothing to a reader."""
-TONES: Final[dict[str, Literal["good", "bad"]]] = {"faster": "good", "slower": "bad"}
-"""The tone of each verdict of `compare`."""
+TONES: Final[dict[str, Literal["good", "bad", "open"]]] = {
+    "more failures": "bad",
+    "slower": "bad",
+    "cannot tell": "open",
+    "too short": "open",
+    "fewer failures": "good",
+    "faster": "good",
+}
+"""The tone of each verdict of `compare`, except "no change"."""
 
 
 def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
@@ -156,10 +170,15 @@ def _store(run: Run) -> Iterator[str]:
     if of_actors.any():
         yield "<p>The figures include the operations with which durable actors load and save their state.</p>"
     yield picture("", overview(run), alt="What happened")
+    if len(faults) and len(run.ops):
+        yield picture("", plot_sweep(run).figure, alt="Latency by strength of fault") if swept_parameter(run) else ""
+        by_fault = summary(run, "fault", include_failed="as_slowest")
+        columns = ["fault", "count", "failed_share", "rate", *QUANTILES]
+        yield table("Operations by the faults in force", by_fault[columns], BY_FAULT_NOTE)
     yield table("Faults, and what each cost", faults, FAULTS_NOTE)
     yield table("Operations of your program", summary(run.ops[~of_actors]), OPERATIONS_NOTE)
-    open_loop_ops = _from_invocation(run.ops[run.ops["t_intended"].notna()])
-    yield table("Open-loop operations, timed from when the client began them", summary(open_loop_ops))
+    due_ops = _from_invocation(run.ops[run.ops["t_intended"].notna()])
+    yield table("Operations with a due time, timed from their invocation instead", summary(due_ops))
     yield table("Operations that load and save durable actors", summary(run.ops[of_actors]), OPERATIONS_NOTE)
     yield table("Operations by phase", summary(run, "phase"), PHASES_NOTE) if len(faults) else ""
     if len(run.ops):
@@ -215,9 +234,22 @@ def _most_restarts(restarts: pd.DataFrame) -> str:
 def _with_fault_names(run: Run, costs: pd.DataFrame) -> pd.DataFrame:
     """Returns the faults' costs with each fault's name, as the pictures have it, and its end."""
     faults = run.faults
-    names = list(map(fault_name, faults["kind"], faults["target"], faults["params"]))
-    shown = costs.drop(columns=["fault_id", "kind", "target", "t_start", "first_ok_after"])
-    return faults.assign(fault=names)[["fault", "t_start", "t_end"]].join(shown)
+    names = dict(
+        zip(faults["fault_id"], map(fault_name, faults["kind"], faults["target"], faults["params"]), strict=True)
+    )
+    ends = dict(zip(faults["fault_id"], faults["t_end"], strict=True))
+    shown = costs.assign(
+        fault=[
+            names[fault_id] + (", still in force" if is_in_force else "")
+            for fault_id, is_in_force in zip(costs["fault_id"], costs["in_force"], strict=True)
+        ],
+        t_end=pd.array([ends[fault_id] for fault_id in costs["fault_id"]], dtype="Int64"),
+        overlaps=costs["overlaps"].map(
+            lambda ids: "; ".join(names[each] for each in ids.split(", ")), na_action="ignore"
+        ),
+    )
+    measures = [name for name in costs.columns if name.endswith("_ms") or name.startswith("n_")]
+    return shown[["fault", "t_start", "t_end", "t_gap_start", *measures, "overlaps"]]
 
 
 def _from_invocation(ops: pd.DataFrame) -> pd.DataFrame:
@@ -239,12 +271,15 @@ def write_comparison(one: Run, other: Run, path: str | Path) -> None:
     """
     runs = {"one": require_run(one), "other": require_run(other)}
     differences = compare(one, other)
-    findings = [
-        Finding(TONES[row["verdict"]], _difference(row))
-        for row in differences[differences["verdict"].isin(list(TONES))].to_dict("records")
-    ]
+    findings = list(_differences(differences))
+    for name, run in runs.items():
+        if len(unmatched := run.ops[~run.ops["op"].isin(differences["op"])]):
+            kinds, failed = ", ".join(unmatched["op"].unique()), percent((~is_answered(unmatched)).mean())
+            findings.append(Finding("open", f"Not compared: only run {name} has {kinds}, of which {failed} failed."))
+    if differences.empty:
+        findings.append(Finding("open", "The runs have no kind of operation in common."))
     if not findings:
-        findings = [Finding("good", "No difference in latency that chance would not explain.")]
+        findings = [Finding("good", "No difference: the runs agree in latency and in the share of failures.")]
     facts = [conditions(run, named=False).split(", ") for run in runs.values()]
     if facts[0] != facts[1]:
         # For each run, the facts that the other run does not have.
@@ -254,7 +289,7 @@ def write_comparison(one: Run, other: Run, path: str | Path) -> None:
     findings += [Finding("open", f"Run {name}: {sentence}.") for name, run in runs.items() for sentence in run.gaps]
     parts = [
         *map(headline, findings),
-        table("Latency of acknowledged operations", differences),
+        table("Latency and failures", differences, RANKED_NOTE),
         picture("The slowest operations", plot_tails(runs).figure),
         *(picture(f"What happened: {name}", overview(run)) for name, run in runs.items()),
     ]
@@ -262,9 +297,27 @@ def write_comparison(one: Run, other: Run, path: str | Path) -> None:
     write_page(path, " against ".join(names), "; ".join(map(conditions, runs.values())), parts)
 
 
-def _difference(row: Mapping[Any, Any]) -> str:
+def _differences(differences: pd.DataFrame) -> Iterator[Finding]:
+    """Yields a sentence for each verdict other than "no change": first those on failures, then those on latency."""
+    for row in differences.drop_duplicates("op").to_dict("records"):
+        if (verdict := row["failure_verdict"]) != "no change":
+            change = f"from {percent(row['one_failed_share'])} to {percent(row['other_failed_share'])}"
+            yield Finding(TONES[verdict], f"{row['op']}: {verdict}. The share that failed went {change}.")
+    for row in differences.to_dict("records"):
+        if (verdict := row["verdict"]) not in ("no change", "more failures"):
+            yield Finding(TONES[verdict], f"{row['op']}: {verdict}. {_change_of_latency(row)}")
+
+
+def _change_of_latency(row: Mapping[Any, Any]) -> str:
     which = "The median" if row["quantile"] == 0.5 else f"The {100 * row['quantile']:g}th percentile"
-    return f"{row['op']}: {row['verdict']}. {which} went from {number(row['one_ms'])} to {number(row['other_ms'])} ms."
+    if row["verdict"] == "too short":
+        return f"{which} needs longer runs."
+    if failing := [f"run {name}" for name in ("one", "other") if pd.isna(row[f"{name}_ms"])]:
+        return f"{which} is among the failures in {' and in '.join(failing)}."
+    text = f"{which} went from {number(row['one_ms'])} to {number(row['other_ms'])} ms"
+    if row["verdict"] == "cannot tell" and pd.notna(row["low"]):
+        return f"{text}, but the true ratio may be anything from {number(row['low'])} to {number(row['high'])}."
+    return f"{text}."
 
 
 def _readable(meta: dict[str, Any]) -> dict[str, Any]:

@@ -18,6 +18,7 @@ from matplotlib.patches import Patch
 
 from raft_actors.analysis.frames import detail
 from raft_actors.analysis.run import Run
+from raft_actors.analysis.stats.faults import fault_ends
 from raft_actors.analysis.stats.outages import unavailability
 from raft_actors.analysis.stats.summary import run_end
 from raft_actors.analysis.wording import fault_name, number
@@ -67,7 +68,8 @@ def shade_faults(axes: Axes, run: Run) -> list[Artist]:
     """Draws a line where each fault began, and shades the time that it lasted. Returns a legend's entry per kind."""
     colours, starts = _colours(run), run.faults["t_start"]
     opacity = 1.0 if len(starts) <= OPAQUE_MARKS_MAX else 0.35
-    for kind, start, end in zip(run.faults["kind"], starts, run.faults["t_end"].fillna(starts), strict=True):
+    ends = fault_ends(run.faults).clip(upper=end_ns(run))
+    for kind, start, end in zip(run.faults["kind"], starts, ends, strict=True):
         axes.axvline(start / 1e9, color=colours[kind], linewidth=0.9, alpha=opacity, zorder=1)
         axes.axvspan(start / 1e9, end / 1e9, color=colours[kind], alpha=SHADE, linewidth=0, zorder=0)
     return [Patch(facecolor=(colour, SHADE), edgecolor=colour, label=kind) for kind, colour in colours.items()]
@@ -95,15 +97,16 @@ def name_faults(axes: Axes, run: Run) -> int:
         rows.append(row)
     if not rows:
         return 0
-    colours, outages = _colours(run), unavailability(run)
-    ends = faults["t_end"].fillna(faults["t_start"])
-    for name, row, fault_end, outage in zip(names, reversed(rows), ends, outages.to_dict("records"), strict=True):
+    colours = _colours(run)
+    # A fault has no cost if the run's size limit has deleted the operations of its time.
+    costs = {cost["fault_id"]: cost for cost in unavailability(run).to_dict("records")}
+    records = faults.assign(t_end=fault_ends(faults)).to_dict("records")
+    for name, row, fault in zip(names, reversed(rows), records, strict=True):
+        text, cost = f"{name}\n", costs.get(fault["fault_id"])
         # A gap that began well after the fault is left out, because the label would show it at the wrong time.
-        shows_gap = outage["gap_ms"] > 0 and (outage["last_ok_before"] or 0) <= max(
-            fault_end, outage["t_start"] + NEARBY_NS
-        )
-        text = f"{name}\ngap {number(outage['gap_ms'])} ms" if shows_gap else f"{name}\n"
-        colour, top = colours[outage["kind"]], (outage["t_start"] / 1e9, 1)
+        if cost and cost["gap_ms"] > 0 and cost["t_gap_start"] <= max(fault["t_end"], fault["t_start"] + NEARBY_NS):
+            text += f"gap {number(cost['gap_ms'])} ms"
+        colour, top = colours[fault["kind"]], (fault["t_start"] / 1e9, 1)
         annotate = partial(axes.annotate, xy=top, xycoords=("data", "axes fraction"), textcoords="offset points")
         annotate(text, xytext=(3, row * ROW_PT + 2), color=colour, fontsize=LABEL_PT, va="bottom", parse_math=False)
         line = {"arrowstyle": "-", "color": colour, "linewidth": 0.9, "shrinkA": 0, "shrinkB": 0}

@@ -1,4 +1,4 @@
-"""Tests whether the latencies of two recorded runs differ significantly (`raft-analysis compare`).
+"""Tests whether the latencies and the failures of two recorded runs differ significantly (`raft-analysis compare`).
 
 It does not check that both runs had the same machine and settings.
 
@@ -11,6 +11,9 @@ seconds. So the error of a quantile is estimated with a *block bootstrap* (Efron
 
 That spread is itself estimated from few blocks, so the confidence interval uses Student's t. The interval is wide
 enough for all rows of a table together (Bonferroni): two runs of the same setup differ in no row in 95 of 100 tables.
+
+An interval that contains 1 does not show that the runs are alike: 0.5 to 60 contains 1 too. So "no change" needs an
+interval within `TOLERANCE`, and a wider interval means "cannot tell".
 """
 
 from __future__ import annotations
@@ -23,13 +26,23 @@ import numpy as np
 import pandas as pd
 
 from raft_actors.analysis.run import Run
+from raft_actors.analysis.stats.failures import is_answered, ranked_latencies
 from raft_actors.analysis.stats.summary import grouped_ops, is_enough
+from raft_actors.errors import ConfigError
 
 DRAWS: Final = 400
 ERRORS: Final = 0.05
 """Significance level: the fraction of tables that may report a difference where there is none."""
 QUANTILES: Final = (0.5, 0.99)
-VERDICTS: Final = ("no change", "too short", "slower", "faster")
+TOLERANCE: Final = 1.25
+"""The largest factor, up or down, that "no change" leaves possible."""
+TAIL_TOLERANCE: Final = 2.0
+"""The same for the quantiles above `TAIL`, which rest on few operations."""
+TAIL: Final = 0.9
+LATENCY_MS_MIN: Final = 1e-6
+"""A latency of 0 has no logarithm, and counts as one tick of the run's clock."""
+COLUMNS: Final = ("quantile", "one_ms", "other_ms", "ratio", "low", "high", "verdict")
+FAILURE_COLUMNS: Final = ("one_failed_share", "other_failed_share", "failure_verdict")
 BLOCKS: Final = 5
 """Blocks of each run. With fewer seconds than that there is no verdict; `_student` holds for this number alone."""
 
@@ -37,11 +50,23 @@ BLOCKS: Final = 5
 def compare(
     one: Run | pd.DataFrame, other: Run | pd.DataFrame, *, by: str = "op", quantiles: Sequence[float] = QUANTILES
 ) -> pd.DataFrame:
-    """Compares the latency of acknowledged operations: a row per quantile and per value of `by` that both runs have.
+    """Compares latency and failures: a row per quantile and per value of `by` that both runs have.
 
-    Columns: `by`, quantile, one_ms, other_ms, ratio (other / one), low and high (95 % confidence bounds of the ratio,
-    for all rows jointly), verdict: `other` is "faster" or "slower", "no change", or "too short": a run has fewer than
-    five seconds with such operations, or too few operations for this quantile, which is then NaN.
+    A failure ranks as slower than every answer. A rejection such as `VersionMismatch` is an answer.
+
+    Columns: `by`, quantile, one_ms, other_ms (NaN among the failures, or with too few operations), ratio (other / one),
+    low and high (95 % confidence bounds of the ratio, for all rows jointly), and the verdict on `other`:
+
+    - "slower" or "faster": the interval excludes 1. Or only one run has the quantile among its failures, and that run
+      has significantly more failures.
+    - "more failures": `other` is not "slower", but has significantly more failures. This overrules the next three, and
+      "faster".
+    - "no change": the interval contains 1, and stays within a factor of 1.25, or of 2 for quantiles above 0.9.
+    - "cannot tell": the interval contains 1 and is wider, or reaches into the failures. Record longer runs.
+    - "too short": a run has fewer than five seconds with such operations, or too few operations for this quantile.
+
+    one_failed_share, other_failed_share: the fractions of the operations that got no answer. failure_verdict compares
+    them: "more failures", "fewer failures", "no change" (within a factor of 1.25, or none at all), or "cannot tell".
 
     Args:
         one: The baseline: a run, or its `ops`.
@@ -50,23 +75,63 @@ def compare(
         quantiles: The quantiles, each from 0 to 1.
 
     Raises:
-        ConfigError: The data is neither a run nor a frame. Or `ops` does not have a column of `by`.
+        ConfigError: The data is neither a run nor a frame. Or `ops` does not have a column of `by`. Or a failure has
+            no value in that column.
     """
-    groups = [dict(list(_acknowledged(run, by).groupby(by, observed=True))) for run in (one, other)]
+    ones, others = _samples(one, by), _samples(other, by)
+    pairs = {name: (ones[name], others[name]) for name in sorted(ones.keys() & others.keys(), key=str)}
+    # All tests of the table share the significance level equally.
+    test_count = sum(all(each.has_enough(share) for each in pair) for pair in pairs.values() for share in quantiles)
+    test_count += sum(any(each.failed_share for each in pair) for pair in pairs.values())
+    critical_value = _student(ERRORS / max(1, test_count))
     rows = []
-    for name in sorted(groups[0].keys() & groups[1].keys(), key=str):
-        samples = [_Sample(group[name]) for group in groups]
+    for name, (first, second) in pairs.items():
+        failure_verdict = _compare_failures(first, second, critical_value)
         for share in quantiles:
-            first, second = (sample.quantile(share) for sample in samples)
-            error = math.hypot(*(sample.error(share, seed) for seed, sample in enumerate(samples)))
-            rows.append((name, share, first, second, second / first, error))
-    table = pd.DataFrame(rows, columns=[by, "quantile", "one_ms", "other_ms", "ratio", "error"])
-    # The errors are those of logarithms, so the margin is a factor. The rows share the significance level equally.
-    margin = np.exp(_student(ERRORS / max(1, table["error"].count())) * table.pop("error"))
-    table = table.assign(low=table["ratio"] / margin, high=table["ratio"] * margin)
-    is_too_short, is_slower, is_faster = table["low"].isna(), table["low"] > 1, table["high"] < 1
-    verdicts = np.select([is_too_short, is_slower, is_faster], VERDICTS[1:], VERDICTS[0])
-    return table.assign(verdict=verdicts)
+            latency = _compare_quantile(first, second, share, critical_value, failure_verdict)
+            rows.append((name, share, *latency, first.failed_share, second.failed_share, failure_verdict))
+    return pd.DataFrame(rows, columns=[by, *COLUMNS, *FAILURE_COLUMNS])
+
+
+def _compare_quantile(
+    one: _Sample, other: _Sample, share: float, critical_value: float, failure_verdict: str
+) -> tuple[float, float, float, float, float, str]:
+    """Returns one_ms, other_ms, ratio, low, high and the verdict."""
+    one_ranked, other_ranked = one.quantile(share), other.quantile(share)
+    one_ms, other_ms = (math.nan if ms == math.inf else ms for ms in (one_ranked, other_ranked))
+    ratio = other_ms / one_ms
+    # The errors are those of logarithms, so the margin is a factor.
+    margin = float(np.exp(critical_value * math.hypot(one.error(share, seed=0), other.error(share, seed=1))))
+    low, high = ratio / margin, ratio * margin
+    tolerance = TAIL_TOLERANCE if share > TAIL else TOLERANCE
+    if low > 1 or (one_ranked < other_ranked == math.inf and failure_verdict == "more failures"):
+        verdict = "slower"
+    elif failure_verdict == "more failures":
+        verdict = failure_verdict
+    elif high < 1 or (other_ranked < one_ranked == math.inf and failure_verdict == "fewer failures"):
+        verdict = "faster"
+    elif not (one.has_enough(share) and other.has_enough(share)):
+        verdict = "too short"
+    elif low >= 1 / tolerance and high <= tolerance:
+        verdict = "no change"
+    else:
+        verdict = "cannot tell"
+    return one_ms, other_ms, ratio, low, high, verdict
+
+
+def _compare_failures(one: _Sample, other: _Sample, critical_value: float) -> str:
+    """Tests whether chance explains the difference between the shares of failures.
+
+    Failures come in bursts, so two runs of one setup may differ by more than independent failures would. The run with
+    fewer failures shows by how much. The other run must not set that measure: an outage would then explain itself.
+    """
+    better, worse = sorted((one, other), key=lambda each: each.failed_share)
+    pooled = (one.failed_share * one.count + other.failed_share * other.count) / (one.count + other.count)
+    error_if_independent = math.sqrt(pooled * (1 - pooled) * (1 / one.count + 1 / other.count))
+    margin = critical_value * max(error_if_independent, math.sqrt(2) * better.failed_share_error)
+    if worse.failed_share - margin > better.failed_share:
+        return "more failures" if worse is other else "fewer failures"
+    return "no change" if worse.failed_share + margin <= TOLERANCE * better.failed_share else "cannot tell"
 
 
 def _student(errors: float) -> float:
@@ -75,10 +140,15 @@ def _student(errors: float) -> float:
     return 2 * math.sqrt(math.cos(math.acos(root) / 3) / root - 1)
 
 
-def _acknowledged(run: Run | pd.DataFrame, by: str) -> pd.DataFrame:
+def _samples(run: Run | pd.DataFrame, by: str) -> dict[Any, _Sample]:
     ops, _ = grouped_ops(run, by, "status", "latency_ms", "t_invoke")
-    ok = ops[(ops["status"] == "ok") & (ops["latency_ms"] > 0)]
-    return ok[[by, "latency_ms", "t_invoke"]]
+    ranked = ops[[by, "t_invoke"]].assign(latency_ms=ranked_latencies(ops).clip(lower=LATENCY_MS_MIN))
+    if count := (ranked[by].isna() & ~is_answered(ops)).sum():
+        raise ConfigError(
+            f"{count:,} operations failed and have no {by!r}, so the comparison would leave them out: compare by='op', "
+            f"or pass `run.ops.dropna(subset={by!r})`"
+        )
+    return {name: _Sample(rows) for name, rows in ranked.dropna().groupby(by, observed=True)}
 
 
 class _Sample:
@@ -92,26 +162,38 @@ class _Sample:
         block_of = second_of * BLOCKS // len(seconds)
         self._counts_up_to: Any = np.array([np.cumsum(block_of == block) for block in range(BLOCKS)])
         """Element [b, i] is how many of the latencies 0 to i are in block b."""
+        has_failed = pd.Series(np.isinf(self._latencies))
+        self.count = len(has_failed)
+        self.failed_share = float(has_failed.mean())
+        self.failed_share_error = float(np.nan_to_num(has_failed.groupby(block_of).mean().sem()))
+        """The standard error of `failed_share`, from the differences between the blocks."""
+
+    def has_enough(self, share: float) -> bool:
+        """Whether there are enough seconds and operations to estimate this quantile's error."""
+        return not self._is_short and bool(is_enough(self.count, share))
 
     def quantile(self, share: float) -> float:
-        """Returns the latency at this quantile, in ms; NaN if there are too few operations."""
+        """Returns the latency at this quantile, in ms; infinity among the failures; NaN with too few operations."""
         if not is_enough(len(self._latencies), share):
             return math.nan
         return float(self._quantile_of_draws(np.ones((1, BLOCKS), dtype="int64"), share)[0])
 
     def error(self, share: float, seed: int) -> float:
-        """Returns the standard error of the quantile's logarithm; NaN if there is too little data."""
-        if self._is_short or not is_enough(len(self._latencies), share):
+        """Returns the standard error of the quantile's logarithm; NaN with too little data, or near the failures."""
+        if not self.has_enough(share):
             return math.nan
         draws = np.random.default_rng(seed).multinomial(BLOCKS, np.full(BLOCKS, 1 / BLOCKS), size=DRAWS)
-        return float(np.log(self._quantile_of_draws(draws, share)).std() * math.sqrt(BLOCKS / (BLOCKS - 1)))
+        drawn_ms = self._quantile_of_draws(draws, share)
+        if np.isinf(drawn_ms).any():
+            return math.nan
+        return float(np.log(drawn_ms).std() * math.sqrt(BLOCKS / (BLOCKS - 1)))
 
     def _quantile_of_draws(self, draws: Any, share: float) -> Any:
         """Returns the `share` quantile of each draw. A draw says how often each block was picked: [2, 0, 1, 1, 1].
 
         Bisects, in all draws at once, for the lowest latency at which the draw's count reaches the wanted rank.
         """
-        wanted_rank = share * (draws @ self._counts_up_to[:, -1])
+        wanted_rank = np.round(share * (draws @ self._counts_up_to[:, -1]), 6)  # as in `quantiles_by`
         low, high = np.zeros(len(draws), dtype="int64"), np.full(len(draws), len(self._latencies) - 1)
         while (low < high).any():
             middle = (low + high) // 2

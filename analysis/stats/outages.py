@@ -1,16 +1,6 @@
 """Measures, from a recorded run, how long the store was unavailable after each injected fault or change of leader.
 
-A *gap* is the time between two successive acknowledgements, counted from when a client first waited: idle time is no
-outage. For example, a put is acknowledged at 1.0 s, the next put is invoked at 1.2 s, and a new leader acknowledges it
-at 1.9 s. That is a gap of 700 ms. The last gap ends with the run. A gap's resolution is the interval between attempts.
-
-An operation is *acknowledged* when the store has committed and computed it. That includes a rejection based on the
-key's contents, such as a version mismatch, which is recognised by the term in its row.
-
-Writes and reads have separate gaps, because one kind may be answered while the other waits. Stale reads are in neither:
-any member answers them.
-
-`_Gaps` measures all gaps once. A fault (`unavailability`), a change of leader (`leader_gaps`) and the whole run
+gaps.py measures all *gaps* once. A fault (`unavailability`), a change of leader (`leader_gaps`) and the whole run
 (`longest_gap`) each pick the longest gap of their period, so one outage has one length wherever it is shown.
 """
 
@@ -21,25 +11,19 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any, Final
 
-import numpy as np
 import pandas as pd
 
 from raft_actors.analysis.arguments import clock_bound, frame_of, reject_several_runs, require_run
 from raft_actors.analysis.frames import detail
 from raft_actors.analysis.run import Run, trimmed_until_ns
+from raft_actors.analysis.stats.failures import is_answered
+from raft_actors.analysis.stats.faults import NEVER, effect_ends, fault_ends
+from raft_actors.analysis.stats.gaps import GAP, Gaps
 from raft_actors.analysis.stats.replication import CANDIDATES
 from raft_actors.analysis.stats.summary import end_of, run_end
 from raft_actors.errors import RunError
 from raft_actors.recording.schema import INT64_MAX, INT64_MIN, WRITE_OPS
 
-GAP: Final = {
-    "last_ok_before": "Int64",
-    "first_ok_after": "Int64",
-    "gap_ms": "float64",
-    "write_gap_ms": "float64",
-    "read_gap_ms": "float64",
-}
-"""The columns that describe a gap, with their dtypes."""
 OF_FAULT: Final = {
     "fault_id": "string",
     "kind": "string",
@@ -52,6 +36,8 @@ OF_FAULT: Final = {
     "longest_ms": "float64",
     "n_unknown": "Int64",
     "n_not_done": "Int64",
+    "in_force": "bool",
+    "overlaps": "string",
 }
 """The columns of `unavailability`."""
 OF_CHANGE: Final = {
@@ -71,19 +57,22 @@ OPS_COLUMNS: Final = ("op", "status", "t_invoke", "t_return", "latency_ms", "ter
 def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataFrame:
     """Returns how long the store was unavailable during each fault: one row per fault, in order.
 
-    Each row covers a period that starts with the fault. The period ends when the fault is over and a leader elected
-    since then has answered. At the latest, and if there is no new leader, it ends when the next fault starts or the run
-    ends.
+    Each row covers the fault's *period*, which lasts while the fault is in force, and until the store has recovered:
+    a killed member runs again, a killed leader has a successor, and an operation that began after that is answered.
+    An idle store cannot show that it answers, so a period without waiting clients also ends with the next fault.
 
-    gap_ms: the longest time of the period in which a client waited and no write, or no read, was acknowledged; NaN if
+    in_force: whether the fault had not ended when the recording did. overlaps: the ids of the faults whose periods
+    overlap this one, as in "f2, f3", or null. Each of these faults shows what happened in the common time.
+
+    gap_ms: the longest time of the period in which a client waited and no write, or no read, was answered; NaN if
     no client waited. Stale reads do not count. A gap that outlasts the period is given in full. write_gap_ms,
-    read_gap_ms: how long each kind had no answer at that time.
-    last_ok_before, first_ok_after: the acknowledgements around the gap, ns since run start, or null.
+    read_gap_ms: how long each kind had no answer at that time. t_gap_start: when the gap began. last_ok_before,
+    first_ok_after: the answers around the gap. These three are ns since the run's start, or null.
 
-    detect_ms, elect_ms: from the fault until a member campaigned, and until a member led. first_commit_ms: until a
-    client had the answer to a write that this or a later leader committed. These three are NaN if that did not happen
-    before the next fault. longest_ms: the longest latency of the operations in flight in the period, except those that
-    ran mostly after the next fault began; NaN without any. n_unknown, n_not_done: how many of them had that outcome.
+    detect_ms, elect_ms: from the fault until a member campaigned, and until a member led; NaN if that did not happen
+    in the period. first_commit_ms: until a client had the answer to a write that this or a later leader committed.
+    longest_ms: the longest latency of the operations in flight in the period, except those that ran mostly after a
+    later period began; NaN without any. n_unknown, n_not_done: how many of them failed with that outcome.
 
     If several machines stamped the rows, values that their clock skew makes uncertain are missing.
 
@@ -96,21 +85,21 @@ def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataF
         RunError: A `leader` event has no member or term.
     """
     ops, t_run_end = require_run(run).ops, run_end(run.ops, run.events, run.meta.get("t_end"))
-    starts, ends = run.faults["t_start"], run.faults["t_end"].fillna(run.faults["t_start"])
     op_ends = ops["t_return"].fillna(t_run_end)
     events_skew_ns, ops_skew_ns = (clock_bound(run, name, "faults") for name in ("events", "ops"))
-    gaps, changes = _Gaps(ops, writes, t_run_end, clock_bound(run, "ops")), _leader_changes(ops, run.events)
+    gaps, changes = Gaps(ops, writes, t_run_end, clock_bound(run, "ops")), _leader_changes(ops, run.events)
     roles = run.events[run.events["kind"] == "role"]
     campaigns = roles.loc[detail(roles, "role").isin(CANDIDATES), "t_event"]
     elected = pd.Series([change.t_leader for change in changes], dtype="int64")
-    committed = ops.loc[_is_acknowledged(ops), ["t_return", "term"]].dropna().astype("int64")
+    committed = ops.loc[is_answered(ops), ["t_return", "term"]].dropna().astype("int64")
+    periods, is_in_force = _periods(run, gaps, ops_skew_ns), fault_ends(run.faults) == NEVER
     rows = []
-    for start, fault_end, fault in zip(starts.tolist(), ends.tolist(), run.faults.itertuples(), strict=True):
-        next_start: int = min(starts[starts > start], default=INT64_MAX)
-        # A campaign, an election or a commit is attributed to this fault until the next fault, or the run's end.
-        search_end = max(start, t_run_end) if next_start == INT64_MAX else next_start
-        new_leaders_answered = [change.t_answered for change in changes if start <= change.t_leader < search_end]
-        period_end = min(next_start, max([fault_end, *new_leaders_answered])) if new_leaders_answered else next_start
+    for position, fault in enumerate(run.faults.itertuples()):
+        start, period_end, next_start = periods.iloc[position].tolist()
+        is_overlapping = (periods["start"] < period_end) & (periods["end"] > start)
+        is_overlapping.iloc[position] = False
+        # The answer that ends a period follows the election, even if the members' clocks say otherwise.
+        search_end = min(next_start, period_end + ops_skew_ns + 2 * events_skew_ns)
         elect_ms = _first_ms(elected, start, search_end, events_skew_ns)
         term_before = max((change.term for change in changes if change.t_leader < start), default=0)
         of_new_term = committed.loc[committed["term"] > term_before, "t_return"]
@@ -128,16 +117,33 @@ def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataF
                 "kind": fault.kind,
                 "target": fault.target,
                 "t_start": start,
+                "in_force": is_in_force.iloc[position],
+                "overlaps": ", ".join(run.faults.loc[is_overlapping, "fault_id"]) or None,
                 "detect_ms": _first_ms(campaigns, start, search_end, events_skew_ns),
                 "elect_ms": elect_ms,
                 "first_commit_ms": math.nan
                 if math.isnan(elect_ms)
-                else _first_ms(of_new_term, start, search_end, ops_skew_ns),
+                else _first_ms(of_new_term, start, next_start, ops_skew_ns),
                 **{name: cost if cost == possible_costs[name] else None for name, cost in sure_costs.items()},
                 **gaps.longest(start + 1, period_end),  # a gap that ended with the fault's start is not its gap
             }
         )
     return _table([row for row in rows if _has_operations(run, row["t_start"])], OF_FAULT)
+
+
+def _periods(run: Run, gaps: Gaps, skew_ns: int) -> pd.DataFrame:
+    """Returns the `start` and `end` of each fault's period, and `next_start`, when the first fault after it began."""
+    # One member alone answers a stale read or a lease read, so neither shows that the store has recovered.
+    answers = run.ops[is_answered(run.ops) & ~run.ops["consistency"].isin(["stale", "lease"])]
+    invoked, returned = answers[["t_invoke", "t_return"]].dropna().to_numpy(dtype="int64").T
+    starts = run.faults["t_start"].to_numpy()
+    rows = []
+    for start, effect_end in zip(starts, effect_ends(run), strict=True):
+        outage_end = gaps.silent_until(effect_end)
+        answered_again = returned[invoked >= effect_end + skew_ns].min(initial=NEVER)
+        next_start = starts[(starts > start) & (starts >= outage_end)].min(initial=NEVER)
+        rows.append((start, max(outage_end, min(answered_again, next_start)), next_start))
+    return pd.DataFrame(rows, columns=["start", "end", "next_start"], index=run.faults.index, dtype="int64")
 
 
 def leader_gaps(
@@ -155,8 +161,8 @@ def leader_gaps(
     late answer of the former leader. Two changes without an acknowledgement between them share one gap.
 
     Columns: term, t_leader, leader_before (null for the first leader), leader_after; write_gap_ms, read_gap_ms, gap_ms,
-    last_ok_before, first_ok_after, n_unknown, n_not_done: as in `unavailability`, where the last two count the
-    operations in flight since the gap began; recovered: whether this or a later leader acknowledged anything.
+    t_gap_start, last_ok_before, first_ok_after, n_unknown, n_not_done: as in `unavailability`, where the last two count
+    the operations in flight since `last_ok_before`; recovered: whether this or a later leader acknowledged anything.
 
     Args:
         ops: A run, or its `ops`.
@@ -178,7 +184,7 @@ def leader_gaps(
     clock_bound_ns = clock_bound_ns or clock_bound(ops, "ops")
     ops, events = frame_of(ops, "ops", *OPS_COLUMNS), frame_of(events, "events", "t_event", "member", "kind", "details")
     reject_several_runs(ops, events)
-    gaps, failed = _Gaps(ops, writes, run_end(ops, events, t_end), clock_bound_ns), ops[~_is_acknowledged(ops)]
+    gaps, failed = Gaps(ops, writes, run_end(ops, events, t_end), clock_bound_ns), ops[~is_answered(ops)]
     rows, previous_leader = [], None
     for change in _leader_changes(ops, events):
         gap = gaps.longest(change.t_begin, change.t_answered)
@@ -198,7 +204,7 @@ def leader_gaps(
 def longest_gap(run: Run) -> dict[str, Any]:
     """Returns the columns of `GAP` for the whole run: a store may be silent without a fault, too."""
     end = run_end(run.ops, run.events, run.meta.get("t_end"))
-    return _Gaps(run.ops, WRITE_OPS, end, clock_bound(run, "ops")).longest(INT64_MIN, INT64_MAX)
+    return Gaps(run.ops, WRITE_OPS, end, clock_bound(run, "ops")).longest(INT64_MIN, INT64_MAX)
 
 
 def _has_operations(run: Run, at_ns: int) -> bool:
@@ -210,13 +216,9 @@ def _table(rows: list[dict[str, Any]], dtypes: dict[str, str]) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=list(dtypes), dtype=object).astype(dtypes)
 
 
-def _is_acknowledged(ops: pd.DataFrame) -> pd.Series[bool]:
-    return (ops["status"] == "ok") | ops["term"].notna()
-
-
 def _costs(under_way: pd.DataFrame) -> dict[str, Any]:
-    """Longest latency of the operations that were under way, and how many ended as unknown or not done."""
-    statuses = under_way["status"]
+    """Longest latency of the operations that were under way, and how many failed as unknown or not done."""
+    statuses = under_way.loc[~is_answered(under_way), "status"]
     return {
         "longest_ms": under_way["latency_ms"].max(),
         "n_unknown": (statuses == "unknown").sum(),
@@ -253,7 +255,7 @@ def _leader_changes(ops: pd.DataFrame, events: pd.DataFrame) -> list[_LeaderChan
         or leader_events["member"].isna().any()
     ):
         raise RunError("an event of kind leader needs its member, and `term` in its details; record both")
-    ok = ops.loc[_is_acknowledged(ops) & ops["t_return"].notna(), ["t_invoke", "t_return", "term"]]
+    ok = ops.loc[is_answered(ops) & ops["t_return"].notna(), ["t_invoke", "t_return", "term"]]
     invoked, returned, terms = ok.fillna({"term": -1}).to_numpy(dtype="int64").T
     changes = []
     first_of_each_term = leader_events.drop_duplicates("term").sort_values("term", kind="stable")
@@ -266,76 +268,3 @@ def _leader_changes(ops: pd.DataFrame, events: pd.DataFrame) -> list[_LeaderChan
         begin = min(t_leader, answered)
         changes.append(_LeaderChange(term=term, leader=member, t_leader=t_leader, t_begin=begin, t_answered=answered))
     return changes
-
-
-class _Gaps:
-    """All gaps of a run, of writes and of reads."""
-
-    def __init__(self, ops: pd.DataFrame, writes: Collection[str], t_end: int, clock_bound_ns: int) -> None:
-        is_write = ops["op"].isin(list(writes))
-        is_read = ~is_write & (ops["consistency"] != "stale")
-        self._writes, self._reads = (_GapsOfKind(ops[is_kind], t_end) for is_kind in (is_write, is_read))
-        self._measurable_ms_min = 2 * clock_bound_ns / 1e6
-        """The shortest gap that is reported. A shorter gap may be only the skew between two clients' clocks."""
-
-    def longest(self, start: int, until: int) -> dict[str, Any]:
-        """Returns the columns of `GAP`: the period's longest gap, and how long writes and reads each waited then."""
-        writes, reads = self._writes.longest(start, until), self._reads.longest(start, until)
-        # Keep the longer of the two gaps, and measure the other kind again, during that gap.
-        if writes.lasted_ns >= max(1, reads.lasted_ns):
-            reads = self._reads.longest(writes.begin + 1, writes.end)
-        elif reads.lasted_ns:
-            writes = self._writes.longest(reads.begin + 1, reads.end)
-        longer = max(writes, reads, key=lambda gap: (gap.ms, gap.last_ok_before or 0))
-        lengths = {"gap_ms": longer.ms, "write_gap_ms": writes.ms, "read_gap_ms": reads.ms}
-        known = {name: ms if ms > 0 and ms >= self._measurable_ms_min else math.nan for name, ms in lengths.items()}
-        return known | {"last_ok_before": longer.last_ok_before, "first_ok_after": longer.first_ok_after}
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Gap:
-    """A gap that was chosen for a period. Times are ns since the run's start."""
-
-    begin: int
-    end: int
-    lasted_ns: int
-    """The gap's length up to the period's end; 0 if no client waited."""
-    last_ok_before: int | None
-    first_ok_after: int | None
-
-    @property
-    def ms(self) -> float:
-        return (self.end - self.begin) / 1e6 if self.lasted_ns else 0.0
-
-
-class _GapsOfKind:
-    """The gaps of the writes, or of the reads, in order. Gap n lasts from `_begins[n]` to `_ends[n]`.
-
-    Gap n ends with acknowledgement n, whose time is `_answered[n]`. One more gap ends with the run.
-    """
-
-    def __init__(self, ops: pd.DataFrame, t_end: int) -> None:
-        invoked, ended = np.sort(ops["t_invoke"].to_numpy(dtype="int64")), np.sort(end_of(ops).to_numpy())
-        self._answered: Any = np.sort(ops.loc[_is_acknowledged(ops), "t_return"].dropna().to_numpy(dtype="int64"))
-        # A gap begins with the previous acknowledgement if an operation was in flight then. Otherwise the clients were
-        # idle, and the gap begins with the next invocation.
-        previous = np.insert(self._answered, 0, INT64_MIN)
-        in_flight = np.searchsorted(invoked, previous, "right") - np.searchsorted(ended, previous, "right")
-        next_invoked = np.append(invoked, t_end)[np.searchsorted(invoked, previous)]
-        self._begins: Any = np.where(in_flight > 0, previous, next_invoked)
-        self._ends: Any = np.append(self._answered, t_end)
-
-    def longest(self, start: int, until: int) -> _Gap:
-        """Returns the gap of this period that was the longest by the period's end.
-
-        What a gap lasted after `until` does not count for the choice: it may be the outage of the next fault."""
-        first, last = np.searchsorted(self._answered, [start, max(start, until)])
-        lasted = np.minimum(self._ends[first : last + 1], until) - self._begins[first : last + 1]
-        at = first + int(lasted.argmax())
-        return _Gap(
-            begin=int(self._begins[at]),
-            end=int(self._ends[at]),
-            lasted_ns=max(0, int(lasted.max())),
-            last_ok_before=int(self._answered[at - 1]) if at else None,
-            first_ok_after=int(self._answered[at]) if at < len(self._answered) else None,
-        )

@@ -14,10 +14,9 @@ from typing import Final, NamedTuple
 
 from raft_actors.analysis.frames import detail
 from raft_actors.analysis.run import Run
+from raft_actors.analysis.stats.faults import KILLS, hits_peer
 
 ABSENT: Final = ("down", "paused")
-KILLS: Final = ("kill", "remove_actor", "wipe", "damage", "kill_node")
-"""The kinds of faults that end a member's peer."""
 SILENT_NS: Final = 3_000_000_000
 """Each member is sampled twice a second, less often while another one does not answer. A longer silence is absence."""
 
@@ -34,9 +33,7 @@ class Span(NamedTuple):
 
 def spans_of(run: Run, member: int, t_end: int) -> list[Span]:
     """Returns the member's states in order, from its first event until `t_end`."""
-    # Only the faults that hit this member's peer, and were neither rejected nor without effect.
-    faults = run.faults[(run.faults["target"] == member) & (detail(run.faults, "only") != "server")]
-    faults = faults[detail(faults, "refused").isna() & ~faults["fault_id"].isin(run.ineffective)]
+    faults = run.faults[(run.faults["target"] == member) & hits_peer(run.faults)]
     kills = faults.loc[faults["kind"].isin(KILLS), "t_start"].tolist()
     changes = [*_changes(run, member, kills), (t_end, "", None)]
     spans = [Span(begin, end, state, term) for (begin, state, term), (end, _, _) in pairwise(changes)]

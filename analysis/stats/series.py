@@ -16,6 +16,7 @@ import pandas as pd
 
 from raft_actors.analysis.arguments import frame_of
 from raft_actors.analysis.run import Run
+from raft_actors.analysis.stats.failures import is_answered, ranked_latencies
 from raft_actors.analysis.stats.summary import end_of, grouped_ops, quantiles_by
 
 QUANTILES: Final = (0.5, 0.9, 0.99, 0.999)
@@ -42,8 +43,11 @@ def rate(ops: Run | pd.DataFrame, window: str = "1s", *, by: str = "status") -> 
 
 
 def percentiles(ops: Run | pd.DataFrame, window: str = "1s", quantiles: Sequence[float] = QUANTILES) -> pd.DataFrame:
-    """Returns latency quantiles in ms of the operations that were acknowledged in each window: a row per window, by its
-    end (UTC), and a column per quantile, such as `p99_ms`. A quantile is NaN if its window has too few operations.
+    """Returns latency quantiles in ms of the operations that ended in each window.
+
+    The result has a row per window, by its end (UTC), a column per quantile, such as `p99_ms`, and `failed_share`, the
+    fraction that got no answer. A failure ranks as slower than every answer. A quantile is NaN if it is among the
+    failures, or if its window has too few operations.
 
     Args:
         ops: A run, or its `ops`.
@@ -102,10 +106,11 @@ def rate_between(edges: Any, ended: Any, names: pd.Series[Any]) -> pd.DataFrame:
 
 
 def percentiles_between(edges: Any, ended: Any, ops: pd.DataFrame, quantiles: Sequence[float]) -> pd.DataFrame:
-    """Returns the latency quantiles of acknowledged operations: a row for each window between two edges."""
+    """Returns the latency quantiles and the share of failures: a row for each window between two edges."""
     names = {"max_ms" if share == 1 else f"p{100 * share:g}_ms": share for share in quantiles}
     windows = pd.Series(_window_of(edges, ended), index=ops.index)
-    return pd.DataFrame(quantiles_by(ops["latency_ms"].where(ops["status"] == "ok"), windows, len(edges) - 1, names))
+    table = pd.DataFrame(quantiles_by(ranked_latencies(ops), windows, len(edges) - 1, names))
+    return table.assign(failed_share=(~is_answered(ops)).groupby(windows).mean().reindex(table.index))
 
 
 def _window_of(edges: Any, ended: Any) -> Any:
@@ -114,9 +119,10 @@ def _window_of(edges: Any, ended: Any) -> Any:
 
 
 def ecdf(ops: Run | pd.DataFrame, by: str | Sequence[str] = "op") -> pd.DataFrame:
-    """Returns the cumulative distribution of the latency of acknowledged operations.
+    """Returns the cumulative distribution of the latency: a row for each answered operation.
 
-    The columns are `by`, `latency_ms`, and `share`: the fraction of operations that took at most that long.
+    The columns are `by`, `latency_ms`, and `share`: the fraction of operations that were answered within that time.
+    Failures count too, so if a tenth of the operations failed, `share` ends at 0.9.
 
     Args:
         ops: A run, or its `ops`.
@@ -126,7 +132,8 @@ def ecdf(ops: Run | pd.DataFrame, by: str | Sequence[str] = "op") -> pd.DataFram
         ConfigError: The data is neither a run nor a frame. Or `ops` does not have a column of `by`.
     """
     ops, by = grouped_ops(ops, by, "status", "latency_ms")
-    ok = ops.loc[(ops["status"] == "ok") & ops["latency_ms"].notna(), [*by, "latency_ms"]]
-    ordered = ok.sort_values([*by, "latency_ms"], ignore_index=True)
+    ranked = ops[by].assign(latency_ms=ranked_latencies(ops)).dropna(subset="latency_ms")
+    ordered = ranked.sort_values([*by, "latency_ms"], ignore_index=True)
     groups = ordered.groupby(by, observed=True, dropna=False)["latency_ms"]
-    return ordered.assign(share=groups.rank(method="max", pct=True))
+    ordered["share"] = groups.rank(method="max", pct=True)
+    return ordered[ordered["latency_ms"] < np.inf].reset_index(drop=True)

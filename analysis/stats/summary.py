@@ -8,19 +8,21 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import numpy as np
 import pandas as pd
 
-from raft_actors.analysis.arguments import clock_bound, columns_of, frame_of, reject_several_runs
+from raft_actors.analysis.arguments import clock_bound, columns_of, frame_of, reject_several_runs, require_run
 from raft_actors.analysis.run import Run
+from raft_actors.analysis.stats.failures import is_answered, ranked_latencies
+from raft_actors.analysis.stats.faults import fault_ends, fault_sets
 from raft_actors.errors import ConfigError
 from raft_actors.recording.schema import INT64_MAX
 
 QUANTILES: Final = {"p50_ms": 0.5, "p90_ms": 0.9, "p95_ms": 0.95, "p99_ms": 0.99, "p99.9_ms": 0.999, "max_ms": 1.0}
 PHASES: Final = ("steady", "during", "after")
-PERIODS: Final = ("phase", "leader", "term")
+PERIODS: Final = ("fault", "phase", "leader", "term")
 """The columns of `ops` whose values divide a run into successive periods. Those of `op` or `client` overlap."""
 PAUSE_NS: Final = 1_000_000_000
 PAUSE_FACTOR: Final = 10
@@ -28,53 +30,82 @@ PAUSE_FACTOR: Final = 10
 intervals between the group's invocations. So a group whose operations are merely rare has no pauses."""
 
 
-def summary(ops: Run | pd.DataFrame, by: str | Sequence[str] = "op", *, include_failed: bool = False) -> pd.DataFrame:
+def summary(
+    ops: Run | pd.DataFrame, by: str | Sequence[str] = "op", *, include_failed: bool | Literal["as_slowest"] = False
+) -> pd.DataFrame:
     """Returns the number, outcomes, throughput and latency of operations: one row per value of `by`.
 
-    `by` names columns of `ops`. If a whole run is passed, it may also name "phase" (see `phases`).
+    `by` names columns of `ops`. If a whole run is passed, it may also name "phase" (see `phases`) and "fault".
 
-    `count`, `ok`, `not_done`, `unknown`: numbers of operations. `rate`: ok per second of `active_s`; NaN if no time
-    passed, or for a single operation. `active_s`: the seconds of the group's stretches, each from its first invocation
-    to its last return. A stretch ends with its run, where the `phase`, `leader` or `term` in `by` changes, and where
-    the group pauses: for more than a second and ten times its usual interval, without being held up by an outage.
+    "fault" is the set of faults that were in force when an operation was due, or else invoked: "none", or a name such
+    as "drop request=0.05 reply=0.05". A kill counts until its member runs again. The faults' parameters become columns,
+    named by fault and argument, such as `drop_request` and `delay_ms_max`.
+
+    `count`, `ok`, `not_done`, `unknown`: numbers of operations. `failed_share`: the fraction that got no answer, from 0
+    to 1. A rejection such as `VersionMismatch` is `not_done`, but is an answer.
+
+    `rate`: ok per second of `active_s`; NaN if no time passed, or for a single operation. `active_s`: the seconds of
+    the group's stretches, each from its first invocation to its last return. A stretch ends with its run, where the
+    `fault`, `phase`, `leader` or `term` in `by` changes, and where the group pauses: for more than a second and ten
+    times its usual interval, without being held up by an outage.
 
     `mean_ms`, and the quantiles `p50_ms` ... `max_ms`: each quantile is an observed latency (nearest rank), or NaN with
-    too few operations: p99 needs a hundred. Latencies cover only ok operations, with the others counted beside them,
-    because a quantile that hides its timeouts means nothing. With `include_failed` they cover all operations that
-    ended, timeouts too.
+    too few operations: p99 needs a hundred.
 
     Args:
         ops: A run, or its `ops`.
         by: The column or columns to group by.
-        include_failed: Whether the latencies also cover operations that failed.
+        include_failed: Which operations the latencies cover. False: those that are ok. True: all that ended, each with
+            its own time. "as_slowest": all, and a failure ranks as slower than every answer, as in `compare` and in
+            the plots. A quantile among the failures is then NaN, and so is a mean that includes a failure.
 
     Raises:
-        ConfigError: The data is neither a run nor a frame. Or `ops` does not have a column of `by`.
+        ConfigError: The data is neither a run nor a frame. Or `ops` does not have a column of `by`. Or `include_failed`
+            has another value.
     """
+    source = ops
     ops, by = grouped_ops(ops, by, "status", "t_invoke", "t_return", "latency_ms")
     if not by:
         raise ConfigError("summary needs at least one column to group by: pass one, such as by='op'")
-    latencies = ops["latency_ms"] if include_failed else ops["latency_ms"].where(ops["status"] == "ok")
+    latencies = _latencies(ops, include_failed)
     outcomes = {status: ops["status"] == status for status in ("ok", "not_done", "unknown")}
-    groups = ops[by].assign(took_ms=latencies, **outcomes).groupby(by, observed=True, dropna=False, sort=True)
+    rows = ops[by].assign(took_ms=latencies, has_failed=~is_answered(ops), **outcomes)
+    groups = rows.groupby(by, observed=True, dropna=False, sort=True)
     table = groups.agg(
-        count=("ok", "size"), **{status: (status, "sum") for status in outcomes}, mean_ms=("took_ms", "mean")
+        count=("ok", "size"),
+        **{status: (status, "sum") for status in outcomes},
+        failed_share=("has_failed", "mean"),
+        mean_ms=("took_ms", "mean"),
     ).reset_index()
-    mean_ms, group_of_row = table.pop("mean_ms"), groups.ngroup()
+    mean_ms, group_of_row = table.pop("mean_ms").replace(math.inf, math.nan), groups.ngroup()
     table["active_s"] = _active_ns(ops, by, group_of_row.to_numpy(), len(table)) / 1e9
     has_rate = (table["active_s"] > 0) & ((table["count"] > 1) | (table["ok"] == 0))
     table["rate"] = (table["ok"] / table["active_s"]).where(has_rate)
     quantiles = quantiles_by(latencies, group_of_row, len(table))
-    measures = dict.fromkeys(["active_s", "rate", "mean_ms", *QUANTILES], "float64")
+    measures = dict.fromkeys(["failed_share", "active_s", "rate", "mean_ms", *QUANTILES], "float64")
     counts = dict.fromkeys(("count", *outcomes), "int64")
-    return table.assign(mean_ms=mean_ms, **quantiles).astype(counts | measures)
+    table = table.assign(mean_ms=mean_ms, **quantiles).astype(counts | measures)
+    if "fault" in by and isinstance(source, Run) and "fault" not in source.ops:
+        parameters = fault_sets(source).parameters().loc[table["fault"]].reset_index(drop=True)
+        return pd.concat([table[by], parameters, table.drop(columns=by)], axis="columns")
+    return table
+
+
+def _latencies(ops: pd.DataFrame, include_failed: bool | str) -> pd.Series[float]:
+    if include_failed == "as_slowest":
+        return ranked_latencies(ops)
+    if isinstance(include_failed, str):
+        raise ConfigError(f'include_failed is {include_failed!r}: pass False, True or "as_slowest"')
+    return ops["latency_ms"] if include_failed else ops["latency_ms"].where(ops["status"] == "ok")
 
 
 def grouped_ops(source: object, by: str | Sequence[str], *columns: str) -> tuple[pd.DataFrame, list[str]]:
-    """Returns the operations of a run or frame, and `by` as a list. Adds a run's phases if `by` names them."""
+    """Returns the operations of a run or frame, and `by` as a list. Adds "phase" and "fault" if `by` has them."""
     ops, by = frame_of(source, "ops", *columns), [by] if isinstance(by, str) else by
-    if isinstance(source, Run) and "phase" in by and "phase" not in ops:
-        ops = ops.assign(phase=phases(source))
+    if "phase" in by and "phase" not in ops:
+        ops = ops.assign(phase=phases(require_run(source)))
+    if "fault" in by and "fault" not in ops:
+        ops = ops.assign(fault=fault_sets(require_run(source)).of_ops)
     return ops, columns_of(ops, by, "ops")
 
 
@@ -119,7 +150,9 @@ def end_of(ops: pd.DataFrame) -> pd.Series[int]:
 def quantiles_by(
     values: pd.Series[Any], groups: pd.Series[int], group_count: int, quantiles: Mapping[str, float] = QUANTILES
 ) -> dict[str, Any]:
-    """Maps each quantile's name to an array with that quantile (nearest rank) of each group; NaN for too few values.
+    """Maps each quantile's name to an array with that quantile (nearest rank) of each group.
+
+    A quantile is NaN if its group has too few values, or if it is among the failures, whose values are infinite.
 
     `groups` numbers each value's group, from 0. All groups are sorted at once, because sorting 25,000 groups one by one
     takes minutes.
@@ -127,6 +160,7 @@ def quantiles_by(
     has_value = values.notna()
     of_group, known = groups[has_value].to_numpy(), values[has_value].to_numpy(dtype="float64")
     ordered = known[np.lexsort((known, of_group))]  # by group, and within a group by value
+    ordered[np.isinf(ordered)] = math.nan
     sizes = np.bincount(of_group, minlength=group_count)
     group_starts = np.cumsum(sizes) - sizes
     by_name = {}
@@ -157,7 +191,7 @@ def phases(
     """Labels each operation by its relation to the faults. `summary(run, "phase")` compares the phases.
 
     An operation is "during" if it was in flight during a fault, "after" if it was invoked within `after` of a fault's
-    end, else "steady". A fault without an end, such as a kill, lasts an instant.
+    end, else "steady". A kill lasts an instant, and a fault that is still in force lasts to the end of the run.
 
     Args:
         ops: A run, or its `ops`.
@@ -174,11 +208,12 @@ def phases(
             runs (`concat`).
     """
     clock_bound_ns = clock_bound_ns or clock_bound(ops, "ops", "faults")
-    faults = frame_of(ops if faults is None and isinstance(ops, Run) else faults, "faults", "t_start", "t_end")
+    source = ops if faults is None and isinstance(ops, Run) else faults
+    faults = frame_of(source, "faults", "kind", "t_start", "t_end", "params")
     ops = frame_of(ops, "ops", "t_invoke", "t_return")
     reject_several_runs(ops, faults)
     begun, ended = ops["t_invoke"].to_numpy(), ops["t_return"].fillna(INT64_MAX).to_numpy()
-    spans = list(zip(faults["t_start"], faults["t_end"].fillna(faults["t_start"]), strict=True))
+    spans = list(zip(faults["t_start"], fault_ends(faults), strict=True))
     after_ns = pd.Timedelta(after).value
 
     def during_and_after(margin_ns: int) -> tuple[Any, Any]:

@@ -135,15 +135,15 @@ class TestTheEdgesOfARun:
         assert pd.isna(row["leader_before"])
         assert (row["gap_ms"], row["n_not_done"]) == (905, 1)
 
-    def test_an_outage_at_the_end_is_closed_by_the_end_of_the_run(self) -> None:
+    def test_an_outage_at_the_end_ends_when_its_client_gives_up(self) -> None:
         row = only(gaps([*STEADY, write(100, 900, "unknown")], [leader(800, 1, 2)], t_end=3000))
         assert not row["recovered"]
         assert pd.isna(row["first_ok_after"])
-        assert (row["gap_ms"], row["n_unknown"]) == (2900, 1)
+        assert (row["gap_ms"], row["n_unknown"]) == (800, 1)
 
     def test_without_a_known_end_the_last_row_is_the_end(self) -> None:
         events = [leader(800, 1, 2), {"time": 2100 * MS, "kind": "state"}]
-        assert only(gaps([*STEADY, write(100, 900, "unknown")], events))["gap_ms"] == 2000
+        assert only(gaps([*STEADY, write(100, None, "unknown")], events))["gap_ms"] == 2000
 
     def test_a_change_after_everybody_stopped_writing_has_no_gap(self) -> None:
         row = only(gaps(STEADY, [leader(800, 1, 2)], t_end=3000))
@@ -152,7 +152,7 @@ class TestTheEdgesOfARun:
 
     def test_a_run_without_any_acknowledgement_is_one_gap(self) -> None:
         row = only(gaps([write(100, 900, "unknown")], [leader(800, 1, 2)], t_end=1000))
-        assert (row["gap_ms"], row["recovered"]) == (900, False)
+        assert (row["gap_ms"], row["recovered"]) == (800, False)
 
     @pytest.mark.long
     def test_no_writes_or_no_leaders_give_no_gap_and_all_columns(self) -> None:

@@ -21,10 +21,8 @@ from typing import Any, Final
 import numpy as np
 import pandas as pd
 import pytest
-from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from matplotlib.lines import Line2D
-from matplotlib.text import Annotation, Text
+from matplotlib.text import Text
 
 from raft_actors import analysis
 from raft_actors.analysis import wording
@@ -33,70 +31,16 @@ from raft_actors.analysis.plots.page import PAGE
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.roles import spans_of
 from raft_actors.errors import RaftActorsError
-from raft_actors.recording.schema import FRAMES
 from raft_actors.recording.writer import RunFacts, RunWriter
+from tests.support.analysis.runs import MS, S, event, fault, labels_of, legend_of, op, points_of, run_of
 
 pytestmark = pytest.mark.long
 
-MS = 1_000_000
-S = 1_000 * MS
 
 PICTURES = {
     name: getattr(figures, f"plot_{name}")
     for name in ("rate", "latency", "percentiles", "members", "tail", "lag", "samples")
 }
-
-
-def op(begin_s: float, ms: float, status: str = "ok", name: str = "put", number: int = 0) -> dict[str, Any]:
-    begin = round(begin_s * S)
-    return {
-        "op_id": f"{begin}-{number}",
-        "client": f"c{number}",
-        "op": name,
-        "status": status,
-        "t_invoke": begin,
-        "t_return": begin + round(ms * MS),
-    }
-
-
-def run_of(ops: list[dict[str, Any]], seconds: float = 10, **frames: list[dict[str, Any]]) -> Run:
-    rows = {"ops": ops, **frames}
-    made = {name: analysis.frame_from_rows(name, rows.get(name, [])) for name in FRAMES}
-    meta = {
-        "name": "made",
-        "utc_start_ns": 0,
-        "t_end": round(seconds * S),
-        "closed": True,
-        "complete": True,
-        "lines_unreadable": {},
-        "rows": {name: len(frame) for name, frame in made.items()},
-        "cluster_size": 3,
-    }
-    return Run(path=Path("made"), meta=meta, **made)
-
-
-def fault(begin_s: float, end_s: float | None = None, kind: str = "kill") -> dict[str, Any]:
-    end = None if end_s is None else round(end_s * S)
-    return {"fault_id": f"f{begin_s}", "kind": kind, "target": "1", "t_start": round(begin_s * S), "t_end": end}
-
-
-def event(at_s: float, member: int, kind: str, **details: object) -> dict[str, Any]:
-    return {"time": round(at_s * S), "member": member, "kind": kind, "details": details}
-
-
-def legend_of(axes: Axes) -> list[str]:
-    legend = axes.get_legend()
-    assert legend is not None
-    return [text.get_text() for text in legend.get_texts()]
-
-
-def labels_of(axes: Axes) -> dict[str, float]:
-    """The faults' labels, and the seconds at which they stand."""
-    return {text.get_text(): text.xy[0] for text in axes.texts if isinstance(text, Annotation) and text.get_text()}
-
-
-def points_of(line: Line2D) -> list[tuple[float, float]]:
-    return [(x, y) for x, y in np.asarray(line.get_xydata()).tolist()]
 
 
 @pytest.fixture
@@ -161,9 +105,9 @@ class TestOverTime:
         for of in (analysis.rate, analysis.percentiles, analysis.ecdf, analysis.summary):
             pd.testing.assert_frame_equal(of(killed.ops), of(shuffled))
 
-    def test_an_ecdf_reaches_one(self, killed: Run) -> None:
+    def test_an_ecdf_reaches_the_share_that_was_answered(self, killed: Run) -> None:
         found = analysis.ecdf(killed.ops)
-        assert (found["latency_ms"].iloc[-1], found["share"].iloc[-1]) == (50, 1)
+        assert (found["latency_ms"].iloc[-1], found["share"].iloc[-1]) == (50, 800 / 802)
         assert found["share"].is_monotonic_increasing
 
     def test_phases_are_before_during_and_after_a_fault(self) -> None:
@@ -243,12 +187,12 @@ class TestUnavailability:
         run = run_of([op(1, 5), op(4, 2000)], faults=[fault(4), fault(4)])
         assert analysis.unavailability(run)["gap_ms"].tolist() == [2000, 2000]
 
-    def test_each_fault_has_its_own_gap_and_an_open_gap_lasts_to_the_end(self) -> None:
+    def test_each_fault_has_its_own_gap_and_an_open_gap_lasts_until_its_client_gives_up(self) -> None:
         steady = [op(at / 10, 100) for at in range(30)]
         run = run_of([*steady, op(5, 9000, "unknown")], 20, faults=[fault(1), fault(3)])
         gaps = analysis.unavailability(run)["gap_ms"].tolist()
         assert gaps[0] == pytest.approx(100)
-        assert gaps[1] == pytest.approx(15_000)
+        assert gaps[1] == pytest.approx(9000)
 
 
 class TestOneOutageHasOneLength:
@@ -458,7 +402,7 @@ class TestCompare:
         rng, empty = np.random.default_rng(1), run_of([], 20)
         tables = [analysis.compare(self.noisy(rng, empty), self.noisy(rng, empty)) for _ in range(100)]
         assert {len(table) for table in tables} == {4}
-        assert sum((table["verdict"] == "no change").all() for table in tables) >= 95
+        assert sum(table["verdict"].isin(["no change", "cannot tell"]).all() for table in tables) >= 95
 
     def test_a_run_with_three_times_the_latency_is_slower(self) -> None:
         found = analysis.compare(self.runs(1), self.runs(2, factor=3))
@@ -478,7 +422,7 @@ class TestCompare:
     def test_runs_that_have_nothing_in_common_have_no_rows(self) -> None:
         found = analysis.compare(run_of([]), self.runs(1))
         assert found.empty
-        assert list(found.columns) == ["op", "quantile", "one_ms", "other_ms", "ratio", "low", "high", "verdict"]
+        assert list(found.columns) == list(analysis.compare(self.runs(1), self.runs(1)).columns)
 
 
 class TestPictures:
@@ -491,11 +435,11 @@ class TestPictures:
 
     @pytest.mark.parametrize("name", PICTURES)
     def test_a_standalone_plot_states_the_runs_conditions(self, name: str, killed: Run) -> None:
-        assert PICTURES[name](killed).figure.get_supxlabel() == "made, 3 members, 1 client, closed loop"
+        assert PICTURES[name](killed).figure.get_supxlabel() == "made, 3 members, 1 client, timed from invocations"
 
-    def test_the_caption_says_open_or_closed_loop(self) -> None:
+    def test_the_caption_says_whether_latency_counts_from_due_times(self) -> None:
         due = op(1, 5) | {"t_intended": S, "value_size": 12}
-        for ops, said in (([due], "open loop, values of 12 B"), ([due, op(2, 5)], "open and closed loops, values of")):
+        for ops, said in (([due], "from due times, values of 12 B"), ([due, op(2, 5)], "from due times where given")):
             assert said in analysis.overview(run_of(ops)).get_supxlabel()
 
     def test_a_fault_and_a_new_leader_are_seen_and_named(self, killed: Run) -> None:
@@ -576,7 +520,7 @@ class TestTheHtmlReport:
         path = tmp_path / "page.html"
         analysis.write_report(killed, analysis.check_run(killed), path)
         page = path.read_text()
-        assert "Yes. The store&#x27;s longest gap in its answers was 2 s, after “kill member 1” at 4.0 s." in page
+        assert "The store&#x27;s longest gap in its answers was 2 s, after “kill member 1” at 4.0 s." in page
         assert "http" not in page.replace("http-equiv", "")
         assert page.count("<img") == 5
         assert len(page) < 5_000_000
@@ -591,7 +535,7 @@ class TestTheHtmlReport:
                 [fault(5.8)],
                 "answers was 2.5 s, until 5.5 s.",
             ),
-            ([*answered, op(3, 2500, "unknown")], [], "answers was 7 s, until the run ended."),
+            ([*answered, op(3, 2500, "unknown")], [], "answers was 2.5 s, until 5.5 s."),
             ([op(1, 5, name="get")], [], "answers was 5 ms"),
         ):
             run = run_of(ops, faults=faults)
@@ -603,7 +547,8 @@ class TestTheHtmlReport:
         analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
         tables = [text.split("</table>")[0] for text in (tmp_path / "page.html").read_text().split("<h3>")]
         waited, took = (
-            next(table for table in tables if table.startswith(name)) for name in ("Operations", "Open-loop")
+            next(table for table in tables if table.startswith(name))
+            for name in ("Operations of", "Operations with a due")
         )
         assert (">1,005</td>" in waited, ">5</td>" in took, ">7</td>" in took) == (True, True, False)
 
@@ -618,8 +563,8 @@ class TestTheHtmlReport:
 
     def test_a_silence_long_after_a_fault_is_not_said_to_follow_it_at_once(self, tmp_path: Path) -> None:
         answered = [op(at / 10, 100) for at in range(60)]
-        for at_s, said in ((3, "2.5 s, at 6.0 s: 3.0 s after “kill member 1”."), (6, "2.5 s, after “kill")):
-            run = run_of([*answered, op(6, 2500)], faults=[fault(at_s)])
+        for at_s, said in ((3, "2.5 s, at 6.0 s: 3.0 s after “slow member 1”."), (6, "2.5 s, after “slow")):
+            run = run_of([*answered, op(6, 2500)], faults=[fault(at_s, 9, "slow")])
             analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
             assert said in (tmp_path / "page.html").read_text()
 

@@ -1,0 +1,157 @@
+"""Says when each injected fault was in force, and which faults each operation met.
+
+For example, a run drops 5 % of the requests from 10 s to 30 s, and isolates member 1 from 20 s on. The run then has
+four *sets of faults*, which `summary(run, by="fault")` compares:
+
+    none                                    until 10 s
+    drop request=0.05                       from 10 s to 20 s
+    drop request=0.05 + isolate member 1    from 20 s to 30 s
+    isolate member 1                        from 30 s on
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+import numpy as np
+import pandas as pd
+
+from raft_actors.analysis.frames import detail
+from raft_actors.analysis.run import Run
+from raft_actors.analysis.wording import fault_name
+
+KILLS: Final = ("kill", "remove_actor", "wipe", "damage", "kill_node")
+"""The kinds of faults that end a member's processes."""
+NEVER: Final = 2**62
+"""A time after the end of every run, in ns. Adding a duration to it does not overflow an int64."""
+NO_FAULT: Final = "none"
+EFFECTS: Final = ("took_effect", "offered", "touched", "refused", "where")
+"""The entries of a fault's `params` that say what came of the fault. The other entries are its parameters."""
+TARGETS: Final = ("node", "sides", "only")
+"""The parameters that `fault_name` already shows."""
+FIXED_PROFILES: Final = ("unreliable", "long_reordering")
+"""The kinds of faults whose parameters are always the same, so that a name need not list them."""
+AMOUNT: Final = re.compile(r"drop_(request|reply)|.*_probability|delay_.*ms_(min|max)|slow_stop_ms")
+"""Matches the parameters that say how strong a fault is. Such a parameter is 0 while its fault is not in force."""
+
+
+def fault_ends(faults: pd.DataFrame) -> pd.Series[int]:
+    """Returns when each fault ended, in ns since the run's start; `NEVER` for a fault that is still in force.
+
+    A row without an end is still in force, unless it is a kill that did not keep its member down.
+    """
+    is_instant = faults["kind"].isin(KILLS) & ~detail(faults, "stay_down").astype(bool)
+    return faults["t_end"].fillna(faults["t_start"].where(is_instant, NEVER)).astype("int64")
+
+
+def hits_peer(faults: pd.DataFrame) -> pd.Series[bool]:
+    """Marks the faults that were aimed at a member's peer, and were neither rejected nor without effect."""
+    names_member = faults["target"].astype("string").str.fullmatch(r"\d+").fillna(False).astype(bool)
+    was_injected = detail(faults, "refused").isna() & ~detail(faults, "took_effect").isin([False])
+    return names_member & (detail(faults, "only") != "server") & was_injected
+
+
+def effect_ends(run: Run) -> pd.Series[int]:
+    """Like `fault_ends`, but a kill lasts until its member runs again, and until a killed leader has a successor.
+
+    What the run does not show to happen, such as the return of a wiped member, is not waited for.
+    """
+    ends = fault_ends(run.faults)
+    states = run.events[run.events["kind"] == "state"]
+    starts = states[detail(states, "state") == "running"]
+    leaders = run.events[run.events["kind"] == "leader"]
+    leaders = leaders[~detail(leaders, "term").duplicated()]
+    kills = run.faults[run.faults["kind"].isin(KILLS) & hits_peer(run.faults)]
+    for row, member, killed_ns in zip(kills.index, kills["target"], kills["t_start"], strict=True):
+        awaited = [starts.loc[starts["member"] == member, "t_event"]]
+        if leaders.loc[leaders["t_event"] <= killed_ns, "member"].tail(1).isin([member]).any():
+            awaited.append(leaders["t_event"])
+        for times in awaited:
+            ends[row] = max([ends[row], *times[times > killed_ns].head(1)])
+    return ends
+
+
+@dataclass(frozen=True, slots=True)
+class FaultDescription:
+    """What a fault does, whenever it does so. A fault that is injected twice has the same description twice."""
+
+    name: str
+    """Such as "delay ms=5..20"."""
+    parameters: Mapping[str, Any]
+    """By the name of its column, such as `{"delay_ms_min": 5, "delay_ms_max": 20}`."""
+
+
+@dataclass(frozen=True, slots=True)
+class FaultSets:
+    """The sets of faults that a run's operations met."""
+
+    of_ops: pd.Series[Any]
+    """The name of each operation's set. The categories are in the order of their first operations."""
+    by_name: Mapping[str, list[FaultDescription]]
+    """The faults of each set, oldest first."""
+
+    def parameters(self) -> pd.DataFrame:
+        """Returns a row for each set, indexed by its name, with a column for each parameter.
+
+        If two faults of a set have the same parameter, the newer fault counts, as it does in the injector.
+        """
+        rows = [
+            {name: value for fault in faults for name, value in fault.parameters.items()}
+            for faults in self.by_name.values()
+        ]
+        table = pd.DataFrame(rows, index=pd.Index(list(self.by_name)))
+        return table.fillna({name: 0 for name in table.columns if AMOUNT.fullmatch(name)})
+
+
+def fault_sets(run: Run) -> FaultSets:
+    """Finds the faults that were in force when each operation was due, or else when it was invoked."""
+    descriptions = list(map(_describe, run.faults["kind"], run.faults["target"], run.faults["params"]))
+    starts, ends = run.faults["t_start"].to_numpy(), effect_ends(run).to_numpy()
+    times = run.ops["t_intended"].fillna(run.ops["t_invoke"]).to_numpy(dtype="int64")
+    # The set changes only where a fault begins or ends. So look up one operation of each interval between such times.
+    intervals = np.searchsorted(np.union1d(starts, ends), times, side="right")
+    _, examples, example_of_op = np.unique(intervals, return_index=True, return_inverse=True)
+    by_name: dict[str, list[FaultDescription]] = {}
+    names = []
+    for at_ns in times[examples]:
+        in_force = [descriptions[row] for row in np.flatnonzero((starts <= at_ns) & (at_ns < ends))]
+        names.append(" + ".join(sorted({fault.name for fault in in_force})) or NO_FAULT)
+        by_name.setdefault(names[-1], in_force)
+    of_ops = pd.Categorical(names, categories=list(by_name)).take(example_of_op)
+    return FaultSets(pd.Series(of_ops, index=run.ops.index, name="fault"), by_name)
+
+
+def _describe(kind: str, target: object, params: object) -> FaultDescription:
+    # A link, such as "0->*", is among the parameters already, as `src` and `dst`.
+    words = [kind if "->" in str(target) else fault_name(kind, target, params)]
+    parameters: dict[str, Any] = {}
+    for column, value in _parameters(kind, json.loads(params) if isinstance(params, str) else {}):
+        if column.endswith("_ms") and isinstance(value, list):
+            low, high = value
+            parameters |= {f"{column}_min": low, f"{column}_max": high}
+            text = f"{low}..{high}"
+        else:
+            text = f"{value:.10g}" if isinstance(value, float) else str(value)
+            parameters[column] = text if isinstance(value, list | dict) else value
+        name = column.removeprefix(f"{kind}_")
+        if name not in TARGETS and kind not in FIXED_PROFILES:
+            words.append(f"{name}={text}")
+    return FaultDescription(" ".join(dict.fromkeys(words)), parameters)
+
+
+def _parameters(kind: str, params: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yields each parameter with its column's name: the kind of its rule or fault, and the name of the argument."""
+    for rule in params.get("rules", ()):
+        arguments = {name: value for name, value in rule.items() if name not in ("kind", "profile")}
+        if rule["kind"] == "drop":  # `drop(request=0.1, reply=0.2)` adds a rule for each part of a call
+            parts = [arguments.pop("part")] if "part" in arguments else ["request", "reply"]
+            arguments = dict.fromkeys(parts, arguments.pop("probability")) | arguments
+        for name, value in arguments.items():
+            yield f"{rule['kind']}_{name}", value
+    for name, value in params.items():
+        if name not in ("rules", *EFFECTS) and value is not None and value is not False:
+            yield f"{kind}_{name}", value

@@ -1,0 +1,147 @@
+"""Finds a run's *gaps*: the times in which clients waited, and the store answered none of them.
+
+For example, a put is answered at 1.0 s, the next put is invoked at 1.2 s, and a new leader answers it at 1.9 s. That
+is a gap of 700 ms, because idle time is no outage. A gap's resolution is the interval between attempts.
+
+A gap also ends when its last operation gives up, unless another operation follows soon: within `RETRY_NS`, or within
+the gap's length so far. So a client that doubles its pause after each failure shows one outage, and a client that
+fails once and then sleeps for a minute shows a short one.
+
+Writes and reads have separate gaps, because one kind may be answered while the other waits. Stale reads are in neither:
+any member answers them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from typing import Any, Final
+
+import numpy as np
+import pandas as pd
+
+from raft_actors.analysis.stats.failures import is_answered
+from raft_actors.analysis.stats.faults import NEVER
+from raft_actors.recording.schema import INT64_MIN
+
+RETRY_NS: Final = 2_000_000_000
+"""An operation that follows a failure within this time continues the failure's gap, however short that gap was."""
+GAP: Final = {
+    "last_ok_before": "Int64",
+    "first_ok_after": "Int64",
+    "t_gap_start": "Int64",
+    "gap_ms": "float64",
+    "write_gap_ms": "float64",
+    "read_gap_ms": "float64",
+}
+"""The columns that describe a gap, with their dtypes."""
+
+
+class Gaps:
+    """All gaps of a run, of writes and of reads."""
+
+    def __init__(self, ops: pd.DataFrame, writes: Collection[str], t_end: int, clock_bound_ns: int) -> None:
+        is_write = ops["op"].isin(list(writes))
+        is_read = ~is_write & (ops["consistency"] != "stale")
+        self._writes, self._reads = (_GapsOfKind(ops[is_kind], t_end) for is_kind in (is_write, is_read))
+        self._measurable_ms_min = 2 * clock_bound_ns / 1e6
+        """The shortest gap that is reported. A shorter gap may be only the skew between two clients' clocks."""
+
+    def longest(self, start: int, until: int) -> dict[str, Any]:
+        """Returns the columns of `GAP`: the period's longest gap, and how long writes and reads each waited then."""
+        writes, reads = self._writes.longest(start, until), self._reads.longest(start, until)
+        # Keep the longer of the two gaps, and measure the other kind again, during that gap.
+        if writes.lasted_ns >= max(1, reads.lasted_ns):
+            reads = self._reads.longest(writes.begin + 1, writes.end)
+        elif reads.lasted_ns:
+            writes = self._writes.longest(reads.begin + 1, reads.end)
+        longer = max(writes, reads, key=lambda gap: (gap.ms, gap.last_ok_before or 0))
+        lengths = {"gap_ms": longer.ms, "write_gap_ms": writes.ms, "read_gap_ms": reads.ms}
+        known = {name: ms if ms > 0 and ms >= self._measurable_ms_min else math.nan for name, ms in lengths.items()}
+        return known | {
+            "last_ok_before": longer.last_ok_before,
+            "first_ok_after": longer.first_ok_after,
+            "t_gap_start": longer.begin if longer.ms else None,
+        }
+
+    def silent_until(self, at_ns: int) -> int:
+        """Returns when the gaps that were open at this time had ended, or `at_ns` if no client waited."""
+        return max(self._writes.silent_until(at_ns), self._reads.silent_until(at_ns))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Gap:
+    """A gap that was chosen for a period. Times are ns since the run's start."""
+
+    begin: int
+    end: int
+    lasted_ns: int
+    """The gap's length up to the period's end; 0 if no client waited."""
+    last_ok_before: int | None
+    first_ok_after: int | None
+
+    @property
+    def ms(self) -> float:
+        return (self.end - self.begin) / 1e6 if self.lasted_ns else 0.0
+
+
+class _GapsOfKind:
+    """The gaps of the writes, or of the reads, in order. Gap n lasts from `_begins[n]` to `_ends[n]`."""
+
+    def __init__(self, ops: pd.DataFrame, t_end: int) -> None:
+        ops = ops.sort_values("t_invoke")
+        self._answered: Any = np.sort(ops.loc[is_answered(ops), "t_return"].dropna().to_numpy(dtype="int64"))
+        # First take one gap before each answer, and one before the run's end.
+        ends = np.append(self._answered, t_end)
+        invoked = ops["t_invoke"].to_numpy(dtype="int64")
+        # An operation that never returned has not given up either, so it waits for as long as the store is silent.
+        next_answer = pd.Series(ends[np.searchsorted(self._answered, invoked)])
+        ended = ops["t_return"].reset_index(drop=True).fillna(next_answer).to_numpy(dtype="int64")
+        # A gap begins with the previous answer if an operation was in flight then. Otherwise the clients were idle, and
+        # the gap begins with the next invocation.
+        previous = np.insert(self._answered, 0, INT64_MIN)
+        in_flight = np.searchsorted(invoked, previous, "right") - np.searchsorted(np.sort(ended), previous, "right")
+        next_invoked = np.append(invoked, t_end)[np.searchsorted(invoked, previous, "right")]
+        begins = np.where(in_flight > 0, previous, np.minimum(next_invoked, ends))
+        # Then split a gap wherever its clients gave up, and did not try again soon.
+        positions, given_up_begins, given_up_ends = [], [], []
+        for gave_up_ns, retried_ns in self._idle_after_failures(invoked, ended):
+            position = int(np.searchsorted(self._answered, gave_up_ns))
+            if retried_ns - gave_up_ns > max(RETRY_NS, gave_up_ns - begins[position]):
+                positions.append(position)
+                given_up_begins.append(begins[position])
+                given_up_ends.append(gave_up_ns)
+                begins[position] = min(retried_ns, t_end)
+        self._begins: Any = np.insert(begins, positions, given_up_begins)
+        self._ends: Any = np.insert(ends, positions, given_up_ends)
+
+    def _idle_after_failures(self, invoked: Any, ended: Any) -> Iterator[tuple[int, int]]:
+        """Yields when the last operation in flight failed, and when the next one was invoked, or `NEVER`."""
+        busy_until, next_invoked = np.maximum.accumulate(ended), np.append(invoked, NEVER)[1:]
+        is_idle = (busy_until < next_invoked) & ~np.isin(busy_until, self._answered)
+        return zip(busy_until[is_idle].tolist(), next_invoked[is_idle].tolist(), strict=True)
+
+    def silent_until(self, at_ns: int) -> int:
+        """Returns the end of the gap that was open at this time, or `at_ns` if no client waited."""
+        position = np.searchsorted(self._ends, at_ns)
+        is_open = position < len(self._ends) and self._begins[position] <= at_ns
+        return int(self._ends[position]) if is_open else at_ns
+
+    def longest(self, start: int, until: int) -> _Gap:
+        """Returns the gap of this period that was the longest by the period's end.
+
+        What a gap lasted after `until` does not count for the choice: it may be the outage of the next fault."""
+        first, last = np.searchsorted(self._ends[:-1], [start, max(start, until)])
+        lasted = np.minimum(self._ends[first : last + 1], until) - self._begins[first : last + 1]
+        position = first + int(lasted.argmax())
+        begin, end = int(self._begins[position]), int(self._ends[position])
+        is_last = position == len(self._ends) - 1
+        answers_before = len(self._answered) if is_last else np.searchsorted(self._answered, end)
+        return _Gap(
+            begin=begin,
+            end=end,
+            lasted_ns=max(0, int(lasted.max())),
+            last_ok_before=int(self._answered[answers_before - 1]) if answers_before else None,
+            first_ok_after=int(self._answered[answers_before]) if answers_before < len(self._answered) else None,
+        )
