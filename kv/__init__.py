@@ -29,6 +29,7 @@ Begin with `help(kv.start)` and `help(kv.Client)`. The main names, grouped by pu
   `types` has their classes and those of all results, for annotations.
 - Back up and recover a store, or examine its archive: `admin`.
 - Test your own code: the pytest fixtures kv_store and kv_ray_store, and the crash test in `testing`.
+- Measure latency from your own schedule, in a recorded run: `due_at`.
 - Handle failures: `RaftActorsError` is the base class of every error. The errors that callers usually catch are in this
   package, and `errors` has them all. An error's `outcome` is "not_done", or "unknown" if the call may have taken
   effect. Its `retryable` says whether the same call may succeed later.
@@ -71,6 +72,7 @@ _MOVED = {
 # The imports below never run. `lazy_exports` parses this file's source to find each `import Name as Name`, and returns
 # a module `__getattr__` that does the import when the name is asked for.
 if TYPE_CHECKING:
+    from raft_actors.client.operation_rows import due_at as due_at
     from raft_actors.client.timeouts import USE_DEFAULT as USE_DEFAULT
     from raft_actors.cluster.caller.start_configs import ArchiveConfig as ArchiveConfig
     from raft_actors.cluster.caller.start_configs import RestoreConfig as RestoreConfig

@@ -16,6 +16,7 @@ The public names, by purpose:
 - Replicate your own class: write a `StateMachine`. `start` and `connect` return a `Group` that runs its commands.
 - Tune and change a group: `RaftConfig`, `SessionLimits`, `ArchiveConfig`, `RestoreConfig`, `Members`.
 - Test under failures: `faults` cuts links and kills processes, and `analysis` reads the recorded run.
+- Measure latency from your own schedule, in a recorded run: `due_at`.
 - Handle failures: `RaftActorsError` is the base of all errors, and says whether a retry can help.
 """
 
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from raft_actors import kv as kv
     from raft_actors.application.machine import StateMachine as StateMachine
     from raft_actors.application.settings import SessionLimits as SessionLimits
+    from raft_actors.client.operation_rows import due_at as due_at
     from raft_actors.client.timeouts import USE_DEFAULT as USE_DEFAULT
     from raft_actors.client.timeouts import UseDefault as UseDefault
     from raft_actors.cluster.caller.backup import Backup as Backup

@@ -26,7 +26,6 @@ from typing import Any, Final, NamedTuple
 import click
 
 from raft_actors import analysis, kv
-from raft_actors.client.operation_rows import DUE_NS
 from raft_actors.errors import RunError
 from raft_actors.kv.cli.options import Common, command_options, say
 
@@ -129,14 +128,13 @@ def play(store: kv.Client, calls: Iterable[PlannedCall], outstanding_max: int, s
         slots.acquire()
         since_s = time.perf_counter() if call.due_s is None else due_s
         # If the run is recorded, the client stores this scheduled time with the operation.
-        due_token = DUE_NS.set(None if call.due_s is None else round(due_s * 1e9))
+        due = kv.due_at(None if call.due_s is None else due_s - time.perf_counter() + time.monotonic())
         try:
-            future = submitters[call.operation](call)
+            with due:
+                future = submitters[call.operation](call)
         except kv.OperationError as rejection:  # treated like a call that fails after it was sent
             future = Future()
             future.set_exception(rejection)
-        finally:
-            DUE_NS.reset(due_token)
         future.add_done_callback(partial(on_done, call.operation, since_s))
     for _ in range(outstanding_max):  # taking all slots waits for the calls in flight
         slots.acquire()

@@ -10,23 +10,65 @@ import os
 import secrets
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
 from itertools import count
 from typing import Final, TypeAlias
 
 from raft_actors.client.operation import OperationReport, Result
-from raft_actors.errors import OperationError
+from raft_actors.errors import ConfigError, OperationError
 from raft_actors.recording.recorder import NullRecorder, Recorder
 from raft_actors.recording.schema import Row
 
 Measure: TypeAlias = Callable[[bytes], Row]
 """Turns a result into columns of the row. Raises the rejection that the result holds, if any."""
-DUE_NS: Final[ContextVar[int | None]] = ContextVar("DUE_NS", default=None)
-"""When an open-loop load generator scheduled the current operation, by `time.perf_counter_ns`. Otherwise None."""
+_DUE_NS: Final[ContextVar[int | None]] = ContextVar("due time", default=None)
+"""The time of the enclosing `due_at` block, by `time.monotonic_ns`. The threads that renew leases and feed watches have
+contexts of their own, so their operations have no due time."""
+EARLY_S_MAX: Final = 0.1
+"""Seconds by which a due time may be ahead, because an event loop's timer can fire early."""
+LATE_S_MAX: Final = 3600.0
+"""A due time that is older than this many seconds is taken for a time of another clock."""
 LAST_OP_ID: Final[ContextVar[str | None]] = ContextVar("LAST_OP_ID", default=None)
 """The `op_id` of the latest recorded operation of this thread or task."""
+
+
+@contextmanager
+def due_at(time_s: float | None) -> Iterator[None]:
+    """Says when the operations of a `with` block were due, so that a recorded run counts their latency from then.
+
+    A driver that falls behind its schedule invokes its operations late. Without a due time, that wait is in no latency.
+    The time applies to every operation that the block invokes, and to those of the asyncio tasks that the block
+    creates. It becomes `t_intended` in `run.ops`. The block does not wait, and changes no timeout.
+
+    Example:
+        due_s = time.monotonic() + 0.02
+        time.sleep(max(0, due_s - time.monotonic()))
+        with kv.due_at(due_s):
+            store.put("a", 1)
+
+    Args:
+        time_s: Seconds on this machine's `time.monotonic()`. None: the operations have no due time.
+
+    Raises:
+        ConfigError: The time is more than 0.1 s ahead, as `time.time()` is. Or the time is too old to be of this clock:
+            by more than an hour, or by more than half of the clock's reading.
+    """
+    now_s = time.monotonic()
+    # The clock starts at the boot. On a new machine, seconds since the driver's start are less than an hour behind.
+    if time_s is not None and not max(now_s - LATE_S_MAX, now_s / 2) <= time_s <= now_s + EARLY_S_MAX:
+        raise ConfigError(
+            f"the due time {time_s:.3f} is {'in the future' if time_s > now_s else 'too far in the past'}, since "
+            f"time.monotonic() is {now_s:.3f}: compute the due time from time.monotonic() on this machine, and sleep "
+            "until then before you enter due_at"
+        )
+    token = _DUE_NS.set(None if time_s is None else round(time_s * 1e9))
+    try:
+        yield
+    finally:
+        _DUE_NS.reset(token)
 
 
 def client_name() -> str:
@@ -52,13 +94,13 @@ class Records:
         if not self.recorder.enabled:
             return None
         process = os.getpid()
-        t_invoke, due_ns = self.recorder.now_ns(), DUE_NS.get()
+        t_invoke, due_ns = self.recorder.now_ns(), _DUE_NS.get()
         LAST_OP_ID.set(op_id := f"{self._prefix}-{process}-{next(self._numbers[process])}")
         row = {
             "op_id": op_id,
             "client": self.label or f"client-{process}",
             "op": op,
-            "t_intended": None if due_ns is None else t_invoke - (time.perf_counter_ns() - due_ns),
+            "t_intended": None if due_ns is None else t_invoke - max(0, time.monotonic_ns() - due_ns),
             "t_invoke": t_invoke,
             **asked(),
         }

@@ -1,9 +1,14 @@
-"""In a recorded run, each row of a limiter, queue, lock, semaphore or barrier has the name and the store's verdict."""
+"""In a recorded run, each row of a limiter, queue, lock, semaphore or barrier has the name and the store's verdict.
+
+A row also has the time that the caller gave to `due_at`.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import math
 import queue
+import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -13,7 +18,9 @@ from typing import Any
 
 import pytest
 
+import raft_actors
 from raft_actors import kv
+from raft_actors.client import operation_rows
 from raft_actors.recording.columns import columns_of
 from raft_actors.recording.schema import OPS, Row
 from tests.support.kv.recorded import recording_into
@@ -93,3 +100,56 @@ def test_a_queue(store: kv.Client, rows: list[Row]) -> None:
         *("enqueue added", "enqueue duplicate", "enqueue added", "enqueue rejected"),
         *("claim granted", "end_lease released", "claim granted", "ack released", "claim empty"),
     ]
+
+
+NOW_S = 300.0
+
+
+@pytest.fixture
+def stopped_clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """The clock of `due_at`, on a machine that was booted five minutes ago."""
+    clock = SimpleNamespace(monotonic=lambda: NOW_S, monotonic_ns=lambda: int(NOW_S * 1e9))
+    monkeypatch.setattr(operation_rows, "time", clock)
+    return clock
+
+
+@pytest.mark.usefixtures("stopped_clock")
+def test_every_form_of_call_records_its_due_time(store: kv.Client, rows: list[Row]) -> None:
+    async def drive() -> None:
+        with kv.due_at(NOW_S - 2):
+            task = asyncio.create_task(store.aio.put("task", 1))
+        with raft_actors.due_at(NOW_S - 3):
+            await store.aio.get("aio")
+        await task
+
+    with kv.due_at(NOW_S - 1), ThreadPoolExecutor(1) as pool:
+        store.put("blocking", 1)
+        with kv.due_at(None):
+            store.put("exempt", 1)
+        store.submit_put("future", 1).result(LONG_S)
+        pool.submit(store.put, "pool", 1).result(LONG_S)
+    asyncio.run(drive())
+    with kv.due_at(NOW_S + 0.01):
+        store.put("early", 1)
+    store.put("after", 1)
+    until(lambda: len(rows) == 8)
+    late_s = {row["key"]: (row["t_invoke"] - row["t_intended"]) / 1e9 for row in rows if row["t_intended"] is not None}
+    assert late_s == {"blocking": 1, "future": 1, "task": 2, "aio": 3, "early": 0}
+
+
+@pytest.mark.long
+def test_the_renewals_of_a_lease_have_no_due_time(store: kv.Client, rows: list[Row]) -> None:
+    with kv.due_at(time.monotonic()), store.lock("x", ttl_s=5):
+        until(lambda: any("renew" in row["op"] for row in rows))
+    assert {("renew" in row["op"], row["t_intended"] is None) for row in rows} == {(True, True), (False, False)}
+
+
+@pytest.mark.parametrize(
+    ("now_s", "due_s"),
+    [(NOW_S, 1.8e9), (NOW_S, NOW_S + 1), (NOW_S, 0.02), (90_000, 80_000), (NOW_S, math.nan)],
+    ids=["time.time()", "not yet due", "since the driver's start", "another machine", "nan"],
+)
+def test_a_due_time_of_another_clock_is_rejected(stopped_clock: SimpleNamespace, now_s: float, due_s: float) -> None:
+    stopped_clock.monotonic = lambda: now_s
+    with pytest.raises(kv.ConfigError, match=r"from time\.monotonic"), kv.due_at(due_s):
+        pass
