@@ -40,7 +40,7 @@ from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.actors import actor_crashes, attribute_writes, call_times, host_deaths
 from raft_actors.analysis.stats.comparison import compare
 from raft_actors.analysis.stats.failures import is_answered
-from raft_actors.analysis.stats.outages import leader_gaps, unavailability
+from raft_actors.analysis.stats.outages import distributions, leader_gaps, unavailability
 from raft_actors.analysis.stats.replication import elections, rpc_latency
 from raft_actors.analysis.stats.summary import QUANTILES, summary
 from raft_actors.analysis.wording import actor_name, byte_size, counted, fault_name, main_phase, number, percent
@@ -175,6 +175,8 @@ def _store(run: Run) -> Iterator[str]:
         by_fault = summary(run, "fault", include_failed="as_slowest")
         columns = ["fault", "count", "failed_share", "rate", *QUANTILES]
         yield table("Operations by the faults in force", by_fault[columns], BY_FAULT_NOTE)
+    if faults["elect_ms"].count() > 1 and run.faults["kind"].nunique() == 1:
+        yield table("What the repeated fault cost", distributions(faults))
     yield table("Faults, and what each cost", faults, FAULTS_NOTE)
     yield table("Operations of your program", summary(run.ops[~of_actors]), OPERATIONS_NOTE)
     due_ops = _from_invocation(run.ops[run.ops["t_intended"].notna()])

@@ -20,7 +20,7 @@ from raft_actors.analysis.stats.failures import is_answered
 from raft_actors.analysis.stats.faults import NEVER, effect_ends, fault_ends
 from raft_actors.analysis.stats.gaps import GAP, Gaps
 from raft_actors.analysis.stats.replication import CANDIDATES
-from raft_actors.analysis.stats.summary import end_of, run_end
+from raft_actors.analysis.stats.summary import end_of, quantiles_by, run_end
 from raft_actors.errors import RunError
 from raft_actors.recording.schema import INT64_MAX, INT64_MIN, WRITE_OPS
 
@@ -129,6 +129,15 @@ def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataF
             }
         )
     return _table([row for row in rows if _has_operations(run, row["t_start"])], OF_FAULT)
+
+
+def distributions(costs: pd.DataFrame) -> pd.DataFrame:
+    """Summarises rows of `unavailability`: the count and the quantiles of `elect_ms`, and those of `gap_ms`."""
+    names = ["elect_ms", "gap_ms"]
+    values = costs[names].melt()
+    shares = {"min": 0, "p50": 0.5, "p90": 0.9, "p99": 0.99, "max": 1}
+    quantiles = quantiles_by(values["value"], values["variable"].map(names.index).astype("int64"), len(names), shares)
+    return pd.DataFrame({"measure": names, "count": costs[names].count().to_numpy(), **quantiles})
 
 
 def _periods(run: Run, gaps: Gaps, skew_ns: int) -> pd.DataFrame:

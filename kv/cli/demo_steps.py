@@ -36,10 +36,11 @@ class NotInTime(RaftActorsError, TimeoutError):
 
 
 @contextmanager
-def step(doing: str, *, shows_progress: bool = False) -> Iterator[None]:
+def step(doing: str, *, shows_progress: bool = False, command: str = "demo") -> Iterator[None]:
     """Runs one step, such as "loading the data". Turns any exception into a `ClickException` that names the step.
 
-    A slow step prints that it is still running, unless the step `shows_progress` itself.
+    A slow step prints that it is still running, unless the step `shows_progress` itself. The message calls the
+    program by the name `command`, because the fault experiments of `raft-kv bench` have such steps too.
     """
     began_s = time.monotonic()
 
@@ -53,18 +54,20 @@ def step(doing: str, *, shows_progress: bool = False) -> Iterator[None]:
         if not isinstance(failure, RaftActorsError | RayError | OSError | click.ClickException):
             traceback.print_exception(failure)  # probably a bug, whose message alone says little
         cause = str(failure).strip().rstrip(".") or type(failure).__name__
-        raise click.ClickException(f"The demo failed while {doing}: {cause}.\n{_advice(failure)}") from failure
+        raise click.ClickException(
+            f"The {command} failed while {doing}: {cause}.\n{_advice(failure, command)}"
+        ) from failure
 
 
-def _advice(failure: Exception) -> str:
+def _advice(failure: Exception, command: str) -> str:
     if isinstance(failure, NoRay | ConfigError):  # the message says what to correct
-        return "Correct that, and run the demo again."
+        return f"Correct that, and run the {command} again."
     if isinstance(failure, OSError) and failure.filename is not None:
-        return "Run the demo again with a --data-dir and a --record-dir that are writable and have free space."
+        return f"Run the {command} again with a --data-dir and a --record-dir that are writable and have free space."
     if isinstance(failure, TimeoutError) and (sentence := overload()) is not None:
-        return f"{sentence}. Stop other programs, and run the demo again."
+        return f"{sentence}. Stop other programs, and run the {command} again."
     return (
-        "Fix that cause, and run the demo again. If the cause is unclear, see Ray's logs, by default in "
+        f"Fix that cause, and run the {command} again. If the cause is unclear, see Ray's logs, by default in "
         "/tmp/ray/session_latest/logs."
     )
 

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from raft_actors import kv
+from raft_actors.kv.cli.bench_faults import is_whole
 from raft_actors.kv.cli.demo_setup import StatusPoller, ended_afterwards, fresh_directory, fresh_name
 
 
@@ -30,18 +31,3 @@ def wait_until_whole(watch: StatusPoller, members: int, timeout_s: float) -> kv.
     led = watch.wait_for(lambda status: status.leader is not None, "a leader", timeout_s)
     committed = max(member.commit_index or 0 for member in led.members)
     return watch.wait_for(lambda status: is_whole(status, members, committed), "all members in step", timeout_s)
-
-
-def is_whole(status: kv.types.Status, members: int, committed: int) -> bool:
-    """Whether all members run, follow one leader, have their server, and have applied up to the index `committed`.
-
-    Not up to what is committed now: while somebody writes, followers are always a message behind.
-    """
-    return len(status.members) == members and all(
-        member.state == "running"
-        and member.leader is not None
-        and member.leader == status.leader
-        and member.server_pid is not None
-        and (member.last_applied or 0) >= committed
-        for member in status.members
-    )

@@ -14,6 +14,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock, call
 
 import pytest
 from click.testing import CliRunner
@@ -21,7 +22,10 @@ from click.testing import CliRunner
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
 from raft_actors.errors import RunError
-from raft_actors.kv.cli.bench import PlannedCall, Played, _rows, play, recorded
+from raft_actors.kv.cli import bench, bench_faults
+from raft_actors.kv.cli.bench import _rows
+from raft_actors.kv.cli.bench_faults import DropSweep
+from raft_actors.kv.cli.bench_load import PlannedCall, Played, play, recorded
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.cli.options import Common
 from raft_actors.kv.config import Limits
@@ -46,6 +50,9 @@ class Store(dict[str, Any]):
 
     def submit_delete(self, key: str) -> Future[Any]:
         return self._done(self.pop(key))
+
+    def delete_prefix(self, prefix: str, timeout_s: float | None = None) -> int:
+        return len([self.pop(key) for key in list(self) if key.startswith(prefix)])
 
     def _done(self, result: Any) -> Future[Any]:
         future: Future[Any] = Future()
@@ -92,6 +99,7 @@ def test_a_store_that_answers_nothing_ends_the_load() -> None:
     with pytest.raises(kv.NoQuorum):
         play(store, at_once(100), 1, seconds=60)
     assert begun == ["0"]
+    assert play(store, at_once(100), 1, seconds=60, may_give_up=False).failed == {"put": 100}
 
 
 @pytest.mark.long
@@ -206,3 +214,49 @@ def test_an_open_loop_mixes_reads_and_writes(monkeypatch: pytest.MonkeyPatch) ->
         ("ycsb-a, open loop, 300 a second", name) for name in ("get", "put")
     }
     assert 150 <= sum(row["per_s"] for row in rows) <= 310
+
+
+def test_bench_prints_its_results_after_an_outage_and_says_how_to_clean_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    store = Store(kept=1)
+    monkeypatch.setattr(Common, "store", lambda _: nullcontext(store))
+    with monkeypatch.context() as outage:
+        for method in ("submit_get", "submit_delete", "delete_prefix"):
+            outage.setattr(Store, method, Mock(side_effect=kv.NoQuorum("nobody leads")))
+        result = CliRunner().invoke(cli, ["bench", "--seconds", "0.05", "--rate", "100", "--format", "json"])
+    assert result.exit_code == 1
+    assert [row["operation"] for row in json.loads(result.stdout)] == ["put"]
+    advice = result.stderr.split("run: raft-kv ")[1].split()
+    assert CliRunner().invoke(cli, advice).exit_code == 0
+    assert store == {"kept": 1}
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ("bench --drop 0.1 --name default", "--name does not apply"),
+        ("--name jobs bench --kill-leader 1", "--name does not apply"),
+        ("bench --drop 0.1 --outstanding 4", "--outstanding does not apply"),
+        ("bench --drop 0.1 --kill-leader 1", "cannot be combined"),
+        ("bench --drop 0.1 --workload put --workload get", "one --workload"),
+        ("bench --members 5", "applies only with"),
+        *((f"bench --drop {shares}", "from 0 to 1") for shares in ("5", "5%", "nan", "0,,1", "-0.1")),
+    ],
+)
+def test_an_option_that_would_do_nothing_is_rejected(words: str, said: str) -> None:
+    result = CliRunner().invoke(cli, words.split())
+    assert (result.exit_code, said in result.stderr) == (2, True), result.output
+
+
+def test_a_sweep_adds_no_fault_for_0_and_outwaits_the_lost_calls_of_each_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bench, "run_experiment", run_experiment := Mock(return_value=0))
+    assert CliRunner().invoke(cli, ["bench", "--drop", "0.1,0"]).exit_code == 0
+    _, setup, sweep = run_experiment.call_args.args
+    assert (setup.workload, setup.rate, setup.address, sweep) == ("ycsb-a", 50, None, DropSweep([0.1, 0], 20))
+    done = Mock()
+    for name in ("wait_until_whole", "play", "time"):
+        monkeypatch.setattr(bench_faults, name, getattr(done, name))
+    sweep.run(setup, done, done)
+    steps = ["wait_until_whole", "drop", "play", "heal", "time.sleep", "wait_until_whole", "play"]
+    assert [name for name, _, _ in done.mock_calls] == steps
+    assert done.drop.call_args == call(request=0.1, reply=0.1)
+    assert done.time.sleep.call_args.args[0] > 4

@@ -1,0 +1,238 @@
+"""The fault experiments of `raft-kv bench`: `--drop` sweeps the share of lost calls, and `--kill-leader` kills leaders.
+
+Each experiment starts a store of its own, which records a run. The experiment only makes the load and the faults. All
+numbers then come from `raft_actors.analysis`, so a user who loads the run gets the same ones.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import random
+import shutil
+import sys
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, redirect_stdout
+from dataclasses import dataclass
+from functools import partial
+from itertools import takewhile
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from raft_actors import analysis, faults, kv
+from raft_actors.analysis import wording
+from raft_actors.analysis.checker.search import Judgement
+from raft_actors.faults.model.rules import UNTOLD_MS
+from raft_actors.kv.cli import demo_steps
+from raft_actors.kv.cli.bench_load import OUTSTANDING_MAX, WORKLOADS, PlannedCall, keys_for, load, play
+from raft_actors.kv.cli.demo import VERDICTS
+from raft_actors.kv.cli.demo_setup import ended_afterwards, fresh_directory, fresh_name, ray_running
+from raft_actors.kv.cli.demo_steps import STALL_S, NotInTime, results_of
+from raft_actors.kv.cli.options import Common, say
+from raft_actors.network.actors import find_actor
+from raft_actors.network.names import recorder_name
+from raft_actors.system import require_supported_system
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+LOST_CALLS_S: Final = UNTOLD_MS[1] / 1000 + 0.5
+"""Seconds after which every lost call has failed, and its caller has recovered."""
+POLL_S: Final = 0.5
+CALM_S: Final = (0.5, 1.0)
+"""The range of seconds for which a whole store works before a kill. A fixed time could keep step with heartbeats."""
+
+step: Final = partial(demo_steps.step, command="benchmark")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Setup:
+    """The store and the load of an experiment. The fields are options of `raft-kv bench`."""
+
+    address: str | None
+    members: int
+    data_dir: str | None
+    record_dir: str
+    workload: str
+    rate: float
+    value_bytes: int
+
+    @property
+    def keys(self) -> list[str]:
+        return keys_for("", self.value_bytes)
+
+    def calls(self) -> Iterator[PlannedCall]:
+        return load(WORKLOADS[self.workload], self.keys, self.value_bytes, self.rate)
+
+
+@dataclass(frozen=True, slots=True)
+class DropSweep:
+    """Runs the load for `seconds` under each share of lost requests and replies."""
+
+    shares: Sequence[float]
+    seconds: float
+
+    def run(self, setup: Setup, store: kv.Client, inject: faults.Faults) -> None:
+        for number, share in enumerate(self.shares, start=1):
+            doing = f"dropping {wording.percent(share)} of the requests and of the replies"
+            with step(doing):
+                wait_until_whole(store.group, setup.members)
+                say(f"Step {number} of {len(self.shares)}: {doing}, for {self.seconds:g} s.")
+                if share:
+                    inject.drop(request=share, reply=share)
+                play(store, setup.calls(), OUTSTANDING_MAX, self.seconds, may_give_up=False)
+                if share:
+                    inject.heal()
+                    time.sleep(LOST_CALLS_S)
+
+    def results(self, run: analysis.Run) -> tuple[pd.DataFrame, str]:
+        """Returns the table, and the text that explains it."""
+        table = analysis.summary(run, "fault", include_failed="as_slowest")
+        table["drop"] = table.get("drop_request", 0.0)
+        table = table[table["drop"].isin(self.shares)]
+        note = (
+            "Whole calls were dropped, not packets. Latency counts from the time at which an operation was due.\n"
+            'A failure ranks as slower than every answer. "-": among the failures, or too few operations.'
+        )
+        return table[["drop", "count", "failed_share", "p50_ms", "p90_ms", "p99_ms", "max_ms"]], note
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderKills:
+    """Kills both processes of the leader `count` times under the load, each time in a whole store."""
+
+    count: int
+
+    def run(self, setup: Setup, store: kv.Client, inject: faults.Faults) -> None:
+        stop = threading.Event()
+        calls = takewhile(lambda _: not stop.is_set(), setup.calls())
+        with ThreadPoolExecutor(1, thread_name_prefix="bench-load") as thread:
+            playing = thread.submit(play, store, calls, OUTSTANDING_MAX, math.inf, may_give_up=False)
+            try:
+                for number in range(1, self.count + 1):
+                    with step(f"waiting for a whole store, to kill leader {number} of {self.count}"):
+                        wait_until_whole(store.group, setup.members)
+                        time.sleep(random.uniform(*CALM_S))
+                        if playing.done():
+                            playing.result()  # raises what ended the load
+                        inject.kill("leader")
+                    say(f"Killed leader {number} of {self.count}.")
+                with step("waiting for a whole store, after the last kill"):
+                    wait_until_whole(store.group, setup.members)
+            finally:
+                stop.set()
+        playing.result()
+
+    def results(self, run: analysis.Run) -> tuple[pd.DataFrame, str]:
+        """Returns the table, and the text that explains it."""
+        # These modules need pandas, without which the command line must still load.
+        from raft_actors.analysis.stats.failures import is_answered  # noqa: PLC0415
+        from raft_actors.analysis.stats.outages import distributions  # noqa: PLC0415
+
+        has_failed = ~is_answered(run.ops)
+        note = (
+            "elect_ms: from the kill until a new leader was elected. gap_ms: how long the clients had no answer.\n"
+            f'"-": too few kills for this percentile.\n{has_failed.sum():,} of {len(has_failed):,} operations failed '
+            f"({wording.percent(has_failed.mean())})."
+        )
+        return distributions(analysis.unavailability(run)), note
+
+
+def wait_until_whole(name: str, members: int) -> None:
+    """Waits until all members follow one leader, and have caught up. Raises `NotInTime` after `STALL_S`."""
+    deadline_s = time.monotonic() + STALL_S
+    status = kv.status(name)
+    while time.monotonic() < deadline_s:
+        committed = max((member.commit_index or 0 for member in status.members), default=0)
+        time.sleep(POLL_S)
+        status = kv.status(name)
+        if is_whole(status, members, committed):
+            return
+    states = ", ".join(f"member {member.id} is {member.state}" for member in status.members)
+    raise NotInTime(f"the store was not whole within {STALL_S:.0f} s ({states})")
+
+
+def is_whole(status: kv.types.Status, members: int, committed: int) -> bool:
+    """Whether all members run, follow one leader, have their server, and have applied up to the index `committed`.
+
+    Not up to what is committed now: while somebody writes, followers are always a message behind.
+    """
+    return len(status.members) == members and all(
+        member.state == "running"
+        and member.leader is not None
+        and member.leader == status.leader
+        and member.server_pid is not None
+        and (member.last_applied or 0) >= committed
+        for member in status.members
+    )
+
+
+def run_experiment(common: Common, setup: Setup, experiment: DropSweep | LeaderKills) -> int:
+    """Runs the experiment, prints its results, and writes its report. Returns the exit code: 1 if the history is not
+    linearizable, else 0. Raises a `ClickException` that names the step that could not run."""
+    require_supported_system()
+    try:
+        write_report = analysis.write_report  # a missing pandas must show before the experiment, not after it
+    except ImportError as missing:
+        raise click.ClickException(str(missing)) from missing
+    with redirect_stdout(sys.stderr):  # Ray prints its warnings to stdout
+        path = _record(setup, experiment, common.timeout_s)
+    with step("analysing the recorded run"):
+        analysis.close_run(path)
+        run = analysis.load_run(path)
+        table, note = experiment.results(run)
+        is_for_scripts = common.format != "table"
+        if is_for_scripts:
+            common.show(json.loads(table.to_json(orient="records")), list(table.columns))
+        else:
+            click.echo(f"\n{wording.table(table)}\n")
+        click.echo(note, err=is_for_scripts)
+        for sentence in run.gaps:
+            say(f"Warning: {sentence}.")
+        verdict = analysis.check_run(run)
+        click.echo(VERDICTS[verdict.judgement], err=is_for_scripts)
+        write_report(run, verdict, path / "report.html")
+        click.echo(f"Report: {path / 'report.html'}", err=is_for_scripts)
+    return int(verdict.judgement is Judgement.ILLEGAL)
+
+
+def _record(setup: Setup, experiment: DropSweep | LeaderKills, timeout_s: float) -> Path:
+    """Runs the experiment on a new store, and removes the store. Returns the directory of the run."""
+    name = fresh_name("bench")
+    with ExitStack() as stack:
+        with step("starting Ray" if setup.address is None else "connecting to Ray"):
+            data_dir = setup.data_dir or str(fresh_directory("bench"))
+            if setup.data_dir is None:
+                stack.callback(shutil.rmtree, data_dir, ignore_errors=True)
+            stack.enter_context(ray_running(setup.address))
+            stack.enter_context(ended_afterwards(name))
+        with step("starting the store", shows_progress=True):
+            record_dir = str(Path(setup.record_dir).expanduser().absolute())
+            kv.start(
+                name,
+                members=setup.members,
+                data_dir=data_dir,
+                record_dir=record_dir,
+                faults=True,
+                start_timeout_s=STALL_S,
+            ).close()
+            (path,) = results_of([find_actor(recorder_name(name)).directory.remote()])
+            say(f"The load is {setup.workload}, {setup.rate:g} operations a second. The run is recorded in {path}")
+        with step("starting the fault injector"):
+            inject = faults.connect(name, timeout_s=STALL_S)
+            store = stack.enter_context(kv.connect(name, timeout_s=timeout_s, connect_timeout_s=STALL_S))
+            # The other workloads write their own keys, so that the run holds nothing but the measured operations.
+            if setup.workload == "get":
+                store.put_many(dict.fromkeys(setup.keys, "x" * setup.value_bytes), timeout_s=STALL_S)
+        experiment.run(setup, store, inject)
+        with step("cleaning up"):
+            store.close()
+            inject.close()
+            kv.shutdown(name, delete_data=True)
+            stack.close()
+    return Path(path)

@@ -1,0 +1,141 @@
+"""The load generator of `raft-kv bench`.
+
+A closed loop starts an operation when another one completes, so it sends less to a slow store and measures capacity. An
+open loop starts operations on a schedule, as independent users do. Latency is then measured from the scheduled time, so
+it includes the time that an operation had to wait because the store stalled.
+
+`load` generates the calls of a workload, and `recorded` takes them from a recorded run. `play` sends and times them.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+import threading
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from raft_actors import analysis, kv
+from raft_actors.errors import RunError
+from raft_actors.kv.cli.options import say
+
+KEYS_MAX: Final = 1_000
+DATA_BYTES_MAX: Final = 4_000_000
+"""Bytes of all values of a load together; with large values there are fewer keys."""
+ZIPF: Final = 0.99
+"""Skew of key popularity, as in YCSB: the n-th key is chosen 1 / n^ZIPF times as often as the first."""
+OUTSTANDING_MAX: Final = 10_000
+WORKLOADS: Final = {"put": 0.0, "get": 1.0, "ycsb-a": 0.5}
+"""The fraction of reads, by workload name."""
+
+
+class PlannedCall(NamedTuple):
+    """An operation that the benchmark will send."""
+
+    operation: str
+    """put, get, append or delete."""
+    key: str
+    value_bytes: int = 0
+    due_s: float | None = None
+    """Due time in seconds after the first call; None: as soon as a slot is free."""
+
+
+class Played(NamedTuple):
+    """The results of `play`."""
+
+    latencies_ms: dict[str, list[float]]
+    """Latencies of the successful calls, by operation."""
+    failed: Counter[str]
+    """Number of failed calls, by operation."""
+    took_s: float
+
+
+def keys_for(prefix: str, value_bytes: int) -> list[str]:
+    """Returns the keys of a workload whose values have this size."""
+    return [f"{prefix}{number}" for number in range(max(1, min(KEYS_MAX, DATA_BYTES_MAX // value_bytes)))]
+
+
+def load(reads: float, keys: Sequence[str], value_bytes: int, rate: float | None) -> Iterator[PlannedCall]:
+    """Yields calls endlessly, due at `rate` per second or, with None, as soon as a slot is free."""
+    rng = random.Random(1)
+    weights = list(itertools.accumulate(1 / number**ZIPF for number in range(1, len(keys) + 1)))
+    for number in itertools.count():
+        (key,) = rng.choices(keys, cum_weights=weights)
+        operation = "get" if rng.random() < reads else "put"
+        yield PlannedCall(operation, key, value_bytes, None if rate is None else number / rate)
+
+
+def recorded(path: Path, prefix: str) -> list[PlannedCall]:
+    """Returns a run's single-key operations, with their due times and prefixed keys. Prints how many other operations
+    it skips. Raises `RunError`, ImportError."""
+    recorded_ops = analysis.load_run(path).ops
+    ops = recorded_ops[recorded_ops["op"].isin(("put", "get", "append", "delete")) & recorded_ops["key"].notna()]
+    if ops.empty:
+        raise RunError(
+            f"The run at {path} has no operation on a single key, so there is nothing to replay. Choose another run."
+        )
+    if left_out := len(recorded_ops) - len(ops):
+        say(f"{left_out:,} of {len(recorded_ops):,} operations are not replayed, because they are not on a single key.")
+    due = ops["t_intended"].fillna(ops["t_invoke"]).astype("int64")
+    first_ns = due.min()
+    sizes = ops["value_size"].fillna(0)
+    calls = [
+        PlannedCall(operation, f"{prefix}{key}", int(size), (due_ns - first_ns) / 1e9)
+        for operation, key, size, due_ns in zip(ops["op"], ops["key"], sizes, due, strict=True)
+    ]
+    return sorted(calls, key=lambda call: call.due_s or 0.0)
+
+
+def play(
+    store: kv.Client, calls: Iterable[PlannedCall], outstanding_max: int, seconds: float, *, may_give_up: bool = True
+) -> Played:
+    """Makes calls for `seconds`, at most `outstanding_max` in flight.
+
+    With `may_give_up`, a failure before the first success ends the load, and is raised if no call succeeds.
+    """
+    submitters: dict[str, Callable[[PlannedCall], Future[Any]]] = {
+        "put": lambda call: store.submit_put(call.key, "x" * call.value_bytes),
+        "get": lambda call: store.submit_get(call.key),
+        "append": lambda call: store.submit_append(call.key, "x" * call.value_bytes),
+        "delete": lambda call: store.submit_delete(call.key),
+    }
+    # Each call in flight holds one slot, which `on_done` releases.
+    slots, failures = threading.Semaphore(outstanding_max), list[BaseException]()
+    latencies_ms: defaultdict[str, list[float]] = defaultdict(list)
+    failed: Counter[str] = Counter()
+
+    def on_done(operation: str, since_s: float, future: Future[Any]) -> None:
+        if (failure := future.exception()) is None:
+            latencies_ms[operation].append((time.monotonic() - since_s) * 1000)
+        else:
+            failed[operation] += 1
+            failures[:] = failures or [failure]  # keeps only the first failure
+        slots.release()
+
+    began_s = time.monotonic()
+    for call in calls:
+        due_s = time.monotonic() if call.due_s is None else began_s + call.due_s
+        # Stop when the time is up, or if calls have failed and none has succeeded.
+        if due_s >= began_s + seconds or (may_give_up and failures and not latencies_ms):
+            break
+        time.sleep(max(0.0, due_s - time.monotonic()))
+        slots.acquire()
+        since_s = time.monotonic() if call.due_s is None else due_s
+        # If the run is recorded, the client stores this scheduled time with the operation.
+        try:
+            with kv.due_at(None if call.due_s is None else due_s):
+                future = submitters[call.operation](call)
+        except kv.OperationError as rejection:  # treated like a call that fails after it was sent
+            future = Future()
+            future.set_exception(rejection)
+        future.add_done_callback(partial(on_done, call.operation, since_s))
+    for _ in range(outstanding_max):  # taking all slots waits for the calls in flight
+        slots.acquire()
+    if may_give_up and failures and not latencies_ms:
+        raise failures[0]
+    return Played(dict(latencies_ms), failed, time.monotonic() - began_s)
