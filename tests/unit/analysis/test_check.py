@@ -527,3 +527,8 @@ class TestTheCommand:
 
         monkeypatch.setattr(analysis, "check_run", fail, raising=False)
         assert invoke(recorded(tmp_path / "run", GOOD)).exit_code == 2
+
+
+def test_run_calls_returns_a_call_for_each_operation() -> None:
+    calls = analysis.run_calls(analysis.frame_from_rows("ops", GOOD))
+    assert [(call.op, call.key) for call in calls] == [(history.Op.PUT, "k")] * 2 + [(history.Op.GET, "k")]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from pathlib import Path
 from typing import Any
 
 import pandas as pd
@@ -10,8 +11,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.analysis import frame_from_rows, phases, rate, summary
+from raft_actors.analysis import frame_from_rows, phases, plot_tails, rate, summary, write_comparison
+from raft_actors.analysis.plots import report
 from raft_actors.analysis.stats.summary import quantiles_by
+from tests.support.analysis.figures import points_of, run_of
 
 MS = 1_000_000
 
@@ -170,3 +173,16 @@ def test_nearest_rank_is_the_smallest_value_that_the_share_does_not_exceed(value
     enough = pd.Series(values * 100, dtype="float64")  # p99 needs a hundred values; copies move no quantile
     (found,) = quantiles_by(enough, pd.Series([0] * len(enough)), 1, {"q": share})["q"]
     assert found == dumb
+
+
+class TestTwoRuns:
+    def test_each_run_has_its_own_tail(self) -> None:
+        axes = plot_tails({f"{ms} ms": run_of([op(0, latency_ms=ms)]) for ms in (5, 9)})
+        assert {line.get_label(): points_of(line) for line in axes.lines} == {"5 ms": [(5, 1)], "9 ms": [(9, 1)]}
+
+    def test_their_page_says_which_was_slower(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        for name in ("overview", "picture"):  # drawing takes seconds, and test_figures.py checks the pictures
+            monkeypatch.setattr(report, name, lambda *_, **__: "")
+        one, other = (run_of([op(n, invoke_ms=10 * n, latency_ms=ms) for n in range(1000)]) for ms in (5, 9))
+        write_comparison(one, other, tmp_path / "page.html")
+        assert "put: slower. The median went from 5 to 9 ms" in (tmp_path / "page.html").read_text()

@@ -1,8 +1,8 @@
-"""`Killed.is_replaced`: after the command line kills a leader, it checks the status for a new one."""
+"""What the command line reads of members: whether a killed leader is replaced, and the rows of `member list`."""
 
 from __future__ import annotations
 
-from raft_actors import kv
+from raft_actors import MemberRow, kv
 from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.kv.cli.demo_setup import Killed
 
@@ -17,3 +17,8 @@ def test_a_leader_is_replaced_when_a_later_term_has_one() -> None:
     assert not killed.is_replaced(led_by(1, term=4))  # Ray has not noticed yet
     assert not killed.is_replaced(led_by(1, term=5, role="follower"))
     assert killed.is_replaced(led_by(1, term=5))
+
+
+def test_a_members_row_has_the_column_is_without_an_underscore() -> None:
+    member = MemberRow(id=1, is_="voter", directory_id="ab", leads=True, lag=0, silent_ms=5)
+    assert member.row() == {"id": 1, "is": "voter", "directory_id": "ab", "leads": True, "lag": 0, "silent_ms": 5}
