@@ -41,7 +41,9 @@ settings.load_profile("repeatable")
 TESTS = Path(__file__).parent
 QUICK_FILES = {
     "unit": "macos",
-    "unit/analysis": "actors availability check command_line fault_experiments latency porcupine replication timeline",
+    "unit/analysis": (
+        "actors availability check command_line fault_experiments latency messages porcupine replication timeline"
+    ),
     "unit/cli": "*",
     "unit/cluster": "recovery_plan",
     "unit/core": "*",

@@ -32,6 +32,7 @@ from raft_actors.analysis.plots.figures import (
     plot_tails,
     resources,
 )
+from raft_actors.analysis.plots.messages import election_after_fault, plot_messages
 from raft_actors.analysis.plots.page import answers, headline, picture, table, write_page
 from raft_actors.analysis.plots.sweep import plot_sweep, swept_parameter
 from raft_actors.analysis.plots.time_axis import end_ns
@@ -190,6 +191,8 @@ def _store(run: Run) -> Iterator[str]:
         gaps = leader_gaps(run)
         yield table("Changes of leader", gaps[gaps["leader_before"].notna() & (gaps["t_leader"] >= 0)], CHANGES_NOTE)
         yield table("Elections", elections(run), ELECTIONS_NOTE)
+        if election_after_fault(run):
+            yield picture("The first recorded election after a fault", plot_messages(run).figure)
         yield picture("How far members were behind", plot_lag(run).figure) if len(run.samples) else ""
     yield picture("What members used", resources(run)) if len(run.samples) else ""
     yield table("Calls between processes", rpc_latency(run.rpcs))

@@ -1,10 +1,11 @@
-"""The manual's pictures, from two recorded runs.
+"""The manual's pictures, from three recorded runs.
 
 - `faults`: the leader's peer is killed, a leader is killed, a follower is cut off, and a leader pauses.
+- `messages`: under a light load, calls are dropped, a leader is cut off, and the next leader is killed.
 - `actors`: three durable actors train a model, and the trainer is killed twice.
 
-`python docs/images/gallery.py` starts a Ray of its own, takes two minutes, and draws beside this file. With the name of
-a run as its argument, it draws only the pictures of that run.
+`python docs/images/gallery.py` starts a Ray of its own, takes three minutes, and draws beside this file. With the name
+of a run as its argument, it draws only the pictures of that run.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import tempfile
 import threading
 import time
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -26,10 +28,10 @@ CLIENTS = 4
 HERE = Path(__file__).parent
 
 
-def work(number: int, stopped: threading.Event) -> None:
+def work(number: int, stopped: threading.Event, pause_s: float) -> None:
     dice = random.Random(number)
     with kv.connect("gallery", label=f"c{number}") as store:
-        while not stopped.is_set():
+        while not stopped.wait(pause_s):
             key = f"k{dice.randrange(100)}"
             with suppress(kv.OperationError):  # the run tells of it
                 store.get(key) if dice.random() < 0.5 else store.put(key, dice.random())
@@ -52,27 +54,55 @@ def hurt(inject: faults.Faults) -> None:
     inject.check()
 
 
+def record(
+    directory: str, inject_faults: Callable[[faults.Faults], None], *, members: int = 3, pause_s: float = 0
+) -> analysis.Run:
+    """Records a run in which each client waits `pause_s` between its operations."""
+    kv.start("gallery", members=members, faults=True, record_dir=directory, start_timeout_s=300)
+    inject, stopped = faults.connect("gallery"), threading.Event()
+    clients = [threading.Thread(target=work, args=(number, stopped, pause_s)) for number in range(CLIENTS)]
+    for client in clients:
+        client.start()
+    try:
+        inject_faults(inject)
+    finally:
+        stopped.set()
+        for client in clients:
+            client.join()
+        kv.shutdown("gallery", delete_data=True)
+    return analysis.load_run(next(Path(directory).iterdir()))
+
+
 def draw_faults() -> None:
     with tempfile.TemporaryDirectory() as directory:
-        kv.start("gallery", faults=True, record_dir=directory)
-        inject, stopped = faults.connect("gallery"), threading.Event()
-        clients = [threading.Thread(target=work, args=(number, stopped)) for number in range(CLIENTS)]
-        for client in clients:
-            client.start()
-        try:
-            hurt(inject)
-        finally:
-            stopped.set()
-            for client in clients:
-                client.join()
-            kv.shutdown("gallery", delete_data=True)
-        run = analysis.load_run(next(Path(directory).iterdir()))
+        run = record(directory, hurt)
     print(run)
     print(analysis.unavailability(run)[["kind", "target", "gap_ms"]])
     analysis.resources(run).savefig(HERE / "resources.png")
     run.plot().savefig(HERE / "run.png")
     for draw in (analysis.plot_percentiles, analysis.plot_lag, analysis.plot_tail):
         draw(run).figure.savefig(HERE / f"{draw.__name__.removeprefix('plot_')}.png")
+
+
+def force_elections(inject: faults.Faults) -> None:
+    time.sleep(3)
+    inject.drop(request=0.05, reply=0.05)
+    time.sleep(4)
+    inject.heal()
+    time.sleep(5)  # a dropped call stays open for up to 4 s
+    inject.isolate(kv.status("gallery").leader)
+    time.sleep(4)
+    inject.heal()
+    time.sleep(5)
+    inject.kill(kv.status("gallery").leader)
+    time.sleep(6)
+
+
+def draw_messages() -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        run = record(directory, force_elections, pause_s=0.4)
+    print(run)
+    analysis.plot_messages(run).figure.savefig(HERE / "messages.png")
 
 
 @ray.remote
@@ -127,7 +157,7 @@ def draw_actors() -> None:
 
 
 def main() -> None:
-    runs = {"faults": draw_faults, "actors": draw_actors}
+    runs = {"faults": draw_faults, "messages": draw_messages, "actors": draw_actors}
     ray.init(address="local", num_cpus=2, include_dashboard=False, object_store_memory=100_000_000, log_to_driver=False)
     for name in sys.argv[1:] or runs:
         runs[name]()

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from raft_actors.analysis import frame_from_rows, phases, plot_tails, rate, summary, write_comparison
 from raft_actors.analysis.plots import report
 from raft_actors.analysis.stats.summary import quantiles_by
-from tests.support.analysis.figures import points_of, run_of
+from tests.support.analysis.runs import points_of, run_of
 
 MS = 1_000_000
 
