@@ -14,11 +14,13 @@ import pytest
 from tests.integration.libraries.guests import SERVE_CAP
 from tests.support.cluster.programs import joining_environment
 from tests.support.cluster.world import PATIENCE_S, REPOSITORY
-from tests.support.repository.blocks import CHAT_MODULE, PAGES_ON_RAY, PROGRAM_PAGES, blocks
+from tests.support.repository.blocks import CHAT_MODULE, PAGES_ON_RAY, PROGRAM_PAGES, SWEEP, blocks
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
-EXAMPLES = sorted(set((REPOSITORY / "docs" / "examples").glob("*.py")) - {SERVE_CAP, CHAT_MODULE, *PROGRAM_PAGES})
+EXAMPLES = sorted(
+    set((REPOSITORY / "docs" / "examples").glob("*.py")) - {SERVE_CAP, SWEEP, CHAT_MODULE, *PROGRAM_PAGES}
+)
 """Without the example for Ray Serve, which tests/integration/libraries runs, and the programs of test_programs.py."""
 PRINTS = {
     "configuration.py": "v1 [True, True, True]\nv2 [True, True, True]\n",

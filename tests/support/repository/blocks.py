@@ -8,9 +8,17 @@ from pathlib import Path
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 GUIDE = sorted((DOCS / "guide").glob("*.md"))
 SERVE_PAGE = DOCS / "guide" / "serve-tasks.md"
-RUN_ELSEWHERE = ("analysing-a-run.md", "testing.md", "crash-tests.md", "agents.md", SERVE_PAGE.name)
+RUN_ELSEWHERE = (
+    "analysing-a-run.md",
+    "testing.md",
+    "crash-tests.md",
+    "agents.md",
+    "fault-experiments.md",
+    SERVE_PAGE.name,
+)
 """Run by tests/repository/test_analysis_document.py, tests/unit/testing/test_plugin.py,
-tests/integration/cluster/test_survives_crashes.py, `make test-pickles` and `make test-libraries`."""
+tests/integration/cluster/test_survives_crashes.py, `make test-pickles`,
+tests/integration/cluster/test_fault_experiments.py and `make test-libraries`."""
 PAGES_ON_RAY = [
     DOCS / "quickstart.md",
     DOCS / "concepts.md",
@@ -20,6 +28,8 @@ PROGRAM_PAGES = {
     DOCS / "examples" / f"{page.stem.replace('-', '_')}.py": page for page in sorted((DOCS / "programs").glob("*.md"))
 }
 """The page of each complete program."""
+SWEEP = DOCS / "examples" / "sweep.py"
+"""Its output differs from run to run, so test_fault_experiments.py checks it."""
 CHAT_MODULE = DOCS / "examples" / "chat_agent.py"
 """The only module that a program imports."""
 

@@ -1,0 +1,57 @@
+"""Runs short fault experiments on real Ray: those of `raft-kv bench`, and the manual's program with its own drivers."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from raft_actors import analysis
+from raft_actors.kv.cli.main import cli
+from tests.support.cluster.programs import joining_environment
+from tests.support.repository.blocks import SWEEP
+
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("ray_cluster", "a_real_disk")]
+
+
+def bench(words: str, tmp_path: Path) -> tuple[list[dict[str, Any]], analysis.Run, str]:
+    """Returns the printed rows, the recorded run and its report."""
+    places = [f"--record-dir={tmp_path / 'runs'}", f"--data-dir={tmp_path / 'data'}"]
+    result = CliRunner().invoke(cli, ["bench", *words.split(), *places, "--format=json"])
+    assert result.exit_code == 0, result.output
+    assert "The history is linearizable" in result.stderr
+    (path,) = (tmp_path / "runs").iterdir()
+    return json.loads(result.stdout), analysis.load_run(path), (path / "report.html").read_text()
+
+
+def test_a_sweep_has_a_row_for_each_share_even_if_all_calls_are_lost(tmp_path: Path) -> None:
+    (calm, lost), run, report = bench("--drop 0,1 --seconds 1 --members 1", tmp_path)
+    assert (calm["drop"], calm["count"], calm["p50_ms"] > 0) == (0, 50, True)
+    assert (lost["drop"], lost["count"], lost["failed_share"], lost["p50_ms"]) == (1, 50, 1, None)
+    assert list(run.faults["kind"]) == ["drop"]
+    assert (run.rpcs["outcome"] == "dropped").sum() == analysis.detail(run.faults, "touched").item()
+    assert "drop request=1 reply=1" in report
+
+
+def test_each_killed_leader_has_its_election_and_its_gap(tmp_path: Path) -> None:
+    rows, run, report = bench("--kill-leader 2 --rate 20", tmp_path)
+    assert [(row["measure"], row["count"]) for row in rows] == [("elect_ms", 2), ("gap_ms", 2)]
+    assert analysis.detail(run.faults, "only").isna().all()
+    assert analysis.unavailability(run)["overlaps"].isna().all()
+    assert "What the repeated fault cost" in report
+
+
+@pytest.mark.slow_cluster
+def test_the_manuals_program_prints_and_draws_a_sweep(tmp_path: Path) -> None:
+    assert len(SWEEP.read_text().splitlines()) < 50
+    program = tmp_path / SWEEP.name
+    program.write_text(SWEEP.read_text().replace("    main()", "    main(seconds=2)"))
+    printed = subprocess.check_output([sys.executable, program], cwd=tmp_path, env=joining_environment(), text=True)
+    rows = [line.split()[1:3] for line in printed.splitlines()[-4:]]
+    assert rows == [[share, "16"] for share in ("0.00", "0.01", "0.05", "0.10")]
+    assert (tmp_path / "sweep.png").stat().st_size > 10_000
