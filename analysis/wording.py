@@ -60,11 +60,18 @@ def table(frame: pd.DataFrame) -> str:
 
 
 def fault_name(kind: object, target: object, params: object = None) -> str:
-    """Names a row of `run.faults`: "kill member 1", "kill peer 1" for one of its processes, "partition 0|1,2"."""
+    """Names a row of `run.faults`.
+
+    Examples: "kill member 1", "kill peer 1" for one of its processes, "partition 0|1,2", "drop 5 %", "cut 0->*".
+    """
+    given = json.loads(params) if isinstance(params, str) else {}
     if member := re.fullmatch(r"(s?)(\d+)", str(target)):  # "1" is member 1, and "s1" is its server
-        only = json.loads(params).get("only") if isinstance(params, str) else None
-        return f"{kind} {'server' if member[1] else only or 'member'} {member[2]}"
-    return f"{kind} {target}".rstrip() if isinstance(target, str) else str(kind)
+        return f"{kind} {'server' if member[1] else given.get('only') or 'member'} {member[2]}"
+    rules = [rule for rule in given.get("rules", ()) if rule["kind"] == kind]
+    amounts = [percent(rule["probability"]) for rule in rules if "probability" in rule]
+    amounts += ["{}..{} ms".format(*rule["ms"]) for rule in rules if "ms" in rule]
+    where = target if isinstance(target, str) and target != "*->*" else ""
+    return " ".join(filter(None, [str(kind), " / ".join(dict.fromkeys(amounts)), where]))
 
 
 def counted(count: int, what: str, plural: str = "") -> str:

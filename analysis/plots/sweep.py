@@ -9,6 +9,7 @@ from typing import Final
 import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
+from matplotlib.patheffects import withStroke
 
 from raft_actors.analysis.arguments import require_run
 from raft_actors.analysis.plots.figures import FAILURES, MARKERS, SERIES, axes_for, latency_axis
@@ -19,6 +20,8 @@ from raft_actors.analysis.wording import counted, number, percent
 from raft_actors.errors import ConfigError
 
 DRAWN: Final = ("p50_ms", "p90_ms", "p99_ms")
+HALO: Final = withStroke(linewidth=2.5, foreground="white")
+"""Keeps a number legible where a line crosses it."""
 DROPPED: Final = {"drop_request": "requests", "drop_reply": "replies"}
 LABELLED_STEPS_MAX: Final = 8
 """With more steps than this, their numbers would cover each other."""
@@ -100,7 +103,7 @@ def _draw_latencies(axes: Axes, steps: pd.DataFrame, parameter: str) -> None:
             offset_pt = (0, 6) if position else (0, -12)  # p50 below its line, because p90 is often just above
             for value, ms in steps[[parameter, column]].dropna().to_numpy():
                 style = {"textcoords": "offset points", "ha": "center", "fontsize": 8, "color": colour}
-                axes.annotate(number(ms), (value, ms), offset_pt, **style)
+                axes.annotate(number(ms), (value, ms), offset_pt, path_effects=[HALO], **style)
         among_failures = values[steps[column].isna() & (steps["failed_share"] > 1 - QUANTILES[column])]
         if len(among_failures):
             heights = [0.9 + 0.04 * position] * len(among_failures)

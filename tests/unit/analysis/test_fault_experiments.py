@@ -21,6 +21,7 @@ from hypothesis import strategies as st
 from raft_actors import analysis
 from raft_actors.analysis.answers import was_anything_slow
 from raft_actors.analysis.run import Run
+from raft_actors.analysis.wording import fault_name
 from raft_actors.faults import Plan, Rule
 from tests.support.analysis.runs import MS, S, event, fault, labels_of, legend_of, op, points_of, run_of
 
@@ -190,6 +191,10 @@ class TestASweep:
             ["delay ms=5..20 + drop request=0.05 reply=0.05", 0.05, 20, 100, 30],
         ]
         assert table["rate"].tolist() == pytest.approx([20, 20, 16, 20], rel=0.02)
+
+    def test_the_label_of_a_fault_says_how_strong_it_is(self, run: Run) -> None:
+        names = map(fault_name, run.faults["kind"], run.faults["target"], run.faults["params"])
+        assert list(names) == ["drop 5 %", "drop 10 %", "drop 5 %", "delay 5..20 ms"]
 
     def test_an_operation_counts_where_it_was_due(self) -> None:
         run = run_of([op(3, 5) | {"t_intended": S}, op(3, 7)], faults=[drop(1, 2, 0.5)])
