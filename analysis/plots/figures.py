@@ -266,7 +266,12 @@ def plot_percentiles(run: Run, window: str = "1s", *, ax: Axes | None = None) ->
     found = percentiles_between(edges, end_of(run.ops).to_numpy(), run.ops, (*QUANTILES, 1))
     if (failed_shares := found.pop("failed_share").fillna(0)).any():
         heights = failed_shares.mask(failed_shares > 0, failed_shares.clip(lower=FAILED_HEIGHT_MIN))
-        style = {"color": FAILURES["unknown"], "alpha": 0.3, "linewidth": 0, "label": "share that failed\n(top: 100 %)"}
+        style: dict[str, Any] = {
+            "color": FAILURES["unknown"],
+            "alpha": 0.3,
+            "linewidth": 0,
+            "label": "share that failed\n(top: 100 %)",
+        }
         axes.add_artist(StepPatch(heights, edges / 1e9, transform=axes.get_xaxis_transform(), **style))
     styles = dict(zip(found, _styles(), strict=False)) | {"max_ms": {"color": "#777777", "linewidth": 0.9}}
     for name in found.dropna(axis="columns", how="all").columns[::-1]:  # the legend has the order of the lines

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from textwrap import shorten
-from typing import Final
+from typing import Any, Final
 
 import pandas as pd
 from matplotlib.axes import Axes
@@ -65,7 +65,7 @@ def plot_sweep(run: Run, parameter: str | None = None, *, ax: Axes | None = None
     axes = axes_for(ax, run, height=4.8)
     _draw_latencies(axes, steps, parameter)
     _draw_failures(axes.inset_axes((0, -FAILURES_HEIGHT - 0.06, 1, FAILURES_HEIGHT), sharex=axes), steps, parameter)
-    title = f"Latency and failures of {counted(steps['count'].sum(), 'operation')}"
+    title = f"Latency and failures of {counted(int(steps['count'].sum()), 'operation')}"
     if other_faults:
         title += f", all under {shorten(other_faults, 50, placeholder=' ...')}"
     if left_out := len(run.ops) - steps["count"].sum():
@@ -102,7 +102,7 @@ def _draw_latencies(axes: Axes, steps: pd.DataFrame, parameter: str) -> None:
         if len(steps) <= LABELLED_STEPS_MAX:
             offset_pt = (0, 6) if position else (0, -12)  # p50 below its line, because p90 is often just above
             for value, ms in steps[[parameter, column]].dropna().to_numpy():
-                style = {"textcoords": "offset points", "ha": "center", "fontsize": 8, "color": colour}
+                style: dict[str, Any] = {"textcoords": "offset points", "ha": "center", "fontsize": 8, "color": colour}
                 axes.annotate(number(ms), (value, ms), offset_pt, path_effects=[HALO], **style)
         among_failures = values[steps[column].isna() & (steps["failed_share"] > 1 - QUANTILES[column])]
         if len(among_failures):
@@ -133,7 +133,12 @@ def _draw_failures(axes: Axes, steps: pd.DataFrame, parameter: str) -> None:
     axes.set_yticks([0, top], [percent(0), percent(top)])
     if len(steps) <= LABELLED_STEPS_MAX:
         for value, share in zip(values, shares, strict=True):
-            style = {"textcoords": "offset points", "ha": "center", "fontsize": 8, "color": FAILURES["unknown"]}
+            style: dict[str, Any] = {
+                "textcoords": "offset points",
+                "ha": "center",
+                "fontsize": 8,
+                "color": FAILURES["unknown"],
+            }
             axes.annotate(percent(share), (value, share), (0, 6), **style)
     label = parameter
     if parameter in DROPPED:

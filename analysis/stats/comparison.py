@@ -165,7 +165,8 @@ class _Sample:
         has_failed = pd.Series(np.isinf(self._latencies))
         self.count = len(has_failed)
         self.failed_share = float(has_failed.mean())
-        self.failed_share_error = float(np.nan_to_num(has_failed.groupby(block_of).mean().sem()))
+        by_block = has_failed.groupby(block_of).mean().to_numpy(dtype="float64")
+        self.failed_share_error = float(by_block.std() / math.sqrt(max(1, len(by_block) - 1)))
         """The standard error of `failed_share`, from the differences between the blocks."""
 
     def has_enough(self, share: float) -> bool:
