@@ -12,7 +12,7 @@ def main() -> None:
     ray.init()
     kv.start("hurt", faults=True)
     inject = faults.connect("hurt")
-    alone = kv.status("hurt").leader or 0
+    alone = inject.pick("leader")
     others = [member for member in range(3) if member != alone]
     with kv.connect("hurt", label="c1") as near, kv.connect("hurt", label="c2") as far:
         near.put("side", "both")

@@ -23,13 +23,13 @@ from raft_actors.closing import Closing
 from raft_actors.cluster.caller.lifecycle import member_rows
 from raft_actors.cluster.nodes import pin_here, supply_nodes
 from raft_actors.cluster.packages import with_packages
-from raft_actors.errors import FaultFailed, RaftActorsError
+from raft_actors.errors import ConfigError, FaultFailed, RaftActorsError
 from raft_actors.faults.injector import RayFaultInjector, injector_actor_options
 from raft_actors.faults.model.plan import Words
-from raft_actors.faults.model.rules import Node, Rule, Where
+from raft_actors.faults.model.rules import ROLES, Node, Rule, Where, check_node, nodes_of, with_members
 from raft_actors.faults.model.transit import HeldCall
 from raft_actors.faults.model.wire import INJECTOR_POLL_S
-from raft_actors.faults.process_faults import AGENT_S
+from raft_actors.faults.process_faults import AGENT_S, ASK_S
 from raft_actors.network.actors import create_or_find, find_actor, get, head_timeout, reject_in_a_fork
 from raft_actors.network.head import note_change
 from raft_actors.network.names import check_group, faults_name
@@ -53,10 +53,13 @@ class Faults(Words[str | None], Closing):
     faults are inherited from `Words`: partition, isolate, cut, drop, delay, reorder, duplicate, unreliable,
     long_reordering, long_delays. They return the fault's id, for `remove`.
 
+    A call that begins a fault also takes "leader" and "follower". Each means the one member that `pick` finds at that
+    moment, and the fault's row has that member's number. If there is none, the call raises `FaultFailed`.
+
     Example:
         store = kv.start("jobs", faults=True)
         injector = faults.connect("jobs")
-        injector.isolate(kv.status("jobs").leader)
+        injector.isolate("leader")
         store.put("a", 1, timeout_s=30)  # the others elect a new leader
         injector.heal()
     """
@@ -68,6 +71,34 @@ class Faults(Words[str | None], Closing):
     def __repr__(self) -> str:
         return f"Faults({self.group!r})"
 
+    def pick(self, role: Literal["leader", "follower"], *, timeout_s: float | None = 10.0) -> int:
+        """Waits until a member has this role, and returns the member's number.
+
+        The leader is the member that a majority of the voters follows, over links that are not cut. The follower is
+        one of those other voters, so it is never a learner, nor paused, down or isolated.
+
+        Args:
+            role: "leader" or "follower".
+            timeout_s: Seconds to wait, as during an election; None: no limit.
+
+        Raises:
+            FaultFailed: No member has the role after `timeout_s`, or a client has the role as its label.
+            ConfigError: The role is unknown.
+        """
+        if role not in ROLES:
+            raise ConfigError(f"{role!r} is not a role: pass 'leader' or 'follower'")
+        deadline_s = time.monotonic() + limit_s(timeout_s)
+        while True:
+            ask_s = min(ASK_S, max(POLL_S, deadline_s - time.monotonic()))
+            if role in (members := self._ask("pick", [role], ask_s)):
+                return int(members[role])
+            if time.monotonic() >= deadline_s:
+                raise FaultFailed(
+                    f"store {self.group!r} had no {role} within {timeout_s:g} s: check with `raft-kv status` that "
+                    "enough members run, and end the faults that separate them"
+                )
+            time.sleep(POLL_S)
+
     # -- the network --------------------------------------------------------------------------------------------------
 
     def add(self, word: str, *rules: Rule) -> str | None:
@@ -78,12 +109,12 @@ class Faults(Words[str | None], Closing):
             *rules: The rules.
 
         Raises:
-            FaultFailed: A "drop" has no rules.
-            ConfigError: A rule has an invalid probability or range, or there are too many rules or faults.
+            FaultFailed: A "drop" has no rules, or no member has a named number or role.
+            ConfigError: A rule has an invalid node, probability or range, or there are too many rules or faults.
         """
         if not rules and word == "drop":
             raise FaultFailed("drop adds no rule with these arguments: pass the fraction to drop as request= or reply=")
-        fault: str | None = self._ask("add", word, rules)
+        fault: str | None = self._ask("add", word, self._without_roles(rules))
         return fault
 
     def set_rules(self, *rules: Rule) -> str | None:
@@ -93,7 +124,7 @@ class Faults(Words[str | None], Closing):
         Args:
             *rules: The rules.
         """
-        fault: str | None = self._ask("set_rules", rules)
+        fault: str | None = self._ask("set_rules", self._without_roles(rules))
         return fault
 
     def remove(self, fault: str | None) -> None:
@@ -127,6 +158,7 @@ class Faults(Words[str | None], Closing):
             dst: Only messages to this node.
             method: Only calls of this method.
         """
+        _check_existing_targets(*(node for node in (src, dst) if node is not None))
         return [
             each
             for each in self._ask("held")
@@ -180,18 +212,24 @@ class Faults(Words[str | None], Closing):
         """Sends SIGKILL to processes, all at once. Ray restarts them.
 
         Args:
-            *nodes: Members by number (both processes), or servers as in "s0".
+            *nodes: Members (both processes) by number or as "leader" or "follower", or servers as in "s0".
             only: "peer" or "server", to affect only that process of a member.
             stay_down: Keeps the members down until `restart`. Their data directories are locked, so the restarted
                 processes wait.
         """
-        self._do_all("kill", nodes, only, stay_down)
+        members = self._pick_now(nodes)
+        targets = [members.get(node, node) for node in nodes]
+        if members and len(set(targets)) < len(targets):
+            raise FaultFailed(
+                f"{nodes} names one member twice, as {targets}, so nothing was killed: pass the members' numbers"
+            )
+        self._do_all("kill", targets, only, stay_down)
 
     def remove_actor(self, node: Node, *, only: Only | None = None) -> None:
         """Kills a member's actors without a restart, as when Ray gives up on them. The keeper recreates them.
 
         Args:
-            node: A member's number, or its server as in "s0".
+            node: A member's number, "leader", "follower", or a server as in "s0".
             only: "peer" or "server", to affect only that process of a member.
         """
         self._do("remove_actor", node, only)
@@ -200,15 +238,16 @@ class Faults(Words[str | None], Closing):
         """Lets members that were killed with `stay_down=True` run again.
 
         Args:
-            *nodes: The members, as they were passed to `kill`.
+            *nodes: The members' numbers.
         """
+        _check_existing_targets(*nodes)
         self._do_all("restart", nodes)
 
     def pause(self, node: Node, *, only: Only | None = None, for_s: float = FOR_S) -> None:
         """Stops the node's processes with SIGSTOP, until `resume` or for `for_s` seconds.
 
         Args:
-            node: A member's number, or its server as in "s0".
+            node: A member's number, "leader", "follower", or a server as in "s0".
             only: "peer" or "server", to affect only that process of a member.
             for_s: Seconds after which the fault ends by itself.
         """
@@ -220,7 +259,7 @@ class Faults(Words[str | None], Closing):
         Args:
             node: A member's number, or its server as in "s0".
         """
-        return bool(self._do("end_fault", node, "pause"))
+        return self._end(node, "pause")
 
     def slow(
         self, node: Node, *, stop_ms: int = 50, run_ms: int = 50, only: Only | None = None, for_s: float = FOR_S
@@ -228,7 +267,7 @@ class Faults(Words[str | None], Closing):
         """Imitates a busy machine: keeps stopping and resuming the processes, until `end_slow` or for `for_s` seconds.
 
         Args:
-            node: A member's number, or its server as in "s0".
+            node: A member's number, "leader", "follower", or a server as in "s0".
             stop_ms: Milliseconds of each stop.
             run_ms: Milliseconds between two stops.
             only: "peer" or "server", to affect only that process of a member.
@@ -242,13 +281,13 @@ class Faults(Words[str | None], Closing):
         Args:
             node: A member's number, or its server as in "s0".
         """
-        return bool(self._do("end_fault", node, "slow"))
+        return self._end(node, "slow")
 
     def fail_disk(self, node: Node, *, for_s: float = FOR_S) -> None:
         """Makes the peer's file writes fail, until `repair_disk`, for `for_s` seconds, or until its process ends.
 
         Args:
-            node: A member's number, or its server as in "s0".
+            node: A member's number, "leader", "follower", or a server as in "s0".
             for_s: Seconds after which the fault ends by itself.
         """
         self._do("last", node, "fail_disk", for_s, None)
@@ -259,7 +298,7 @@ class Faults(Words[str | None], Closing):
         Args:
             node: A member's number, or its server as in "s0".
         """
-        return bool(self._do("end_fault", node, "fail_disk"))
+        return self._end(node, "fail_disk")
 
     def fill_object_store(self, node: Node, *, for_s: float = FOR_S) -> None:
         """Keeps the object store of the member's node full, until `free_object_store` or for `for_s` seconds.
@@ -267,7 +306,7 @@ class Faults(Words[str | None], Closing):
         Puts by other processes wait and then spill to the file system: Ray rejects none.
 
         Args:
-            node: A member's number, or its server as in "s0".
+            node: A member's number, "leader", "follower", or a server as in "s0".
             for_s: Seconds after which the fault ends by itself.
         """
         self._do("last", node, "fill_object_store", for_s, None)
@@ -278,14 +317,14 @@ class Faults(Words[str | None], Closing):
         Args:
             node: A member's number, or its server as in "s0".
         """
-        return bool(self._do("end_fault", node, "fill_object_store"))
+        return self._end(node, "fill_object_store")
 
     def wipe(self, node: Node) -> None:
         """Kills a member and empties its directory. The restarted member is not part of any quorum until it is
         replaced.
 
         Args:
-            node: A member's number, or its server as in "s0".
+            node: A member's number, "leader", "follower", or a server as in "s0".
         """
         self._do("wipe", node)
 
@@ -293,7 +332,7 @@ class Faults(Words[str | None], Closing):
         """Kills a member and flips a bit in the first half of one of its files. Returns the file's name and offset.
 
         Args:
-            node: A member's number, or its server as in "s0".
+            node: A member's number, "leader", "follower", or a server as in "s0".
             what: The kind of file: "log" or "snapshot".
         """
         return str(self._do("damage", node, what))
@@ -302,7 +341,7 @@ class Faults(Words[str | None], Closing):
         """Sends SIGKILL to the raylet on the member's node. The node's other Ray processes die a little later.
 
         Args:
-            node: A member's number, or its server as in "s0".
+            node: A member's number, "leader", "follower", or a server as in "s0".
         """
         self._do("kill_node", node)
 
@@ -333,6 +372,26 @@ class Faults(Words[str | None], Closing):
 
     # -- inside -------------------------------------------------------------------------------------------------------
 
+    def _pick_now(self, nodes: Sequence[Node]) -> dict[Node, int]:
+        """Returns the members for the roles among one call's nodes. Awaits no election, as the fault would be late."""
+        roles = [role for role in ROLES if role in nodes]
+        members: dict[Node, int] = self._ask("pick", nodes, ASK_S) if roles else {}
+        for role in roles:
+            if role not in members:
+                raise FaultFailed(
+                    f"store {self.group!r} has no {role} for this fault now, so nothing was injected: wait for one "
+                    f"with pick({role!r}), or pass a member's number"
+                )
+        return members
+
+    def _without_roles(self, rules: Sequence[Rule]) -> tuple[Rule, ...]:
+        members = self._pick_now([node for rule in rules for node in nodes_of(rule)])
+        return tuple(with_members(rule, members) if members else rule for rule in rules)
+
+    def _end(self, node: Node, kind: str) -> bool:
+        _check_existing_targets(node)
+        return bool(self._do("end_fault", node, kind))
+
     def _do_all(self, action: str, nodes: Sequence[Node], *arguments: Any) -> None:
         """Runs the action on all nodes at once. Raises the first failure after all have finished."""
         reject_in_a_fork()
@@ -348,7 +407,8 @@ class Faults(Words[str | None], Closing):
 
     def _do(self, action: str, node: Node, *arguments: Any) -> Any:
         """Runs the method `action` of `ProcessFaults` in the injector. "last" begins a fault that has a duration."""
-        return self._ask("do", action, node, *arguments)
+        target = self._pick_now([node])[node] if node in ROLES else node
+        return self._ask("do", action, target, *arguments)
 
     def _ask(self, method: str, *arguments: Any) -> Any:
         reject_in_a_fork()
@@ -369,20 +429,35 @@ class Faults(Words[str | None], Closing):
             ) from failure
 
 
+def _check_existing_targets(*nodes: Node) -> None:
+    """Checks the nodes of a call that refers to an earlier fault. After `pause("leader")`, another member leads."""
+    for node in nodes:
+        if node in ROLES:
+            raise FaultFailed(
+                f"{node!r} may be another member now than when the fault began: get the number with pick({node!r}) "
+                "before the fault, and pass that number to both calls"
+            )
+        try:
+            check_node(node)
+        except ValueError as invalid:
+            raise ConfigError(str(invalid)) from None
+
+
 def connect(name: str = "default", *, seed: int = 0, timeout_s: float | None = 10.0) -> Faults:
     """Returns the fault injector of a store that was started with `faults=True`. The first call creates it.
 
-    Waits until every running member receives the injector's rules.
+    Waits until every running member receives the injector's rules, and its node has an *agent*: the process that kills
+    and pauses. If a member has moved to a new node, connect again, or the first such fault there waits for its agent.
 
     Args:
         name: The store's name.
         seed: Seeds the injector's random generators, if this call creates it.
         timeout_s: Seconds to wait for the members, after the injector's process has started. Ray may need several more
-            seconds to start that process.
+            seconds to start that process and the agents.
 
     Raises:
-        FaultFailed: The store was started without `faults=True`. Or the injector could not be created, or the keeper or
-            a member did not respond in time.
+        FaultFailed: The store was started without `faults=True`. Or the injector could not be created, or the keeper,
+            a member or an agent did not respond in time.
         UnknownStore: Nothing of this name runs on the Ray cluster.
         UnsupportedEnvironment: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
@@ -418,13 +493,14 @@ def _connect(name: str, seed: int, timeout_s: float) -> Faults:
     faults = Faults(name, injector)
     faults.followers()  # waits until the injector's process has started
     deadline_s = time.monotonic() + timeout_s
-    while missing := _running(name) - set(faults.followers()):
+    while missing := (running := _running(name)) - set(faults.followers()):
         if time.monotonic() > deadline_s:
             raise FaultFailed(
                 f"members {sorted(missing)} of store {name!r} did not connect to the fault injector within "
                 f"{timeout_s:g} s: check them with `raft-kv status`, then connect again"
             )
         time.sleep(POLL_S)
+    faults._ask("start_agents", running)
     return faults
 
 

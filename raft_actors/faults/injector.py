@@ -20,7 +20,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from random import Random
 from time import monotonic_ns as now_ns
@@ -36,9 +36,10 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, FaultFailed, RaftActorsError
 from raft_actors.faults.fault_log import Fault, FaultLog, Totals
 from raft_actors.faults.model.plan import Plan
-from raft_actors.faults.model.rules import Isolate, Node, Partition, Rule, member_of_node
+from raft_actors.faults.model.rules import ROLES, Node, Partition, Rule, member_of_node, nodes_of
 from raft_actors.faults.model.transit import HeldCall, Orders, Report
 from raft_actors.faults.process_faults import ProcessFaults
+from raft_actors.faults.targets import find_roles
 from raft_actors.network.actors import detached, find_actor
 from raft_actors.network.keepalive import probe_idle_connections
 from raft_actors.network.logs import set_up_logging
@@ -55,6 +56,8 @@ KNOWN_TICKS: Final = 600
 LOG: Final = logging.getLogger("raft_actors.faults")
 NEWS_S: Final = 1.0
 """Maximum seconds that a poll for orders waits for a change."""
+REPORTS_S: Final = 0.25
+"""Seconds that a fault waits for fresh reports before it begins. A process that has just died would delay it by 3 s."""
 WRITE_S: Final = 1.0
 """Seconds between two writes of ended faults to the run, where they survive a crash of the injector."""
 METHODS: Final = frozenset(
@@ -234,6 +237,30 @@ class FaultInjector:
         while any(subscriber.report.version < version for subscriber in self._subscribers.awake()):
             await asyncio.sleep(0.002)
 
+    async def _collect_reports(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(REPORTS_S):
+                await self._synchronize()
+
+    async def pick(self, nodes: Sequence[Node], timeout_s: float) -> dict[Node, int]:
+        """Returns the members that "leader" and "follower" mean now. A role that no member has is left out.
+
+        Args:
+            nodes: All nodes that one call names. The follower is none of the members among them.
+            timeout_s: Seconds to wait for the members' answers.
+
+        Raises:
+            FaultFailed: A client has one of the named roles as its label.
+        """
+        roles, awake = {node for node in nodes if node in ROLES}, set(await self.followers())
+        if labels := roles & awake:
+            raise FaultFailed(
+                f"{labels.pop()!r} is both a role and the label of a client, so no fault was injected: give the client "
+                "another label, or pass the member's number"
+            )
+        questions = [self._process_faults.status_of(node) for node in awake if isinstance(node, int)]
+        return await find_roles(questions, self._plan.rules, roles, {*map(member_of_node, nodes)}, timeout_s)
+
     # -- rules --------------------------------------------------------------------------------------------------------
 
     async def add(self, word: str, rules: tuple[Rule, ...]) -> str | None:
@@ -266,7 +293,7 @@ class FaultInjector:
         except ValueError as invalid:  # the plan belongs to the pure core, which does not import the error tree
             raise ConfigError(str(invalid)) from None
         await self._check(rules)
-        await self._synchronize()  # earlier messages must not count for the new rules
+        await self._collect_reports()  # earlier messages must not count for the new rules
         # Nothing is awaited until the fault is logged, so that no other driver's change can interleave.
         before, rules_before = self._totals.counts(), self._plan.rules
         change(self._plan)
@@ -293,7 +320,7 @@ class FaultInjector:
                     f"{rule.src} and {rule.dst} belong to the same member, so their messages cross no network: name "
                     "another one"
                 )
-            for node in _nodes(rule):
+            for node in nodes_of(rule):
                 if not await self._may_exist(node):
                     raise FaultFailed(
                         f"there is no {node!r} in store {self._group!r}, so no fault was added: pass the number of "
@@ -374,6 +401,15 @@ class FaultInjector:
 
     # -- processes, disks, nodes --------------------------------------------------------------------------------------
 
+    async def start_agents(self, members: Collection[Node]) -> None:
+        """Starts the agents that carry out process faults, so that no fault has to wait for a process to start.
+
+        Args:
+            members: The members whose Ray nodes get an agent.
+        """
+        reports = [subscriber.report for subscriber in self._subscribers.there()]
+        await self._process_faults.start_agents({report.node_id for report in reports if report.node in members})
+
     async def do(self, action: str, node: Node, *arguments: Any) -> Any:
         """Runs an action on this node's processes, disk or machine; see `ProcessFaults.do`.
 
@@ -383,7 +419,7 @@ class FaultInjector:
             *arguments: The action's own arguments.
         """
         if action == "last":  # a lasting fault, such as a pause, begins
-            await self._synchronize()  # messages from before a pause must not count for rules added during it
+            await self._collect_reports()  # messages from before a pause must not count for rules added during it
         result = await self._process_faults.do(action, node, *arguments)
         if action == "end_fault":
             await self._synchronize()  # a resumed process applies the rule changes that it missed
@@ -440,13 +476,6 @@ def _on_the_runs_clock(row: Mapping[str, object], offset_ns: int) -> dict[str, o
     times = {name: row[name] for name in ("t_start", "t_end")}
     moved = {name: None if at is None else int(str(at)) + offset_ns for name, at in times.items()}
     return {**row, **moved}
-
-
-def _nodes(rule: Rule) -> set[Node]:
-    named = {rule.src, rule.dst, rule.node if isinstance(rule, Isolate) else None}
-    if isinstance(rule, Partition):
-        named |= {node for side in rule.sides for node in side}
-    return {node for node in named if node is not None}
 
 
 def _target_of(rules: Sequence[Rule]) -> str:

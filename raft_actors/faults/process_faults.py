@@ -122,6 +122,10 @@ class ProcessFaults:
         async with self._mutexes[_member(node)]:
             return await getattr(self, action)(node, *arguments)
 
+    async def start_agents(self, node_ids: Iterable[str]) -> None:
+        """Returns once each of these Ray nodes has a running agent. Raises `FaultFailed`."""
+        await asyncio.gather(*(self._ask(node_id, "ping") for node_id in node_ids))
+
     def stands_still(self, node: Node, pid: int) -> bool:
         """Whether this process was stopped, and neither resumed nor ended since."""
         stopped = self._stopped(node)
@@ -193,6 +197,8 @@ class ProcessFaults:
 
     async def damage(self, node: Node, what: str) -> str:
         """Kills the member and flips a bit in its log or its newest snapshot. Returns the file's name and offset."""
+        if what not in ("log", "snapshot"):
+            raise FaultFailed(f"what={what!r} names no file of a member: pass 'log' or 'snapshot'")
         processes = await self._processes(_member(node), None)
         fault = await self._begin("damage", node, processes, {"what": what})
         seed = self._rng.getrandbits(64)
@@ -330,7 +336,7 @@ class ProcessFaults:
     async def _begin(
         self, kind: str, node: Node, processes: Mapping[Node, _Process], params: Mapping[str, Any]
     ) -> Fault:
-        """Logs the fault's start once the machine's agent is ready; creating the agent may take a second."""
+        """Logs the fault's start once the machine's agent is ready. A machine that is new has no agent yet."""
         await self._ask(_node_id_of(processes), "ping")
         return self._fault_log.begin(kind, str(node), params, now_ns())
 
@@ -403,14 +409,17 @@ class ProcessFaults:
             found[each] = self._stopped(each) or await self._ask_process(each)
         return found
 
-    async def _ask_process(self, node: Node) -> _Process:
+    async def status_of(self, node: Node) -> Any:
+        """Returns the status of a peer or server, or None if it does not answer within `ASK_S`."""
         actor = await asyncio.to_thread(find_actor, self._name(node))
         try:
             async with asyncio.timeout(ASK_S):
-                answer = None if actor is None else await actor.status.remote()
+                return None if actor is None else await actor.status.remote()
         except (RayError, TimeoutError):
-            answer = None
-        if answer is None:
+            return None
+
+    async def _ask_process(self, node: Node) -> _Process:
+        if (answer := await self.status_of(node)) is None:
             raise FaultFailed(
                 f"{self._name(node)} does not answer, so the fault was not injected: check with `raft-kv status` "
                 "that the member runs, and try again"
@@ -424,6 +433,8 @@ def _process_names(node: Node, only: str | None) -> list[Node]:
     peer, server = member, f"s{member}"
     if only is None:
         return [server] if node == server else [peer, server]
+    if only not in ("peer", "server"):
+        raise FaultFailed(f"only={only!r} names no process of a member: pass 'peer', 'server', or None for both")
     return [peer] if only == "peer" else [server]
 
 
@@ -452,6 +463,6 @@ def _member(node: Node) -> int:
     if not isinstance(number, int):
         raise FaultFailed(
             f"{node!r} is not a member or a server: process faults cannot target clients, which run in user "
-            "processes. Pass a member's number, or a server as in 's0'"
+            "processes. Pass a member's number as an int, 'leader', 'follower', or a server as in 's0'"
         )
     return number

@@ -106,22 +106,18 @@ class Words(Generic[Added]):
             method: Only calls of this method.
 
         Raises:
-            ValueError: A node is on two sides.
+            ValueError: A node is on two sides, or a side is not a list.
         """
+        if any(isinstance(side, str | int) for side in sides):  # a string would become a side of single letters
+            raise ValueError(f"a side of the partition {sides} is not a list: write partition([0], [1, 2])")
         listed = tuple(tuple(side) for side in sides)
-        named = [node for side in listed for node in side]
-        if len(named) != len(set(named)):
-            raise ValueError(
-                f"in the partition {listed}, a node is on two sides: list each node at most once; "
-                "a node that is on no side reaches all sides"
-            )
         return self.add("partition", Partition(sides=listed, held=held, method=method))
 
     def isolate(self, node: Node, *, held: bool = False, method: str | None = None) -> Added:
         """Nothing passes between this node and all others.
 
         Args:
-            node: A member's number, its server as in "s0", or a client's label.
+            node: A member's number, its server as in "s0", or a client's label. On Ray, also "leader" or "follower".
             held: Whether messages wait for the heal, as Ray's calls do, rather than being lost.
             method: Only calls of this method.
         """

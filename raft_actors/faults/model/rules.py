@@ -15,12 +15,17 @@ Messages between a member and its own server never cross the network. A rule aff
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from collections.abc import Mapping
+from dataclasses import dataclass, fields, replace
 from enum import StrEnum
 from typing import ClassVar, Final, NamedTuple, TypeAlias, TypedDict
 
 Node: TypeAlias = int | str
-"""A member's number, `"s0"` for the server of member 0, or a client's label."""
+"""A member's number, `"s0"` for the server of member 0, or a client's label. `Faults` also takes "leader" and
+"follower"."""
+
+ROLES: Final = ("leader", "follower")
+"""The names that `Faults` replaces with a member's number."""
 
 Range: TypeAlias = tuple[int, int]
 """Minimum and maximum, both inclusive."""
@@ -213,8 +218,49 @@ class Unavailable(Rule):
     told_ms: Range
 
 
+def nodes_of(rule: Rule) -> list[Node]:
+    """Returns the nodes that the rule names."""
+    named = [node for node in (rule.src, rule.dst) if node is not None]
+    if isinstance(rule, Isolate):
+        named.append(rule.node)
+    if isinstance(rule, Partition):
+        named += [node for side in rule.sides for node in side]
+    return named
+
+
+def with_members(rule: Rule, members: Mapping[Node, int]) -> Rule:
+    """Returns the rule with each role replaced by its number in `members`."""
+    if isinstance(rule, Isolate):
+        rule = replace(rule, node=members.get(rule.node, rule.node))
+    if isinstance(rule, Partition):
+        rule = replace(rule, sides=tuple(tuple(members.get(node, node) for node in side) for side in rule.sides))
+    src, dst = (None if node is None else members.get(node, node) for node in (rule.src, rule.dst))
+    return replace(rule, src=src, dst=dst)
+
+
+def check_node(node: object) -> None:
+    """Raises `ValueError` for a name that was meant for a member, but would match none of its messages."""
+    if not isinstance(node, int | str) or (isinstance(node, str) and node.isdecimal()):
+        raise ValueError(
+            f"{node!r} names no node: pass a member's number as an int, its server as in 's0', or a client's label "
+            "that is not a number"
+        )
+    if isinstance(node, str) and node.lower().removesuffix("s") in ROLES:
+        raise ValueError(
+            f"{node!r} names no member here: pass the member's number. Only the calls of `Faults` that begin a fault "
+            "take a role, which is spelt 'leader' or 'follower'"
+        )
+
+
 def check_rule(rule: Rule) -> None:
-    """Raises `ValueError` if the rule has an invalid range or probability."""
+    """Raises `ValueError` if the rule has an invalid node, range or probability."""
+    for node in nodes_of(rule):
+        check_node(node)
+    if isinstance(rule, Partition) and sum(map(len, rule.sides)) != len(set().union(*rule.sides)):
+        raise ValueError(
+            f"in the partition {rule.sides}, a node is on two sides: list each node at most once; "
+            "a node that is on no side reaches all sides"
+        )
     for name in ("ms", "late_ms", "told_ms"):
         match getattr(rule, name, None):
             case (low, high) if not 0 <= low <= high:

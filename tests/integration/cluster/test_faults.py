@@ -102,6 +102,10 @@ class TestConnecting:
     ) -> None:
         assert {*ALL, "c1", "c2"} <= set(injector.followers())
 
+    def test_the_agent_runs_before_the_first_fault(self, injector: Faults) -> None:
+        actors = ray._private.state.actors().values()
+        assert ("NodeAgent", "ALIVE") in {(each["ActorClassName"], each["State"]) for each in actors}
+
     def test_a_second_connect_finds_the_same_injector(self, injector: Faults) -> None:
         fault = injector.isolate(0)
         found = faults.connect(NAME).faults()
@@ -109,6 +113,21 @@ class TestConnecting:
 
 
 class TestLinks:
+    @pytest.mark.long
+    def test_a_role_names_the_member_that_has_it_at_the_call(self, injector: Faults) -> None:
+        first = leader_of(NAME)
+        eventually(lambda: all(row.leader == first for row in kv.status(NAME).members))
+        injector.isolate("leader")
+        assert injector.faults()[-1]["target"] == str(first)
+        second = injector.pick("leader", timeout_s=PATIENT_S)
+        (third,) = set(ALL) - {first, second}
+        pid = row_of(NAME, third).pid
+        injector.pause("follower")
+        assert psutil.Process(pid).status() == psutil.STATUS_STOPPED
+        with pytest.raises(FaultFailed, match="has no leader"):
+            injector.kill("leader")
+        assert injector.resume(third)
+
     def test_a_partition_leaves_each_client_with_its_side(self, injector: Faults, c1: kv.Client, c2: kv.Client) -> None:
         alone = leader_of(NAME)
         injector.partition([alone, "c1"], [*others_of_three(alone), "c2"])

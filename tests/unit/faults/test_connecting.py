@@ -20,6 +20,7 @@ class FakeInjector:
         self.up_s = starts_s
         self.followed_s = starts_s + follows_s
         self.followers = SimpleNamespace(remote=lambda: self.answer)
+        self.start_agents = SimpleNamespace(remote=lambda members: lambda: None)
 
     def monotonic(self) -> float:
         return self.now_s
