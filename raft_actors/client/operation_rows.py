@@ -25,8 +25,7 @@ from raft_actors.recording.schema import Row
 Measure: TypeAlias = Callable[[bytes], Row]
 """Turns a result into columns of the row. Raises the rejection that the result holds, if any."""
 _DUE_NS: Final[ContextVar[int | None]] = ContextVar("due time", default=None)
-"""The time of the enclosing `due_at` block, by `time.monotonic_ns`. The threads that renew leases and feed watches have
-contexts of their own, so their operations have no due time."""
+"""The time of the enclosing `due_at` block, by `time.monotonic_ns`. A new task inherits it; a new thread does not."""
 EARLY_S_MAX: Final = 0.1
 """Seconds by which a due time may be ahead, because an event loop's timer can fire early."""
 LATE_S_MAX: Final = 3600.0

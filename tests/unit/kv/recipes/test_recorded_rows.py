@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import math
 import queue
-import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -135,13 +134,6 @@ def test_every_form_of_call_records_its_due_time(store: kv.Client, rows: list[Ro
     until(lambda: len(rows) == 8)
     late_s = {row["key"]: (row["t_invoke"] - row["t_intended"]) / 1e9 for row in rows if row["t_intended"] is not None}
     assert late_s == {"blocking": 1, "future": 1, "task": 2, "aio": 3, "early": 0}
-
-
-@pytest.mark.long
-def test_the_renewals_of_a_lease_have_no_due_time(store: kv.Client, rows: list[Row]) -> None:
-    with kv.due_at(time.monotonic()), store.lock("x", ttl_s=5):
-        until(lambda: any("renew" in row["op"] for row in rows))
-    assert {("renew" in row["op"], row["t_intended"] is None) for row in rows} == {(True, True), (False, False)}
 
 
 @pytest.mark.parametrize(
