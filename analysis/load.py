@@ -74,6 +74,8 @@ OPS_ALWAYS: Final = (
 """The columns of `ops` that are always loaded, because sorting, describing and plotting a run need them."""
 MEMBER: Final = re.compile(r"0|[1-9][0-9]{0,17}")
 """Matches a member's number, as opposed to the name of another process."""
+OPEN_FAULTS_FORMAT: Final = 13
+"""From this format on, a fault without `t_end` is in force. Before, the demo's kill had no `t_end`."""
 HAS_PARQUET: Final = read_schema is not None
 
 
@@ -114,10 +116,14 @@ def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
             unreadable[name] = unreadable_count
     written = meta.get("rows", {})
     complete = meta["closed"] and not unreadable and all(len(frames[name]) == written.get(name, 0) for name in FRAMES)
-    if (is_outdated := _outdated(frames["calls"])).any():
-        frames["calls"] = frames["calls"][~is_outdated].reset_index(drop=True)
-        # Lower the count of written rows too, or the dropped rows would look lost.
-        meta["rows"] = written and written | {"calls": written.get("calls", 0) - int(is_outdated.sum())}
+    for name, outdated in (("calls", _outdated_calls), ("faults", _outdated_faults)):
+        if (is_outdated := outdated(frames[name])).any():
+            frames[name] = frames[name][~is_outdated].reset_index(drop=True)
+            if name in written:  # lower the count of written rows too, or the dropped rows would look lost
+                written[name] -= int(is_outdated.sum())
+    if meta["format"] < OPEN_FAULTS_FORMAT:
+        faults = frames["faults"]
+        faults["t_end"] = faults["t_end"].fillna(faults["t_start"][faults["kind"] == "kill"].astype("Int64"))
     meta |= {"complete": complete and not meta.get("trimmed"), "lines_unreadable": unreadable}
     return Run(path=directory, meta=meta, _draw=_draw_overview, **frames)
 
@@ -127,7 +133,13 @@ def _draw_overview(run: Run) -> Any:
     return import_module("raft_actors.analysis.plots.figures").overview(run)
 
 
-def _outdated(calls: pd.DataFrame) -> pd.Series[bool]:
+def _outdated_faults(faults: pd.DataFrame) -> pd.Series[bool]:
+    """Marks all rows of each fault but its newest: the last row with an end, or else the last row."""
+    by_age = faults.sort_values("t_end", key=lambda ends: ends.notna(), kind="stable")
+    return by_age.duplicated("fault_id", keep="last").sort_index()
+
+
+def _outdated_calls(calls: pd.DataFrame) -> pd.Series[bool]:
     """Marks the rows of unfinished calls that have been answered since, and so have a second row."""
     return (calls["outcome"] == "unfinished") & calls.duplicated(["process", "number"], keep=False)
 

@@ -292,7 +292,7 @@ def _kill(name: str, poller: StatusPoller) -> Killed:
     killed = kill_leader(status)
     if recorder is not None:
         row = {"fault_id": "kill-1", "kind": "kill", "target": str(killed.member), "t_start": recorder.now_ns()}
-        recorder.record("faults", row | {"params": {"only": "peer"}})
+        recorder.record("faults", row | {"t_end": row["t_start"], "params": {"only": "peer"}})
         recorder.flush()
     return killed
 

@@ -53,10 +53,11 @@ from raft_actors.network.actors import (
     this_node_id,
 )
 from raft_actors.network.head import ask_head, note_change
-from raft_actors.network.names import recorder_name
+from raft_actors.network.names import faults_name, recorder_name
 from raft_actors.network.priority import with_priority
 from raft_actors.peer.status import PeerEvent, PeerRow
 from raft_actors.recording.columns import Lines
+from raft_actors.recording.open_faults import OpenFaults
 from raft_actors.recording.recorder import RunClock, compare
 from raft_actors.recording.schema import Row
 from raft_actors.recording.writer import RunFacts, RunWriter, new_run_directory
@@ -118,6 +119,7 @@ class RunRecorder:
         self._last_seen: dict[str, int] = {}
         """By sender: the run's time at which a durable actor's process last called `append_with_heartbeat`."""
         self._injectors = itertools.count(1)
+        self._open_faults = OpenFaults()
         self._closing = threading.Lock()
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._collect_for_ever, name="collect", daemon=True)
@@ -139,6 +141,7 @@ class RunRecorder:
 
     def count_injector(self) -> int:
         """Returns the caller's number among this run's fault injectors, starting at 1."""
+        self._open_faults.note_injector_dead(self.now_ns())  # the previous one: a store has one at a time
         return next(self._injectors)
 
     def append(
@@ -164,6 +167,8 @@ class RunRecorder:
         for frame, lines in written:
             self._writer.note_clock(frame, boot, bound_ns)
             self._writer.append(frame, lines)
+            if frame == "faults":
+                self._open_faults.note(lines)
         for frame, row_count in dropped.items():
             self._writer.count_dropped(frame, row_count)
 
@@ -215,6 +220,10 @@ class RunRecorder:
 
     def _collect(self) -> None:
         """Fetches each peer's new events, its own recorded rows and its status, and writes them to the run."""
+        if self._open_faults and find_actor(faults_name(self._group)) is None:
+            self._open_faults.note_injector_dead(self.now_ns())
+        for row in self._open_faults.take_ended(self.now_ns()):
+            self._writer.record("faults", row)
         peers = peers_of(self._group)
         # A peer sends what follows the (process, number) that it is given. (0, 0) names no process, so it sends all.
         events = {each: begin(peer, "events", *self._newest_event.get(each, (0, 0))) for each, peer in peers.items()}

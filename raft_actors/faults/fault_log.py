@@ -5,7 +5,10 @@ A rule's *scope* is the messages that it matches, and it *touches* those that it
 
 A fault that does nothing lets a test pass without testing anything. A network fault took effect if each of its rules
 touched at least one message in its scope while in force; it definitely did not if a rule let `CALLS_ENOUGH` messages
-pass and touched none. A process, disk or node fault is judged by what was observed afterwards.
+pass and touched none, and chance cannot explain that. Nor did a fault that touched nothing and names a client that has
+never sent a message. A rule that asks for nothing, such as a drop of 0 %, is not judged.
+
+A process, disk or node fault is judged by what was observed afterwards.
 
 The evidence is the message counts that each process reports, which `Totals` adds up. A *column* is one such count, for
 example "offered" (all messages) or "dropped".
@@ -19,11 +22,13 @@ from itertools import takewhile
 from typing import Final, TypeAlias
 
 from raft_actors.errors import ConfigError
-from raft_actors.faults.model.rules import Cut, Message, Part, Rule
+from raft_actors.faults.model.rules import Cut, Delay, Message, Node, Part, Reorder, Rule, member_of_node, nodes_of
 from raft_actors.faults.model.transit import Report
 
 CALLS_ENOUGH: Final = 200
 """A rule that touches none of this many messages in its scope is ineffective."""
+EXPECTED_ENOUGH: Final = 20
+"""A random rule must also have been expected to touch this many. Chance spares them all once in 500 million times."""
 PROCESSES_MAX: Final = 4096
 """Maximum number of processes that are counted separately; the counts of older processes are merged."""
 FAULTS_MAX: Final = 100_000
@@ -91,6 +96,8 @@ class Fault:
     """Messages that met an outcome which the fault's rules prescribe."""
     took_effect: bool | None = None
     """None if unknown: too few messages were in scope, or the fault does nothing to messages."""
+    unseen_clients: frozenset[Node] = frozenset()
+    """Labels, probably misspelt, that are the only reason why `took_effect` is False."""
 
     def row(self) -> dict[str, object]:
         params = {**self.params, "took_effect": self.took_effect}
@@ -142,12 +149,22 @@ class FaultLog:
 
     def update(self, rules: Iterable[Rule], counts: Counts, now_ns: int) -> None:
         """Updates the open faults from `counts`, and ends each fault that has no rule left in `rules`."""
+        self.measure(counts)
         in_force = set(rules)
+        for fault in self.faults:
+            if fault.rules and fault.ended_ns is None and not in_force.intersection(fault.rules):
+                fault.ended_ns, fault.before = now_ns, {}
+
+    def measure(self, counts: Counts) -> None:
+        """Judges from `counts` whether the network faults have taken effect."""
+        senders = {message.src for message in counts}
         for fault in self.faults:
             if fault.rules and fault.ended_ns is None:
                 _measure(fault, counts)
-                if not in_force.intersection(fault.rules):
-                    fault.ended_ns, fault.before = now_ns, {}
+                fault.unseen_clients = _clients_of(fault) if fault.took_effect is None else frozenset()
+            if fault.unseen_clients:  # also after the fault's end: a client that was only late clears the suspicion
+                fault.unseen_clients -= senders
+                fault.took_effect = False if fault.unseen_clients else None
 
     def rows(self) -> list[dict[str, object]]:
         return [fault.row() for fault in self.faults]
@@ -157,10 +174,30 @@ class FaultLog:
         return [fault for fault in self.faults if fault.took_effect is False]
 
 
+def _clients_of(fault: Fault) -> frozenset[Node]:
+    named = (node for rule in fault.rules if _chance(rule) for node in nodes_of(rule))
+    return frozenset(node for node in named if isinstance(member_of_node(node), str))
+
+
+def _chance(rule: Rule) -> float:
+    """Returns a lower bound on the probability that the rule touches a message. 0: the rule asks for nothing."""
+    probability: float = getattr(rule, "probability", 1.0)
+    match rule:
+        case Delay(ms=(0, most_ms)) | Reorder(late_ms=(0, most_ms)):
+            # A delay of 0 ms touches nothing. At worst, as in a reordering by (0, 1), three draws in four are 0.
+            return probability / 4 if most_ms else 0.0
+        case _:
+            return probability
+
+
 def _measure(fault: Fault, counts: Counts) -> None:
     """Counts the messages in the fault's scope since it began. A fault took effect if each of its rules did."""
     fault.offered = fault.touched = 0
-    by_rule = {rule: _RuleCounts(column) for rule in fault.rules if (column := touches(rule)) is not None}
+    by_rule = {
+        rule: _RuleCounts(column, chance)
+        for rule in fault.rules
+        if (column := touches(rule)) and (chance := _chance(rule))
+    }
     for message, columns in counts.items():
         matching = [rule_counts for rule, rule_counts in by_rule.items() if rule.matches(message)]
         if matching:
@@ -181,6 +218,7 @@ class _RuleCounts:
 
     column: str
     """The column that counts the messages which the rule touches."""
+    chance: float
     reached: int = 0
     """Messages in the rule's scope that no other kind of rule dropped first."""
     touched: int = 0
@@ -197,7 +235,7 @@ class _RuleCounts:
     def took_effect(self) -> bool | None:
         if self.touched:
             return True
-        return False if self.reached >= CALLS_ENOUGH else None
+        return False if self.reached >= max(CALLS_ENOUGH, EXPECTED_ENOUGH / self.chance) else None
 
 
 def touches(rule: Rule) -> str | None:

@@ -19,22 +19,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from random import Random
 from time import monotonic_ns as now_ns
 from typing import Any, Final
 
 import ray
-from ray.exceptions import RayError
 
 from raft_actors.client.operation import OperationKind
-from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.cluster.recorder import count_injector
 from raft_actors.core.types import MemberId
-from raft_actors.errors import ConfigError, FaultFailed, RaftActorsError
-from raft_actors.faults.fault_log import Fault, FaultLog, Totals
+from raft_actors.errors import ConfigError, FaultFailed
+from raft_actors.faults.fault_log import FaultLog, Totals
+from raft_actors.faults.fault_rows import FaultRows
 from raft_actors.faults.model.plan import Plan
 from raft_actors.faults.model.rules import ROLES, Node, Partition, Rule, member_of_node, nodes_of
 from raft_actors.faults.model.transit import HeldCall, Orders, Report
@@ -53,13 +51,12 @@ AWAKE_TICKS: Final = 30
 KNOWN_TICKS: Final = 600
 """Ticks without a poll after which the injector forgets a process and the orders about its held messages."""
 
-LOG: Final = logging.getLogger("raft_actors.faults")
 NEWS_S: Final = 1.0
 """Maximum seconds that a poll for orders waits for a change."""
 REPORTS_S: Final = 0.25
 """Seconds that a fault waits for fresh reports before it begins. A process that has just died would delay it by 3 s."""
 WRITE_S: Final = 1.0
-"""Seconds between two writes of ended faults to the run, where they survive a crash of the injector."""
+"""Seconds between two checks for faults that have expired or taken effect, whose rows are then written again."""
 METHODS: Final = frozenset(
     {
         *RPCS.values(),
@@ -180,9 +177,9 @@ class FaultInjector:
         self._subscribers = Subscribers(self._process_faults.stands_still)
         self._tasks: list[asyncio.Task[None]] = []
         """The two background loops, which the first poll starts."""
-        self._written: set[str] = set()
-        """Ids of the faults already written to the run."""
-        self._writing = asyncio.Lock()
+        self._rows = FaultRows(group, self._fault_log)
+        self._distributed_ns = 0
+        """When the latest distribution of the rules began."""
 
     # -- subscribers --------------------------------------------------------------------------------------------------
 
@@ -270,7 +267,7 @@ class FaultInjector:
             word: The fault's name, such as "cut".
             rules: The rules.
         """
-        return await self._change(word, rules, {"rules": [rule.row() for rule in rules]})
+        return await self._change(word, rules)
 
     async def set_rules(self, rules: tuple[Rule, ...]) -> str | None:
         """Replaces all rules with these. Returns the fault's id, or None if `rules` is empty.
@@ -278,11 +275,9 @@ class FaultInjector:
         Args:
             rules: The rules.
         """
-        return await self._change("rules", rules, {"count": len(rules)}, instead=True)
+        return await self._change("rules", rules, instead=True)
 
-    async def _change(
-        self, word: str, rules: tuple[Rule, ...], params: Mapping[str, object], *, instead: bool = False
-    ) -> str | None:
+    async def _change(self, word: str, rules: tuple[Rule, ...], *, instead: bool = False) -> str | None:
         """Adds the rules as one fault. With `instead` they replace all other rules, whose faults end."""
 
         def change(plan: Plan) -> None:
@@ -297,9 +292,11 @@ class FaultInjector:
         # Nothing is awaited until the fault is logged, so that no other driver's change can interleave.
         before, rules_before = self._totals.counts(), self._plan.rules
         change(self._plan)
-        self._fault_log.update(() if instead else self._plan.rules, before, now_ns())  # what was replaced has ended
+        # What was replaced has ended, even by an equal rule: two steps of a sweep may share their rule for replies.
+        self._fault_log.update(set(self._plan.rules) - set(rules), before, now_ns())
         fault = None
         if rules:
+            params = {"rules": [rule.row() for rule in rules]}
             try:
                 fault = self._fault_log.begin(word, _target_of(rules), params, now_ns(), rules=rules, counts=before)
             except ValueError:  # the run has reached its limit of faults
@@ -360,8 +357,12 @@ class FaultInjector:
 
     async def _settle(self) -> None:
         """Distributes the current rules, and then updates the fault log from the fresh counts."""
+        self._distributed_ns = now_ns()
         await self._synchronize()
-        self._fault_log.update(self._plan.rules, self._totals.counts(), now_ns())
+        # The wait for a process that has just died is no part of a fault that was removed.
+        ended_ns = min(now_ns(), self._distributed_ns + int(REPORTS_S * 1e9))
+        self._fault_log.update(self._plan.rules, self._totals.counts(), ended_ns)
+        await self._rows.write_soon()
 
     # -- messages, one by one -----------------------------------------------------------------------------------------
 
@@ -423,6 +424,7 @@ class FaultInjector:
         result = await self._process_faults.do(action, node, *arguments)
         if action == "end_fault":
             await self._synchronize()  # a resumed process applies the rule changes that it missed
+        await self._rows.write_soon()
         return result
 
     # -- the run ------------------------------------------------------------------------------------------------------
@@ -441,41 +443,15 @@ class FaultInjector:
         self._plan.heal()
         await self._process_faults.expire()
         await asyncio.gather(self._process_faults.end_all(), self._settle())
-        await self._write(self._fault_log.faults)
+        await self._rows.write()
         return self._fault_log.rows()
 
     async def _write_for_ever(self) -> None:
         while True:
             await asyncio.sleep(WRITE_S)
-            try:
-                await self._process_faults.expire()
-                await self._write([fault for fault in self._fault_log.faults if fault.ended_ns is not None])
-            except (RaftActorsError, RayError) as failure:
-                LOG.warning(
-                    "store=%s could not write its faults to the recorded run, and will try again: %s",
-                    self._group,
-                    failure,
-                )
-
-    async def _write(self, faults: Sequence[Fault]) -> None:
-        """Writes these faults to the run, if there is one, skipping those already written."""
-        async with self._writing:
-            recorder = await asyncio.to_thread(find_recorder, self._group)
-            if recorder is None:
-                return
-            offset_ns = recorder.now_ns() - now_ns()
-            for fault in faults:
-                if fault.fault_id not in self._written:
-                    self._written.add(fault.fault_id)
-                    recorder.record("faults", _on_the_runs_clock(fault.row(), offset_ns))
-            await asyncio.to_thread(recorder.flush)
-
-
-def _on_the_runs_clock(row: Mapping[str, object], offset_ns: int) -> dict[str, object]:
-    """Returns the row with its times converted to the run's clock."""
-    times = {name: row[name] for name in ("t_start", "t_end")}
-    moved = {name: None if at is None else int(str(at)) + offset_ns for name, at in times.items()}
-    return {**row, **moved}
+            await self._process_faults.expire()
+            self._fault_log.measure(self._totals.counts())
+            await self._rows.write()
 
 
 def _target_of(rules: Sequence[Rule]) -> str:

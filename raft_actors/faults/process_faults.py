@@ -19,8 +19,8 @@ Each action is logged as one `Fault` (fault_log.py), which goes through three st
    the same *subject*. The subjects are "run" (whether the process runs), "disk", and "store" (Ray's object store).
    Killing a process also ends its "run" and "disk" faults.
 
-Once a second, the injector writes the ended faults to the recorded run, each only once. So a method that has more to
-find out after a failed step 2 sets `ended_ns` back to None meanwhile.
+The recorded run shows a fault as in force until `ended_ns` is set. So a method that has more to find out after a failed
+step 2 sets `ended_ns` back to None meanwhile.
 """
 
 from __future__ import annotations
@@ -64,6 +64,8 @@ LASTING: Final = {
     "fill_object_store": ("store", "fill_object_store"),
 }
 """Maps each kind of lasting fault to its subject and the agent's method. Faults of one subject replace each other."""
+ARGUMENT_NAMES: Final = {"slow": ("stop_ms", "run_ms")}
+"""The names under which a lasting fault's own arguments are recorded."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -218,7 +220,7 @@ class ProcessFaults:
         try:
             await self._inject(fault, processes, "kill_raylet")
         except FaultUnanswered:  # the agent is a process of that node, and may have died before its answer left
-            fault.ended_ns = None  # so that the injector does not write the fault to the run during the wait
+            fault.ended_ns = None  # so that the injector does not record an end during the wait
             fault.took_effect, fault.ended_ns = await _is_lost(_node_id_of(processes)), now_ns()
             if not fault.took_effect:
                 raise
@@ -243,7 +245,8 @@ class ProcessFaults:
         if subject == "store":
             arguments = (await asyncio.to_thread(_store_bytes, _node_id_of(processes)),)
         await self._end(subject, processes)
-        fault = await self._begin(kind, node, processes, {"for_s": for_s, "only": only})
+        params = dict(zip(ARGUMENT_NAMES.get(kind, ()), arguments, strict=False))
+        fault = await self._begin(kind, node, processes, {"for_s": for_s, "only": only, **params})
 
         def note_as_active() -> None:
             until_ns = fault.began_ns + int(for_s * 1e9)

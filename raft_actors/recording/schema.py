@@ -230,7 +230,7 @@ FAULTS: Final = FrameSchema(
         Column("kind", "kill, pause, partition, drop, delay, ...", required=True),
         _node("target", "member, server, client or link that it was done to"),
         _time("t_start", "when it began"),
-        _time_or_null("t_end", "when it ended; null: at once, or not before the run did"),
+        _time_or_null("t_end", "when it ended; null while it is in force, or if the run was cut off meanwhile"),
         _details("params", "its parameters"),
     ),
 )

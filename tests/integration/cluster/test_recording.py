@@ -224,20 +224,24 @@ class TestARun:
         assert verdict.judgement is Judgement.OK, verdict.reasons
 
     @pytest.mark.slow_cluster
-    def test_the_faults_of_two_injectors_have_ids_of_their_own(
+    def test_a_fault_has_one_row_from_its_beginning_and_ends_with_its_injector(
         self, group_name: str, data_dir: str, tmp_path: Path
     ) -> None:
         with kv.start(group_name, members=1, data_dir=data_dir, record_dir=str(tmp_path), faults=True):
             first = faults.connect(group_name)
             first.isolate(0)
-            first.heal()
             (directory,) = recorded(tmp_path)
             eventually(lambda: len(analysis.load_run(directory).faults) == 1)
+            assert analysis.load_run(directory).faults["t_end"].isna().all()
             ray.kill(ray.get_actor(faults_name(group_name), namespace=NAMESPACE), no_restart=True)
             eventually(lambda: find_actor(faults_name(group_name)) is None)
+            eventually(lambda: analysis.load_run(directory).faults["t_end"].notna().all())
             faults.connect(group_name).isolate(0)
             kv.shutdown(group_name)
-        assert list(analysis.load_run(directory).faults["fault_id"]) == ["f1", "f2.1"]
+        run = analysis.load_run(directory)
+        assert list(run.faults["fault_id"]) == ["f1", "f2.1"]
+        assert run.faults["t_end"].notna().all()
+        assert (run.meta["complete"], run.gaps) == (True, [])
 
     def test_start_reports_a_record_dir_that_the_recorder_cannot_write(
         self, group_name: str, data_dir: str, monkeypatch: pytest.MonkeyPatch

@@ -99,6 +99,7 @@ class TestARunRoundTrips:
             moments = [3_000_000_000, 1_000_000_000, 2_000_000_000, 1_000_000_000]
             late[name] = [rows[0] | {clock: moment} for moment in moments]
         late["ops"] = [row | {"op_id": str(n), "t_return": None} for n, row in enumerate(late["ops"])]
+        late["faults"] = [row | {"fault_id": str(n)} for n, row in enumerate(late["faults"])]
         write(tmp_path / "run", late)
         for _ in range(2):  # JSON lines, then parquet
             run = load_run(tmp_path / "run")
@@ -345,3 +346,23 @@ class TestFramesAreCheckedWhenLoaded:
     def test_rows_made_by_hand_are_checked_like_those_of_a_file(self) -> None:
         with pytest.raises(RunError, match="ops, row 1: column 'op_id' is missing"):
             frame_from_rows("ops", [{}])
+
+
+@pytest.mark.parametrize("as_parquet", [False, True])
+def test_each_fault_has_only_its_newest_row(tmp_path: Path, as_parquet: bool) -> None:
+    versions = [("f1", None), ("f2", None), ("f2", None), ("f1", 9), ("f1", None)]
+    rows: list[Row] = [
+        {"fault_id": fault_id, "kind": "drop", "t_start": 3, "t_end": t_end, "params": {"number": number}}
+        for number, (fault_id, t_end) in enumerate(versions)
+    ]
+    path = write(tmp_path / "run", {"faults": rows})
+    assert not as_parquet or close_run(path)
+    run = load_run(path)
+    assert dict(detail(run.faults, "number")) == {0: 2, 1: 3}
+    assert (run.meta["complete"], run.gaps) == (True, [])
+
+
+def test_a_kill_without_an_end_in_an_earlier_format_is_not_in_force(tmp_path: Path) -> None:
+    meta = write(tmp_path / "run") / "meta.json"
+    meta.write_text(json.dumps(json.loads(meta.read_text()) | {"format": 12}))
+    assert load_run(meta.parent).faults["t_end"].fillna(-1).tolist() == [3]

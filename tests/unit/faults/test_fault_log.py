@@ -28,7 +28,8 @@ from raft_actors.faults.model.rules import (
     Unavailable,
 )
 from raft_actors.faults.model.transit import Report
-from raft_actors.recording.columns import columns_of
+from raft_actors.recording.columns import columns_of, lines_of
+from raft_actors.recording.open_faults import OpenFaults
 from raft_actors.recording.schema import FRAMES
 
 CUT_1 = Cut(src=0, dst=1)
@@ -182,11 +183,40 @@ class TestTookEffect:
         self, count: int, took_effect: bool | None
     ) -> None:
         run = Run()
-        fault = run.begin(Drop(dst=1, probability=0.0))
+        fault = run.begin(Drop(dst=1, probability=0.5))
+        run.process.plan.heal()  # the process does not apply the rule
         run.process.send(request(0, 1), count)
         run.process.send(request(0, 2), MANY)
         run.update_log()
         assert (fault.offered, fault.touched, fault.took_effect) == (count, 0, took_effect)
+
+    @pytest.mark.parametrize(
+        ("rule", "count", "took_effect"),
+        [
+            (Drop(probability=0.0), 20_000, None),
+            (Delay(ms=(0, 0)), MANY, None),
+            (Drop(probability=0.001), MANY, None),
+            (Drop(probability=0.001), 20_000, False),
+        ],
+    )
+    def test_a_rule_is_ineffective_only_if_it_should_have_touched_many_messages(
+        self, rule: Rule, count: int, took_effect: bool | None
+    ) -> None:
+        run = Run()
+        fault = run.begin(rule)
+        run.process.plan.heal()
+        run.process.send(request(0, 1), count)
+        run.update_log()
+        assert fault.took_effect is took_effect
+
+    def test_a_fault_for_a_label_that_no_client_has_used_is_ineffective(self) -> None:
+        run = Run()
+        misspelt, _late = run.begin(Isolate(node="cl")), run.begin(Isolate(node="c1"))
+        run.process.plan.heal()
+        run.update_log()
+        run.process.send(request("c1", "s0"))
+        run.update_log()
+        assert run.fault_log.ineffective() == [misspelt]
 
     def test_the_effect_is_unknown_until_the_log_is_updated(self) -> None:
         run = Run()
@@ -272,7 +302,8 @@ class TestTookEffect:
     @pytest.mark.parametrize(("count", "took_effect"), [(MANY - 1, None), (MANY, False)])
     def test_a_rule_that_did_nothing_is_not_hidden_by_the_others(self, count: int, took_effect: bool | None) -> None:
         run = Run()
-        fault = run.begin(Delay(ms=(5, 5)), Duplicate(dst=1, probability=0.0, late_ms=(0, 0)))
+        fault = run.begin(Delay(ms=(5, 5)), Duplicate(dst=1, probability=0.5, late_ms=(0, 0)))
+        run.process.plan.set_rules(fault.rules[:1])
         run.process.send(request(0, 1), count)
         run.update_log()
         assert (fault.touched, fault.took_effect) == (count, took_effect)
@@ -409,13 +440,13 @@ class TestRows:
 
     def test_ineffective_lists_only_faults_that_certainly_had_no_effect(self) -> None:
         run = Run()
-        never = Drop(dst=1, probability=0.0)
+        never = Drop(dst=1, probability=0.5)
         ineffective, unknown, took_effect = run.begin(never), run.begin(Delay(ms=(5, 5), dst=3)), run.begin(CUT_1)
         seen = run.fault_log.begin("kill", "2", {}, 7)
         seen.took_effect = True
         unseen = run.fault_log.begin("fail_disk", "2", {}, 8)
         unseen.took_effect = False
-        run.process.plan.set_rules([*ineffective.rules, *unknown.rules])
+        run.process.plan.set_rules(unknown.rules)
         run.process.send(request(0, 1), MANY)
         run.process.plan.set_rules([*ineffective.rules, *unknown.rules, *took_effect.rules])
         run.process.send(request(0, 1))
@@ -435,3 +466,14 @@ class TestRows:
 def _of_another_kind(rule: Rule) -> Rule:
     """Returns a rule that has a different effect on the same message."""
     return Delay(ms=(5, 5)) if not isinstance(rule, Delay) else Duplicate(probability=1.0, late_ms=(5, 5))
+
+
+def test_the_faults_of_a_dead_injector_end_at_once_but_a_pause_ends_at_its_time() -> None:
+    fault_log, open_faults = FaultLog(), OpenFaults()
+    healed, *_ = (fault_log.begin(kind, "0", {"for_s": 1}, 0) for kind in ("cut", "drop", "pause"))
+    open_faults.note(lines_of("faults", fault_log.rows()))
+    healed.ended_ns = 3
+    open_faults.note(lines_of("faults", [healed.row()]))
+    open_faults.note_injector_dead(5)
+    ends = [[(row["kind"], row["t_end"]) for row in open_faults.take_ended(now_ns)] for now_ns in (6, 10**10)]
+    assert ends == [[("drop", 5)], [("pause", 10**9)]]

@@ -15,7 +15,6 @@ from raft_actors.errors import ConfigError, FaultFailed, TargetGone
 from raft_actors.faults.control import Faults
 from raft_actors.faults.injector import FaultInjector
 from raft_actors.faults.model.rules import Cut, Drop, Isolate, Node
-from raft_actors.faults.model.transit import Report
 
 
 @pytest.fixture
@@ -102,35 +101,27 @@ def test_message_counts_are_collected_before_a_process_is_paused(
     assert said == ["counted", "last"]
 
 
-def test_a_fault_is_recorded_as_soon_as_it_ends(injector: FaultInjector, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_fault_is_recorded_as_soon_as_it_begins_and_ends(
+    injector: FaultInjector, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The injector may die before `close()` is called."""
     written: list[Any] = []
-    recorder = SimpleNamespace(
-        now_ns=time.monotonic_ns, record=lambda frame, row: written.append(row["fault_id"]), flush=lambda: None
-    )
+    recorder = SimpleNamespace(now_ns=time.monotonic_ns, record=lambda _, row: written.append(row), flush=int)
     monkeypatch.setattr(raft_actors.faults.injector, "find_actor", lambda name: object())
-    monkeypatch.setattr(raft_actors.faults.injector, "find_recorder", lambda group: recorder)
-    monkeypatch.setattr(raft_actors.faults.injector, "WRITE_S", 0.001)
-
-    async def wait_until(count: int) -> None:
-        async with asyncio.timeout(20.0):
-            while len(written) < count:
-                await asyncio.sleep(0.001)
+    monkeypatch.setattr("raft_actors.faults.fault_rows.find_recorder", lambda group: recorder)
+    monkeypatch.setattr("raft_actors.faults.fault_rows.WAIT_S", 20.0)
 
     async def play() -> None:
-        await injector.subscribe(Report(node="c1", process="p", pid=1, node_id="n", version=0))
-        await injector.leave("p")
-        ended, lasts = (
-            await injector.add("isolate", (Isolate(node=0),)),
-            await injector.add("isolate", (Isolate(node=1),)),
-        )
-        await injector.remove(str(ended))
-        await wait_until(1)
-        assert written == [ended]
-        await injector.remove(str(lasts))
-        await wait_until(2)
+        fault = await injector.add("isolate", (Isolate(node=0),))
+        await injector.faults()
+        assert [row["t_end"] for row in written] == [None]
+        monkeypatch.setattr("raft_actors.faults.fault_rows.now_ns", lambda: time.monotonic_ns() + 10**10)
+        await injector.faults()
+        assert len(written) == 2, "repeated, in case the run has deleted its oldest rows"
+        await injector.remove(str(fault))
+        assert [row["t_end"] is None for row in written] == [True, True, False]
         await injector.close()
-        assert written == [ended, lasts]
+        assert [row["t_start"] for row in written] == [written[0]["t_start"]] * 3
 
     asyncio.run(play())
 

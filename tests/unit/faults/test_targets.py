@@ -1,4 +1,7 @@
-"""Which member a fault hits. `Faults` calls a real injector without Ray, and the peers' answers are scripted."""
+"""Which member a fault hits, and what its row says.
+
+`Faults` calls a real injector without Ray, and the peers' answers are scripted.
+"""
 
 from __future__ import annotations
 
@@ -145,3 +148,16 @@ def test_a_name_that_would_miss_its_target_is_rejected(store: Store, call: Call,
     with pytest.raises((FaultFailed, ConfigError, ValueError), match=message):
         call(store)
     assert store.faults() == []
+
+
+def test_a_row_has_the_faults_parameters(store: Store) -> None:
+    store.slow(1, stop_ms=70, run_ms=30)
+    store.set_rules(Cut(src=1))
+    slow, rules = (row["params"] for row in store.faults())
+    assert (slow["stop_ms"], slow["run_ms"], rules["rules"]) == (70, 30, [{"kind": "cut", "src": 1}])
+
+
+def test_a_step_of_a_sweep_ends_the_previous_step_although_they_share_a_rule(store: Store) -> None:
+    store.drop(request=0.1, reply=0)
+    store.drop(request=0.2, reply=0)
+    assert [row["t_end"] is None for row in store.faults()] == [False, True]
