@@ -3,7 +3,7 @@
 `run_demo` is the sequence of steps. demo_steps.py says how a step waits and fails.
 
 1. Start a store that records its run, and load the test data (demo_setup.py).
-2. Kill the leader while clients read and write (`_work_through_a_kill`).
+2. Drop some calls, and then kill the leader, while clients read and write (`_work_through_faults`).
 3. Kill a durable actor during its calls (demo_actor.py).
 4. Restart the store, and kill a worker that holds a job (demo_jobs.py).
 5. On a cluster of one machine, delete the store's data and restore it from the archive (demo_loss.py).
@@ -37,7 +37,9 @@ from raft_actors.analysis.checker.search import Judgement
 from raft_actors.analysis.exit_codes import Question
 from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.errors import UnsupportedEnvironment
+from raft_actors.faults.control import Faults
 from raft_actors.kv.cli.demo_actor import run_tickets
+from raft_actors.kv.cli.demo_drops import DROP_SHARE, connect_injector, cost_of_drops
 from raft_actors.kv.cli.demo_jobs import run_jobs
 from raft_actors.kv.cli.demo_kills import own_kills_unreported
 from raft_actors.kv.cli.demo_loss import folder_for_the_archive, lose
@@ -131,6 +133,9 @@ def _in_a_line(row: Mapping[str, Any]) -> str:
 # -- the steps --------------------------------------------------------------------------------------------------------
 
 POLL_S: Final = 0.1
+DROP_AT: Final = 0.2
+DROP_FOR: Final = 0.15
+"""When the drops begin and how long they last, as fractions of the clients' time."""
 FAULTS_SHOWN: Final = 20
 CHECK_S: Final = 10.0
 """Time budget of the linearizability search. The write numbers decide most runs without a search."""
@@ -180,12 +185,14 @@ def run_demo(
         with step("starting Ray" if address is None else "connecting to Ray"):
             stack.enter_context(own_kills_unreported())
             stack.enter_context(ray_running(address))
+            background = stack.enter_context(ThreadPoolExecutor(1))  # joined after the shutdown, which ends its work
             stack.enter_context(ended_afterwards(name))
         with step("starting the store", shows_progress=True):
-            store = start(record_dir=record_dir)
+            store = start(record_dir=record_dir, faults=True)
+            connecting = background.submit(connect_injector, name)  # its processes start during the next steps
         with step("loading the data", shows_progress=sys.stderr.isatty()):
             _load(store, words)
-        with step("killing the leader under load", shows_progress=True):
+        with step("dropping calls and killing the leader under load", shows_progress=True):
             workers = [
                 DemoClient(
                     number=number,
@@ -197,7 +204,7 @@ def run_demo(
             ]
             recorder = find_actor(recorder_name(name))
             run_path, run_ns = results_of([recorder.directory.remote(), recorder.now_ns.remote()])
-            _work_through_a_kill(name, workers, seconds, run_ns / 1e9)
+            drops = _work_through_faults(name, connecting, workers, seconds, run_ns / 1e9)
         with step("killing a durable actor"):
             tickets = run_tickets(store)
         with step("shutting the store down"):
@@ -230,7 +237,7 @@ def run_demo(
             stack.close()
     with step("analysing the recorded run"):
         has_no_violation = show_run(run_path)
-    click.echo(f"{jobs}\n{tickets}")
+    click.echo(f"\n{drops}\n{jobs}\n{tickets}")
     return max(show_verdict(words, workers, faults, data_dir), int(not has_no_violation))
 
 
@@ -243,8 +250,11 @@ def _load(store: kv.Client, words: Mapping[str, int]) -> None:
     say(f"Loaded {len(words):,} keys in {seconds:.1f} s ({len(words) / seconds:,.0f} per second).")
 
 
-def _work_through_a_kill(name: str, clients: Sequence[DemoClient], seconds: float, run_s: float) -> None:
-    """Runs the clients for `seconds`, and kills the leader's process halfway through."""
+def _work_through_faults(
+    name: str, connecting: Future[Faults], clients: Sequence[DemoClient], seconds: float, run_s: float
+) -> str:
+    """Runs the clients for `seconds`. Drops some calls in the first half, and kills the leader's process halfway
+    through. Returns what the drops have cost."""
     view = LiveView(clients, run_s)
     with (
         StatusPoller(name) as poller,
@@ -260,6 +270,17 @@ def _work_through_a_kill(name: str, clients: Sequence[DemoClient], seconds: floa
 
         try:
             began_s = time.monotonic()
+            run_until(began_s + seconds * DROP_AT)
+            run_until(math.inf, lambda _: connecting.done())
+            injector, drop_s = connecting.result(), time.monotonic()
+            injector.drop(request=DROP_SHARE, reply=DROP_SHARE)
+            view.say(f"The fault injector now drops {DROP_SHARE:.0%} of all requests and replies.")
+            run_until(time.monotonic() + seconds * DROP_FOR)
+            injector.heal()
+            heal_s = time.monotonic()
+            view.say("The network is healed.")
+            # The lost calls end first, or their cost would be mistaken for that of the kill.
+            run_until(heal_s + STALL_S, lambda _: all(_has_called_since(client, heal_s) for client in clients))
             run_until(began_s + seconds / 2)
             killed = _kill(name, poller)
             peer = f"member {killed.member}, peer process {killed.pid}"
@@ -277,6 +298,11 @@ def _work_through_a_kill(name: str, clients: Sequence[DemoClient], seconds: floa
             work.result()
     for client in clients:
         client.store.close()
+    return cost_of_drops([call for client in clients for call in client.calls], began_s, drop_s, heal_s)
+
+
+def _has_called_since(client: DemoClient, time_s: float) -> bool:
+    return bool(client.calls) and client.calls[-1].invoked >= time_s * 1e9
 
 
 def _raise_failure(client_runs: Sequence[Future[None]], within_s: float) -> None:
@@ -405,9 +431,10 @@ def _since(began_s: float) -> str:
 def demo(context: click.Context, /, address: str | None, **sizes: Any) -> None:
     """Run a demonstration of fault tolerance.
 
-    The demo starts its own store and loads data into it. It then kills the leader while clients are writing, kills a
-    durable actor, restarts all members, kills a queue worker, and deletes the members' data to restore it from the
-    archive. At the end it checks that nothing was lost. It needs no running Ray cluster, and touches no other store.
+    The demo starts its own store and loads data into it. While clients are writing, it drops some calls and kills the
+    leader. It then kills a durable actor, restarts all members, kills a queue worker, and deletes the members' data to
+    restore it from the archive. At the end it checks that nothing was lost.
+    It needs no running Ray cluster, and touches no other store.
 
     Exit code: 0 if nothing was lost, 1 if a check failed, 2 if the demo could not run.
     """

@@ -61,6 +61,10 @@ def test_a_durable_actor_that_is_killed_in_its_calls_counts_each_once(output: st
     assert "Each call took effect once: 200 of 200" in output
 
 
+def test_the_demo_prints_what_its_dropped_calls_cost(output: str) -> None:
+    assert re.search(r"Dropping 1% .*\n  before: [1-9].* 0 failed\n  during: [1-9].*p50 .* failed", output)
+
+
 def test_the_job_of_a_killed_worker_is_done_by_another(output: str) -> None:
     killed = re.search(r"Killed worker 0 \(process \d+\) while it held job (\d+)", output)
     assert killed, output
@@ -116,8 +120,9 @@ def test_a_killed_leader_and_a_restart_of_all_lose_nothing(output: str, director
     assert list(analysis.actor_crashes(run)["key"]) == ["demo/tickets"]
     assert "later gap" not in run.gaps[0], "an actor that ends without a crash sends its last rows"
     assert "Tickets (demo/tickets) had 1 restart" in (path / "report.html").read_text()
-    assert list(run.faults["kind"]) == ["kill"]
-    (kill,) = run.faults.to_dict("records")
+    assert list(run.faults["kind"]) == ["drop", "kill"]
+    assert run.faults["t_end"].notna().all()
+    _, kill = run.faults.to_dict("records")
     gaps = analysis.leader_gaps(run)
     (change,) = gaps[gaps["t_leader"] > kill["t_start"]].to_dict("records")
     assert change["leader_before"] == kill["target"]
@@ -126,7 +131,7 @@ def test_a_killed_leader_and_a_restart_of_all_lose_nothing(output: str, director
     assert not came_back.empty
     assert change["leader_after"] != kill["target"] or came_back["t_event"].min() < change["t_leader"]
     assert change["recovered"]
-    (cost,) = analysis.unavailability(run).to_dict("records")
+    _, cost = analysis.unavailability(run).to_dict("records")
     assert f"kill peer {kill['target']} at {kill['t_start'] / 1e9:.1f} s" in output
     assert f"elected {number(cost['elect_ms'])} ms later" in output
     assert f"without responses to writes or reads: {number(change['gap_ms'])} ms" in output
