@@ -28,6 +28,7 @@ from typing import Any, Final
 import ray
 
 from raft_actors.client.operation import OperationKind
+from raft_actors.client.timeouts import finite_s, limit_s
 from raft_actors.cluster.recorder import count_injector
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, FaultFailed
@@ -239,12 +240,12 @@ class FaultInjector:
             async with asyncio.timeout(REPORTS_S):
                 await self._synchronize()
 
-    async def pick(self, nodes: Sequence[Node], timeout_s: float) -> dict[Node, int]:
+    async def pick(self, nodes: Sequence[Node], timeout_s: float | None) -> dict[Node, int]:
         """Returns the members that "leader" and "follower" mean now. A role that no member has is left out.
 
         Args:
             nodes: All nodes that one call names. The follower is none of the members among them.
-            timeout_s: Seconds to wait for the members' answers.
+            timeout_s: Seconds to wait for the members' answers; None: as long as a member may take.
 
         Raises:
             FaultFailed: A client has one of the named roles as its label.
@@ -256,7 +257,9 @@ class FaultInjector:
                 "another label, or pass the member's number"
             )
         questions = [self._process_faults.status_of(node) for node in awake if isinstance(node, int)]
-        return await find_roles(questions, self._plan.rules, roles, {*map(member_of_node, nodes)}, timeout_s)
+        return await find_roles(
+            questions, self._plan.rules, roles, {*map(member_of_node, nodes)}, finite_s(limit_s(timeout_s))
+        )
 
     # -- rules --------------------------------------------------------------------------------------------------------
 

@@ -27,7 +27,7 @@ async def find_roles(
     excluded: Collection[Node],
     timeout_s: float,
 ) -> dict[Node, int]:
-    """Returns members by role, as soon as the answers decide the `wanted` roles. A role that nobody has is left out.
+    """Returns members by role, as soon as the answers decide the `wanted` roles. A vacant role is left out.
 
     Each of the `questions` asks one peer for its status. The follower is none of the `excluded` members.
     """

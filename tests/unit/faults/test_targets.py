@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -19,7 +20,6 @@ from raft_actors.faults.control import Faults
 from raft_actors.faults.model.plan import Plan
 from raft_actors.faults.model.rules import Cut, Isolate, Node
 from raft_actors.faults.model.transit import Report
-from tests.unit.faults.test_process_faults import FakeAgent
 
 Call = Callable[[Any], object]
 
@@ -58,7 +58,7 @@ class Store(Faults):
 def store(monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
     for of_its_process in ("switch_threads_often", "set_up_logging"):
         monkeypatch.setattr(injector_module, of_its_process, lambda: None)
-    monkeypatch.setattr(process_faults.ProcessFaults, "_agent", lambda *_: FakeAgent(end=0))
+    monkeypatch.setattr(process_faults.ProcessFaults, "_ask", mock.AsyncMock(return_value=True))
     with asyncio.Runner() as runner:
         made = Store(runner)
         monkeypatch.setattr(process_faults, "find_actor", made.find_actor)
@@ -81,7 +81,7 @@ def test_a_role_becomes_a_voters_number_without_a_wait_for_a_silent_member(
     store: Store, monkeypatch: pytest.MonkeyPatch, call: Call, targets: list[str]
 ) -> None:
     monkeypatch.setattr(process_faults, "ASK_S", 3600)
-    monkeypatch.setattr("raft_actors.faults.control.ASK_S", 3600, raising=False)
+    monkeypatch.setattr("raft_actors.faults.control.ASK_S", 3600)
     del store.rows[1]
     call(store)
     assert store.targets() == targets
