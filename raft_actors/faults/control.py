@@ -20,6 +20,7 @@ from ray.exceptions import RayError
 from raft_actors.client.discovery import group_options
 from raft_actors.client.timeouts import limit_s
 from raft_actors.closing import Closing
+from raft_actors.cluster.actors import packed
 from raft_actors.cluster.caller.lifecycle import member_rows
 from raft_actors.cluster.nodes import pin_here, supply_nodes
 from raft_actors.cluster.packages import with_packages
@@ -482,7 +483,7 @@ def _connect(name: str, seed: int, timeout_s: float) -> Faults:
     actor_class = RayFaultInjector.options(**with_packages(with_priority(injector_actor_options(name))), **pin_here())
     try:
         injector, was_made = create_or_find(
-            faults_name(name), lambda: actor_class.remote(name, options.get("data_dir"), seed, here)
+            faults_name(name), lambda: actor_class.remote(packed(name, options.get("data_dir"), seed, here))
         )
     except ValueError as rejection:  # the previous injector has just ended, and Ray has not yet released its name
         raise FaultFailed(

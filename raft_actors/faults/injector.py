@@ -29,6 +29,7 @@ import ray
 
 from raft_actors.client.operation import OperationKind
 from raft_actors.client.timeouts import finite_s, limit_s
+from raft_actors.cluster.actors import from_fragments
 from raft_actors.cluster.recorder import count_injector
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, FaultFailed
@@ -466,7 +467,8 @@ def _target_of(rules: Sequence[Rule]) -> str:
     return str(row["node"]) if "node" in row else f"{row.get('src', '*')}->{row.get('dst', '*')}"
 
 
-RayFaultInjector: Any = ray.remote(FaultInjector)
+RayFaultInjector: Any = ray.remote(from_fragments(FaultInjector))
+"""A proxy class, because every peer loads it. Importing this module there would stall the peer's heartbeats."""
 
 
 def injector_actor_options(group: str) -> dict[str, Any]:

@@ -43,7 +43,7 @@ def main(root: Path) -> dict[str, Any]:
         ray.init(address="local", num_cpus=2, include_dashboard=False, object_store_memory=10**8)
     kv.start(members=1, record_dir=str(root / "runs"), faults=True, start_timeout_s=PATIENCE_S)
     with faults.connect("default", timeout_s=PATIENCE_S) as injector:
-        injector.pause(0, for_s=0.01)  # starts the node's agent
+        injector.pause(0, for_s=0.01)
         kv.entities(durable_class("Default"), "default", hosts=1, start_timeout_s=PATIENCE_S)
         options = {"runtime_env": {"env_vars": {"RAY_worker_niceness": "3"}}}
         kv.entities(durable_class("Chosen"), "chosen", hosts=1, ray_actor_options=options, start_timeout_s=PATIENCE_S)
