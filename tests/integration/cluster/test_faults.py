@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -106,12 +105,6 @@ class TestConnecting:
     def test_the_agent_runs_before_the_first_fault(self, injector: Faults) -> None:
         actors = ray._private.state.actors().values()
         assert ("NodeAgent", "ALIVE") in {(each["ActorClassName"], each["State"]) for each in actors}
-
-    def test_a_peer_does_not_import_the_injectors_code(self, injector: Faults) -> None:
-        """That import stalls the peer's calls, on a busy machine for long enough to cause an election."""
-        peer = ray.get_actor(f"raft:{NAME}:peer:0", namespace=NAMESPACE)
-        modules = ray.get(peer.__ray_call__.remote(lambda _: list(sys.modules)), timeout=PATIENT_S)
-        assert not {"raft_actors.faults.injector"}.intersection(modules)
 
     def test_a_second_connect_finds_the_same_injector(self, injector: Faults) -> None:
         fault = injector.isolate(0)

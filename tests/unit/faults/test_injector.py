@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 import threading
 import time
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from ray import cloudpickle
 
 import raft_actors.faults.injector
 from raft_actors.errors import ConfigError, FaultFailed, TargetGone
@@ -145,3 +148,11 @@ def test_killing_several_members_tries_all_of_them_before_it_raises(monkeypatch:
 def test_an_invalid_rule_raises_config_error(injector: FaultInjector) -> None:
     with pytest.raises(ConfigError, match="probability"):
         asyncio.run(injector.add("drop", (Drop(probability=2.0),)))
+
+
+@pytest.mark.long
+def test_looking_up_the_injector_does_not_import_its_code() -> None:
+    """Every peer loads the actor's class. On a busy machine, the import stalled the peers until an election."""
+    pickled = cloudpickle.dumps(raft_actors.faults.injector.RayFaultInjector.__ray_metadata__.modified_class)
+    program = "import pickle, sys; pickle.load(sys.stdin.buffer); print('raft_actors' in sys.modules)"
+    assert subprocess.check_output([sys.executable, "-c", program], input=pickled, timeout=60) == b"False\n"
