@@ -111,8 +111,9 @@ def _run_column(frame: pd.DataFrame) -> list[str]:
 def rpc_latency(rpcs: Run | pd.DataFrame, by: str | Sequence[str] = ("method", "src", "dst")) -> pd.DataFrame:
     """Returns the number, outcomes and latency of the RPCs: one row for each value of the columns `by`.
 
-    Columns: `count`, `ok`, `dropped`, `unavailable`: calls; `bytes`: the total size of their requests; `p50_ms` ...
-    `max_ms`: latency quantiles of the answered calls, NaN with too few calls.
+    Columns: `count`, `ok`, `late`, `dropped`, `unavailable`: calls; `bytes`: the total size of their requests;
+    `p50_ms` ... `max_ms`: latency quantiles of the answered calls (`ok` and `late`), NaN with too few calls. A call
+    between members is `late` if it was answered after `RaftConfig.rpc_deadline_ms`.
 
     Args:
         rpcs: A run, or its `rpcs`.
@@ -123,11 +124,11 @@ def rpc_latency(rpcs: Run | pd.DataFrame, by: str | Sequence[str] = ("method", "
     """
     rpcs = frame_of(rpcs, "rpcs", "outcome", "bytes", "latency_ms")
     by = columns_of(rpcs, by, "rpcs")
-    outcomes = {outcome: rpcs["outcome"] == outcome for outcome in ("ok", "dropped", "unavailable")}
+    outcomes = {outcome: rpcs["outcome"] == outcome for outcome in ("ok", "late", "dropped", "unavailable")}
     groups = rpcs[[*by, "bytes"]].assign(**outcomes).groupby(by, observed=True, dropna=False, sort=True)
     table = groups[[*outcomes, "bytes"]].sum()
     table.insert(0, "count", groups.size())
-    quantiles = quantiles_by(rpcs["latency_ms"].where(outcomes["ok"]), groups.ngroup(), len(table))
+    quantiles = quantiles_by(rpcs["latency_ms"].where(outcomes["ok"] | outcomes["late"]), groups.ngroup(), len(table))
     return table.reset_index().assign(**quantiles)
 
 

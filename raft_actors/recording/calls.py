@@ -6,6 +6,7 @@ becomes a row of the table `rpcs` (schema.py).
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Final
@@ -17,7 +18,9 @@ from raft_actors.recording.recorder import Recorder
 class CallRecords:
     """Records the calls made by `src`, a member or client named as in the other frames. Thread-safe."""
 
-    def __init__(self, src: int | str, recorder: Recorder) -> None:
+    def __init__(self, src: int | str, recorder: Recorder, deadline_ms: float = math.inf) -> None:
+        """A call that is answered after `deadline_ms` is recorded as "late" instead of "ok"."""
+        self._deadline_ms = deadline_ms
         self.recorder: Final = recorder
         self._src = src
 
@@ -59,13 +62,14 @@ class CallRecords:
         t_sent = recorder.now_ns()
 
         def record(outcome: str) -> None:
+            latency_ms = (recorder.now_ns() - t_sent) / 1e6
             row = {
                 "method": method,
                 "src": self._src,
                 "dst": dst,
                 "t_sent": t_sent,
-                "latency_ms": (recorder.now_ns() - t_sent) / 1e6,
-                "outcome": outcome,
+                "latency_ms": latency_ms,
+                "outcome": "late" if outcome == "ok" and latency_ms > self._deadline_ms else outcome,
                 "bytes": size_bytes,
                 "entries": entries,
                 "operations": operations,

@@ -19,7 +19,7 @@ from typing import Any, Final, Self, TypeAlias
 
 Row: TypeAlias = dict[str, Any]
 
-RUN_FORMAT: Final = 12
+RUN_FORMAT: Final = 13
 """Format of a run directory. Any change to a column raises it."""
 RUN_FORMAT_MIN: Final = 10
 """The format of release 1.0.0, and the lowest that `analysis` reads."""
@@ -198,9 +198,10 @@ RPCS: Final = FrameSchema(
         _number("latency_ms", "until its reply, or until it was known that there is none", "ms"),
         Column(
             "outcome",
+            "late: a member's call was answered after `rpc_deadline_ms` (ok in a run of format 12 or lower); "
             "dropped: lost by an injected fault; unavailable: Ray told that it failed. One without an end has no row",
             required=True,
-            values=("ok", "dropped", "unavailable"),
+            values=("ok", "late", "dropped", "unavailable"),
         ),
         _count("bytes", "size of the request", "bytes"),
         _count("entries", "log entries that an append_entries carried; 0: a heartbeat", "count"),

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pandas as pd
 import pytest
 
 from raft_actors import analysis
 from raft_actors.analysis import frame_from_rows
+from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.schema import Row
 from raft_actors.recording.writer import RunFacts, RunWriter
 
@@ -131,6 +133,15 @@ class TestCalls:
         assert found["max_ms"][0] == 9.0
         assert pd.isna(found["p99_ms"][0]), "three are too few to tell"
         assert pd.isna(found["p50_ms"][1])
+
+    def test_an_answer_after_the_deadline_is_late_and_stays_in_the_latencies(self) -> None:
+        recorder = mock.Mock()
+        records = CallRecords(0, recorder, deadline_ms=1_000)
+        for outcome, took_ms in (("ok", 1_000), ("ok", 1_500), ("dropped", 4_000)):
+            recorder.now_ns.side_effect = [0, took_ms * 1_000_000]
+            records.begin(1, "append_entries", 10)(outcome)
+        found = analysis.rpc_latency(frame_from_rows("rpcs", [each.args[1] for each in recorder.record.call_args_list]))
+        assert found[["count", "ok", "late", "dropped", "max_ms"]].to_numpy().tolist() == [[3, 1, 1, 1, 1_500]]
 
     def test_an_unknown_column_is_named(self) -> None:
         with pytest.raises(ValueError, match=r"no columns \['link'\]"):
