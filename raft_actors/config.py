@@ -67,7 +67,7 @@ class RaftConfig:
         check_quorum_ms: A leader steps down if it has not heard from a majority for this long (dissertation §6.2).
             Default: 1,200 ms.
         rpc_deadline_ms: Timeout of a call between peers. A call that has timed out is still included in
-            `calls_in_flight_max` until Ray completes it. Default: 1,000 ms.
+            `calls_in_flight_max` until Ray completes it, or the peer answers a later call. Default: 1,000 ms.
         calls_in_flight_max: Maximum number of unanswered Ray calls to one follower. When all of them have timed out,
             the leader sends one probe at a time. Default: 6.
         appends_in_flight_max: Maximum number of unanswered, non-empty AppendEntries messages to one follower. A higher

@@ -28,6 +28,9 @@ default limits and a group that usually answers in 5 ms:
     10 ms         late          the next batch no longer waits for the call's answer
     400 ms        silent        the call has timed out: the engine looks for the leader again, and retries the batch
     2,400 ms      overdue       once all calls to the server are overdue, one more may probe it (network/slots.py)
+
+If a later call to the same server succeeds, the call is *overtaken*, and casts no suspicion on the server. It is then
+presumed lost as soon as it is unusually slow: it frees its slot, and the engine retries the batch (`_overtake`).
 """
 
 from __future__ import annotations
@@ -201,14 +204,29 @@ class ClientEngine:
         if self._barrier_write is not None and now_ms >= self._barrier_write.last_deadline_ms:
             self._finish(self._barrier_write)
         for call in tuple(self._calls.values()):
-            if not call.silent and now_ms >= call.patient_until_ms:
-                call.silent = True
-                self._timeouts.ran_out()
-                self._route.silent(call.member_id, now_ms)
-                if call.batch is not None:
-                    self._pending[call.kind].retry(call.batch)
-                if call.is_direct:  # the caller may never report back, and the call would occupy its slot forever
-                    self.answered(call.number, None, now_ms)
+            self._stop_waiting_if_due(call, now_ms)
+
+    def _awaited_until_ms(self, call: ServerCall) -> int | None:
+        """Returns when the call times out or, if it is overtaken, is presumed lost. None: that has happened."""
+        if call.is_overtaken:
+            return call.lost_from_ms if call.number in self._pending[call.kind].slots[call.member_id].calls else None
+        return None if call.silent else call.patient_until_ms
+
+    def _stop_waiting_if_due(self, call: ServerCall, now_ms: int) -> None:
+        """Retry the call's batch if the time has come. Blames the network if the call is overtaken, else the server."""
+        until_ms = self._awaited_until_ms(call)
+        if until_ms is None or now_ms < until_ms:
+            return
+        call.silent = True
+        if call.is_overtaken:
+            self._pending[call.kind].slots[call.member_id].presume_lost(call.number)
+        else:
+            self._timeouts.ran_out()
+            self._route.silent(call.member_id, now_ms)
+        if call.batch is not None:
+            self._pending[call.kind].retry(call.batch)
+        if call.is_direct:  # the caller may never report back, and the call would stay open forever
+            self.answered(call.number, None, now_ms)
 
     def next_tick_ms(self, now_ms: int) -> int | None:
         """Returns when `tick` is next due if nothing else happens; None: no tick is needed.
@@ -216,7 +234,7 @@ class ClientEngine:
         Waiting operations are sent after an answer, or on a timer: when a backoff ends, or a probe may go to a server
         whose calls are all overdue. Timers that `next_calls` has already seen are ignored.
         """
-        times = [call.patient_until_ms for call in self._calls.values() if not call.silent]
+        times = [at_ms for at_ms in map(self._awaited_until_ms, self._calls.values()) if at_ms is not None]
         if self._deadlines:
             times.append(self._deadlines[0][0])
         if self._barrier_write is not None:
@@ -506,6 +524,11 @@ class ClientEngine:
             return
         batch = call.batch
         answer, results = outcomes.decode_answer(call.kind, batch, data)
+        if answer is None and call.is_overtaken:  # the failure is older news than the later call's success
+            if batch is not None:
+                batch.unknown = True
+                self._retry_or_end(batch, now_ms)
+            return
         if isinstance(answer, Done | QueryDone):
             self._note_generation(answer.cluster_id)
         if self._awaiting_first_snapshot or isinstance(answer, AwaitingFirstSnapshot):
@@ -529,6 +552,22 @@ class ClientEngine:
         else:
             self._rejected(call, batch, answer, now_ms)
             self._retry_or_end(batch, now_ms)
+        if isinstance(answer, Done | QueryDone):
+            self._pending[call.kind].slots[call.member_id].succeeded(call, now_ms)
+            for earlier in [each for each in self._calls.values() if each.number < call.number]:
+                self._overtake(earlier, call, now_ms)
+
+    def _overtake(self, call: ServerCall, later: ServerCall, now_ms: int) -> None:
+        """Decide when an open call is presumed lost, given that `later` has succeeded."""
+        if call.member_id != later.member_id:
+            return
+        lost_from_ms = self._pending[call.kind].slots[call.member_id].lost_from_ms(call, len(call.data))
+        if call.kind is later.kind:
+            call.lost_from_ms = lost_from_ms
+        elif not call.is_overtaken and later.kind is not OperationKind.STALE:  # a deposed leader answers stale reads
+            # A read may pass a write that only waits for a disk, so the call must also time out.
+            call.lost_from_ms = max(lost_from_ms, call.patient_until_ms)
+        self._stop_waiting_if_due(call, now_ms)
 
     def _note_generation(self, cluster_id: bytes) -> None:
         if self.generations.latest is None:  # a flush that began before any answer depends on the first one

@@ -43,8 +43,8 @@ class ClientLimits:
     """Maximum number of calls of one kind in flight to one server. While a call is in flight, the next call starts when
     it has as many operations as the previous call, or when the previous call's answer is late."""
     calls_overdue_max: int = 32
-    """Maximum number of open calls including probes, which are sent while all calls to a server are overdue. This
-    limits the memory that calls to a frozen server can use."""
+    """Maximum number of open calls including those presumed lost, and probes, which are sent while all calls to a
+    server are overdue. This limits the memory that calls to a frozen server can use."""
     probe_ms: int = 1_000
     """Time between two probes of a server whose calls are all overdue."""
     batch_count_max: int = 1_024

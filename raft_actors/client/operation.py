@@ -378,7 +378,7 @@ class PendingBatch:
 
     @property
     def needs_attempt(self) -> bool:
-        """Whether to retry: a retry can help, and every open call has timed out."""
+        """Whether to retry: a retry can help, and every open call has timed out or is presumed lost."""
         return not self.ended and self.final is None and all(call.silent for call in self.open.values())
 
 
@@ -400,9 +400,16 @@ class ServerCall:
     overdue_at_ms: int
     """When the server has clearly missed the timeout that the call gave it. Probes wait for this (network/slots.py)."""
     silent: bool = False
-    """Whether `patient_until_ms` has passed without an answer."""
+    """Whether `patient_until_ms` has passed without an answer, or the call is presumed lost."""
+    lost_from_ms: int | None = None
+    """When this call is presumed lost; None until it is overtaken. This time then replaces `patient_until_ms`."""
     is_direct: bool = False
     """Whether the caller makes this call on the fast path (direct.py). Such a call never gets a late answer."""
+
+    @property
+    def is_overtaken(self) -> bool:
+        """Whether a later call to the same server has succeeded."""
+        return self.lost_from_ms is not None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -16,10 +16,10 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from typing import Final
 
 from raft_actors.client.limits import ClientLimits
 from raft_actors.core.types import MemberId
+from raft_actors.network.slots import ResponseTimes
 
 
 class Route:
@@ -92,11 +92,6 @@ class Route:
 # -- timeouts ---------------------------------------------------------------------------------------------------------
 
 
-MEAN_SHARE: Final = 8
-DEVIATION_SHARE: Final = 4
-"""The weight of one answer is 1/8 in the mean, and 1/4 in the deviation (RFC 6298, section 2)."""
-
-
 class TimeoutEstimator:
     """Estimates the timeout from response times. The engine leaves out flushes and `Unknown` answers, whose times say
     how long the server has waited for something else."""
@@ -104,27 +99,24 @@ class TimeoutEstimator:
     def __init__(self, limits: ClientLimits) -> None:
         self._attempt_ms = limits.attempt_ms
         self._ms_max = max(2 * limits.call_ms, limits.attempt_ms)
-        self._mean_ms: float | None = None
-        """None: no server has answered yet."""
-        self._deviation_ms = 0.0
+        self._times = ResponseTimes()
         self._silent_count = 0
         """Calls that have timed out since the last timely answer."""
 
     @property
     def usual_ms(self) -> int:
         """The mean response time; 0 before the first answer."""
-        return round(self._mean_ms or 0)
+        return round(self._times.mean_ms or 0)
 
     @property
     def is_quick(self) -> bool:
         """Whether answers are fast enough for all members to be asked at once."""
-        return self._mean_ms is not None and self._mean_ms < self._attempt_ms
+        return self._times.mean_ms is not None and self._times.mean_ms < self._attempt_ms
 
     @property
     def expected_ms(self) -> int:
         """The time within which nearly every answer arrives; 0 before the first answer."""
-        usual_ms = self._mean_ms or 0
-        return round(usual_ms + max(usual_ms, 4 * self._deviation_ms))
+        return self._times.expected_ms
 
     @property
     def ms(self) -> int:
@@ -135,14 +127,9 @@ class TimeoutEstimator:
 
     def answered(self, took_ms: int, *, in_time: bool) -> None:
         """Record a server's response time."""
-        took_ms = min(took_ms, self._ms_max)
         if in_time:
             self._silent_count = 0
-        if self._mean_ms is None:
-            self._mean_ms, self._deviation_ms = took_ms, took_ms / 2
-        else:
-            self._deviation_ms += (abs(took_ms - self._mean_ms) - self._deviation_ms) / DEVIATION_SHARE
-            self._mean_ms += (took_ms - self._mean_ms) / MEAN_SHARE
+        self._times.add(min(took_ms, self._ms_max))
 
     def ran_out(self) -> None:
         """Record that a call has timed out."""

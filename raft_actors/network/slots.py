@@ -6,25 +6,59 @@ Ray keeps a call to a stopped or unreachable process and runs it later; `ray.get
 the end of a call frees its slot, and its deadline does not: otherwise a process that is stopped for a minute collects a
 minute of messages, and runs them all when it wakes. But a lost call never ends. So when all calls are overdue, one more
 goes out now and then: a *probe*.
+
+An actor that has answered a later call is not stopped. So a call that was *overtaken* in this way, and is unusually
+slow as well, is *presumed lost*: it frees its slot, and the caller repeats it. The call may still run and be answered,
+so it counts as open until it ends.
 """
 
 from __future__ import annotations
 
-from typing import Generic, Protocol, TypeVar
+from typing import Final, Generic, Protocol, TypeVar
+
+MEAN_SHARE: Final = 8
+DEVIATION_SHARE: Final = 4
+"""The weight of one answer is 1/8 in the mean, and 1/4 in the deviation (RFC 6298, section 2)."""
+BYTES_PER_MS: Final = 10_000
+"""A call gets a millisecond more for each this many bytes before it is presumed lost. Otherwise a large call among
+small ones would be repeated again and again."""
 
 
-class _HasDeadline(Protocol):
+class ResponseTimes:
+    """A moving average of response times and of their deviation, as in TCP (RFC 6298)."""
+
+    def __init__(self) -> None:
+        self.mean_ms: float | None = None
+        """None before the first answer."""
+        self._deviation_ms = 0.0
+
+    @property
+    def expected_ms(self) -> int:
+        """The time within which nearly every answer arrives; 0 before the first answer."""
+        usual_ms = self.mean_ms or 0
+        return round(usual_ms + max(usual_ms, 4 * self._deviation_ms))
+
+    def add(self, took_ms: int) -> None:
+        if self.mean_ms is None:
+            self.mean_ms, self._deviation_ms = took_ms, took_ms / 2
+        else:
+            self._deviation_ms += (abs(took_ms - self.mean_ms) - self._deviation_ms) / DEVIATION_SHARE
+            self.mean_ms += (took_ms - self.mean_ms) / MEAN_SHARE
+
+
+class _Timed(Protocol):
+    began_ms: int
     overdue_at_ms: int
 
 
-C = TypeVar("C", bound=_HasDeadline)
+C = TypeVar("C", bound=_Timed)
 
 
 class Slots(Generic[C]):
     """The open calls of one kind to one actor. Used by one thread at a time."""
 
     def __init__(self, *, open_max: int, pending_max: int, probe_ms: int) -> None:
-        """Up to `open_max` calls may be open at a time. Beyond that only probes begin, `probe_ms` apart, until
+        """Up to `open_max` calls may hold a slot. Beyond that only probes begin, `probe_ms` apart. No call begins while
         `pending_max` calls are open."""
         self._open_max = open_max
         self._pending_max = pending_max
@@ -32,17 +66,20 @@ class Slots(Generic[C]):
         self._probe_at_ms = 0
         """The earliest time for the next probe; 0: as soon as all calls are overdue."""
         self.calls: dict[int, C] = {}
-        """The open calls by number, oldest first. Read-only outside this class."""
+        """The calls that hold a slot, by number, oldest first. Read-only outside this class."""
+        self._open: set[int] = set()
+        """The numbers of `calls`, and of the open calls that are presumed lost."""
+        self._times = ResponseTimes()
 
     @property
     def is_full(self) -> bool:
-        """Whether a further call would be a probe."""
-        return len(self.calls) >= self._open_max
+        """Whether a further call would be a probe, or one open call too many."""
+        return len(self.calls) >= self._open_max or len(self._open) >= self._pending_max
 
     @property
     def next_probe_ms(self) -> int | None:
         """When the next probe may be sent while the slots are full; None: not until a call ends."""
-        if len(self.calls) >= self._pending_max:
+        if len(self._open) >= self._pending_max:
             return None
         return max(self._probe_at_ms, *(call.overdue_at_ms for call in self.calls.values()))
 
@@ -55,8 +92,22 @@ class Slots(Generic[C]):
         if self.is_full:
             self._probe_at_ms = now_ms + self._probe_ms
         self.calls[number] = call
+        self._open.add(number)
+
+    def succeeded(self, call: C, now_ms: int) -> None:
+        """Record a call's response time. The cap lets the mean recover from an outage."""
+        self._times.add(min(now_ms, call.overdue_at_ms) - call.began_ms)
+
+    def lost_from_ms(self, call: C, size_bytes: int) -> int:
+        """Returns when an overtaken call is presumed lost: once it is slower than nearly all others, or overdue."""
+        return min(call.began_ms + self._times.expected_ms + 1 + size_bytes // BYTES_PER_MS, call.overdue_at_ms)
+
+    def presume_lost(self, number: int) -> None:
+        """Free the slot of a call that stays open."""
+        self.calls.pop(number, None)
 
     def free(self, number: int) -> None:
         """Free an ended call's slot. The next probe need not wait, since it does not grow the actor's backlog."""
-        del self.calls[number]
+        self._open.remove(number)
+        self.calls.pop(number, None)
         self._probe_at_ms = 0

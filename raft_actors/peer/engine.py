@@ -39,7 +39,7 @@ from raft_actors.peer.membership import Invitations, standing_in
 from raft_actors.peer.snapshot_files import FileOrderResult
 from raft_actors.peer.snapshots import NotSaved, SnapshotManager
 from raft_actors.peer.state_hash import HashReport, HashWatch
-from raft_actors.peer.window import CallWindow, Incarnations, kind_of
+from raft_actors.peer.window import CallWindow, Incarnations, kind_of, size_of
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.codec import TEXT_CHARS_MAX
 from raft_actors.storage.interface import DiskUsage
@@ -275,8 +275,11 @@ class PeerEngine:
 
     def call_ended(self, rpc_id: RpcId, to: MemberId, envelope: Envelope | None) -> None:
         """Handle a call's reply, or its failure (None). A reply after the deadline is still accepted."""
-        self.window.ended(rpc_id)
         now_ms = self._clock.now_ms()
+        lost = [] if envelope is None else self.window.take_lost(rpc_id, now_ms)
+        self.window.ended(rpc_id)
+        for lost_id in lost:  # before the reply, on which the core then sends the missing entries again
+            self.handle(events.RequestFailed(now_ms=now_ms, rpc_id=lost_id, to=to))
         if envelope is None:
             self.handle(events.RequestFailed(now_ms=now_ms, rpc_id=rpc_id, to=to))
         else:
@@ -524,7 +527,9 @@ class PeerEngine:
         for message in messages:
             if isinstance(message, effects.SendReply):
                 self._ports.answer(message.request_id, message.envelope)
-            elif self.window.admit(message.rpc_id, message.envelope.to, kind_of(message.envelope.message), now_ms):
+                continue
+            request = message.envelope.message
+            if self.window.admit(message.rpc_id, message.envelope.to, kind_of(request), now_ms, size_of(request)):
                 self._ports.call(message.rpc_id, message.envelope)
             else:
                 self._events_to_step.append(

@@ -1,4 +1,4 @@
-"""Flow control between Raft peers: limits the unanswered Ray calls to each peer, and notices which have timed out.
+"""Flow control between Raft peers: limits the unanswered Ray calls to each peer, and notices which are lost.
 
 The engine (engine.py) takes a *slot* in the `CallWindow` before each request; network/slots.py says why. If the target
 restarts, `Incarnations` notices that from its messages, and the calls to its old process are freed.
@@ -37,22 +37,29 @@ def kind_of(message: Message) -> CallKind:
     return CallKind.VOTE
 
 
+def size_of(message: Message) -> int:
+    """Returns the bytes of a request's log entries."""
+    return sum(entry.size_bytes for entry in message.entries) if isinstance(message, AppendEntries) else 0
+
+
 @dataclass(slots=True, kw_only=True)
 class _OpenCall:
     """A call that has not ended."""
 
     to: MemberId
     kind: CallKind
+    size_bytes: int
+    began_ms: int
     overdue_at_ms: int
     has_failed: bool = False
-    """Whether `take_overdue` has returned it."""
+    """Whether `take_overdue` or `take_lost` has returned it."""
 
 
 class CallWindow:
     """All open calls of one peer."""
 
     def __init__(self, *, open_max: int, pending_max: int, deadline_ms: int) -> None:
-        """At most `open_max` calls are open per target and kind. While all of them are overdue, an extra call (a
+        """At most `open_max` calls hold a slot per target and kind. While all of them are overdue, an extra call (a
         *probe*) is allowed now and then, up to `pending_max` in all. A call is overdue after `deadline_ms`."""
         assert open_max <= pending_max, f"{open_max} open calls are more than Ray takes, {pending_max}"
         self._deadline_ms = deadline_ms
@@ -64,15 +71,39 @@ class CallWindow:
     def __len__(self) -> int:
         return len(self._calls)
 
-    def admit(self, rpc_id: RpcId, to: MemberId, kind: CallKind, now_ms: int) -> bool:
+    def admit(self, rpc_id: RpcId, to: MemberId, kind: CallKind, now_ms: int, size_bytes: int = 0) -> bool:
         """Take a slot for this call. False: none is free, and the call must not be made."""
         assert rpc_id not in self._calls, f"call {rpc_id} was admitted before"
         slots = self._slots[to, kind]
         if not slots.is_free(now_ms):
             return False
-        call = self._calls[rpc_id] = _OpenCall(to=to, kind=kind, overdue_at_ms=now_ms + self._deadline_ms)
+        call = self._calls[rpc_id] = _OpenCall(
+            to=to, kind=kind, size_bytes=size_bytes, began_ms=now_ms, overdue_at_ms=now_ms + self._deadline_ms
+        )
         slots.take(rpc_id, call, now_ms)
         return True
+
+    def take_lost(self, answered_id: RpcId, now_ms: int) -> list[RpcId]:
+        """Record a reply, before `ended`. Frees the slots of the earlier calls that are now presumed lost, and returns
+        those that have yet to be counted as failed.
+
+        A reply of any kind counts, because even a heartbeat's reply waits for the writes of the appends before it.
+        """
+        answered = self._calls.get(answered_id)
+        if answered is None:
+            return []
+        self._slots[answered.to, answered.kind].succeeded(answered, now_ms)
+        lost = []
+        for rpc_id, call in self._calls.items():
+            if call is answered:
+                break
+            slots = self._slots[call.to, call.kind]
+            if call.to == answered.to and now_ms >= slots.lost_from_ms(call, call.size_bytes):
+                slots.presume_lost(rpc_id)
+                if not call.has_failed:
+                    call.has_failed = True
+                    lost.append(rpc_id)
+        return lost
 
     def ended(self, rpc_id: RpcId) -> bool:
         """Free the slot of a call that ended with a reply or an error. Returns False if it was already free."""

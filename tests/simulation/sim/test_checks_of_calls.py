@@ -57,7 +57,9 @@ def under_way(group: Group, dst: int) -> Flight:
 
 def open_call(group: Group, number: int, to: int, rpc_id: int = NUMBER) -> None:
     window = group.members[MemberId(number)].running().window
-    window._calls[RpcId(rpc_id)] = _OpenCall(to=MemberId(to), kind=CallKind.APPEND, overdue_at_ms=0)
+    window._calls[RpcId(rpc_id)] = _OpenCall(
+        to=MemberId(to), kind=CallKind.APPEND, size_bytes=0, began_ms=0, overdue_at_ms=0
+    )
 
 
 class TestCalls:

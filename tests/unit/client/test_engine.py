@@ -479,6 +479,78 @@ class TestAttemptTimeouts:
             assert number in rig.outcomes
 
 
+class TestOvertakenCalls:
+    @staticmethod
+    def with_a_held_write(command: bytes = b"held") -> tuple[Rig, int]:
+        """Returns a rig whose network has held one write for 10 ms and delivers all else, and the write's number."""
+        rig = Rig().connected()
+        rig.effect = lambda call: "hold"
+        number = rig.submit(command)
+        rig.pass_time(10)
+        rig.effect = lambda call: "deliver"
+        return rig, number
+
+    def test_the_batch_is_repeated_at_once_and_applied_once(self) -> None:
+        rig, number = self.with_a_held_write()
+        rig.submit(b"later")
+        rig.pump()
+        assert rig.report(number).attempts == 2
+        rig.deliver_held()
+        assert applied(rig) == [b"first", b"later", b"held"]
+
+    def test_neither_its_timeout_nor_its_failure_starts_a_search_for_the_leader(self) -> None:
+        rig, _ = self.with_a_held_write()
+        rig.submit()
+        rig.pass_time(1_000)
+        rig.carry(rig.held.pop(), "fail")
+        rig.submit()
+        rig.pump()
+        assert rig.calls == submits(rig)
+
+    @pytest.mark.parametrize("effect", ["lose", "break"])
+    def test_the_outcome_stays_unknown_if_the_repeat_is_never_sent(self, effect: str) -> None:
+        rig, number = self.with_a_held_write()
+        effects = iter(["deliver"])
+        rig.effect = lambda call: next(effects, "reject")
+        rig.submit()
+        rig.pump()
+        rig.carry(rig.held.pop(), effect)
+        rig.pass_time(5_000)
+        assert rig.result(number).outcome == "unknown"
+
+    def test_a_write_that_a_read_overtook_must_first_time_out(self) -> None:
+        rig, number = self.with_a_held_write()
+        rig.read()
+        rig.pass_time(rig.limits.attempt_ms - 11)
+        assert number not in rig.outcomes
+        rig.pass_time(1)
+        assert [call.kind for call in rig.calls] == [OperationKind.COMMAND, OperationKind.READ, OperationKind.COMMAND]
+
+    def test_stale_reads_do_not_vouch_for_a_leader(self) -> None:
+        rig, _ = self.with_a_held_write()
+        for _ in rig.group.members:
+            rig.stale()
+            rig.pump()
+        rig.pass_time(rig.limits.attempt_ms)
+        assert OperationKind.CONTACT in [call.kind for call in rig.calls]
+
+    def test_a_large_call_gets_more_time(self) -> None:
+        rig, number = self.with_a_held_write(bytes(500_000))
+        rig.submit()
+        rig.pass_time(30)
+        assert number not in rig.outcomes
+        rig.pass_time(30)
+        assert number in rig.outcomes
+
+    def test_lost_calls_free_their_slots_until_too_many_are_open(self) -> None:
+        rig, _ = self.with_a_held_write()
+        rig.effect = lambda call: "hold" if call.batch is rig.held[0].batch else "deliver"
+        for _ in range(100):
+            rig.submit()
+            rig.pass_time(10)
+        assert len(rig.held) == rig.limits.calls_overdue_max
+
+
 class TestOutcomes:
     """Every operation ends as done, not done or unknown; unknown if any of its attempts was."""
 

@@ -230,12 +230,14 @@ class TestBarrierWrite:
 
     def test_the_next_batch_serves_as_the_barrier(self) -> None:
         rig = Rig().connected()
-        rig.effect = lambda call: "lose" if len(rig.calls) == 1 else "deliver"
+        rig.effect = lambda call: "lose" if call.batch is rig.calls[0].batch else "deliver"
         rig.submit(timeout_ms=300)
         rig.pass_time(299)
         rig.submit()
         rig.pass_time(5_000)
-        assert sent(rig)[1:] == [(1, 2, 1, None, 1), (1, 3, 3, None, 0)], "batch 2 was built too early"
+        assert sent(rig)[1:] == [(1, 2, 1, None, 1), (2, 1, 1, None, 1), (1, 3, 3, None, 0)], (
+            "batch 2 was built too early"
+        )
         rig.effect = lambda call: "deliver"
         rig.calls.clear()
         rig.submit()

@@ -1,7 +1,7 @@
 """`CallWindow` limits a peer's open calls to each other peer.
 
-A call keeps its slot until it ends or its target restarts, even past its deadline. If all slots are overdue, one extra
-call (a *probe*) is allowed each second.
+A call keeps its slot until it ends, is presumed lost or its target restarts, even past its deadline. If all slots are
+overdue, one extra call (a *probe*) is allowed each second.
 """
 
 from __future__ import annotations
@@ -64,6 +64,35 @@ class TestOverdue:
         assert window.take_overdue(DEADLINE_MS - 1) == []
         assert window.take_overdue(DEADLINE_MS) == [(RpcId(1), TWO)]
         assert window.take_overdue(DEADLINE_MS + 1) == []
+
+
+class TestOvertakenCalls:
+    def test_a_reply_fails_the_earlier_calls_to_its_sender_once_and_frees_their_slots(self) -> None:
+        window = window_with(OPEN_MAX, CallKind.APPEND)
+        admit(window, 10, 0, to=THREE)
+        admit(window, 11, 50)
+        admit(window, 12, 50)
+        assert window.take_lost(RpcId(11), 51) == [1, 2, 3]
+        window.ended(RpcId(11))
+        assert window.take_lost(RpcId(12), 51) == []
+        assert admit(window, 13, 51, kind=CallKind.APPEND)
+
+    def test_a_call_that_is_not_slow_for_its_kind_and_size_is_still_awaited(self) -> None:
+        window = window_with(2, CallKind.APPEND)
+        assert window.take_lost(RpcId(2), 100) == []
+        window.ended(RpcId(2))
+        window.admit(RpcId(3), TWO, CallKind.APPEND, 100, size_bytes=5_000_000)
+        admit(window, 4, 500)
+        assert window.take_lost(RpcId(4), 501) == [1]
+
+    def test_open_calls_stay_bounded_if_only_heartbeats_are_answered(self) -> None:
+        window = window_with(0)
+        for now_ms in range(0, 500, 10):
+            admit(window, now_ms, now_ms, kind=CallKind.APPEND)
+            assert admit(window, now_ms + 1, now_ms)
+            window.take_lost(RpcId(now_ms + 1), now_ms + 1)
+            window.ended(RpcId(now_ms + 1))
+        assert len(window) == PENDING_MAX
 
 
 class TestProbes:

@@ -112,7 +112,7 @@ class Calls:
             open_.to[slot] -= 1
 
     def after_event(self, peer: Peer) -> None:
-        """The window must hold the calls that are under way: a slot is freed by the end of its call or by a new
+        """The window must hold the calls that are under way: a call leaves it by its end or by a new
         incarnation of its target, never by its deadline."""
         open_ = self._open[peer.member_id]
         window = peer.engine.window
