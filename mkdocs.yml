@@ -80,6 +80,7 @@ nav:
       - guide/crash-tests.md
       - guide/state-machine.md
       - guide/fault-injection.md
+      - guide/fault-experiments.md
       - guide/analysing-a-run.md
   - Operations:
       - operations/index.md

@@ -74,8 +74,6 @@ OPS_ALWAYS: Final = (
 """The columns of `ops` that are always loaded, because sorting, describing and plotting a run need them."""
 MEMBER: Final = re.compile(r"0|[1-9][0-9]{0,17}")
 """Matches a member's number, as opposed to the name of another process."""
-OPEN_FAULTS_FORMAT: Final = 13
-"""From this format on, a fault without `t_end` is in force. Before, the demo's kill had no `t_end`."""
 HAS_PARQUET: Final = read_schema is not None
 
 
@@ -121,9 +119,6 @@ def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
             frames[name] = frames[name][~is_outdated].reset_index(drop=True)
             if name in written:  # lower the count of written rows too, or the dropped rows would look lost
                 written[name] -= int(is_outdated.sum())
-    if meta["format"] < OPEN_FAULTS_FORMAT:
-        faults = frames["faults"]
-        faults["t_end"] = faults["t_end"].fillna(faults["t_start"][faults["kind"] == "kill"].astype("Int64"))
     meta |= {"complete": complete and not meta.get("trimmed"), "lines_unreadable": unreadable}
     return Run(path=directory, meta=meta, _draw=_draw_overview, **frames)
 

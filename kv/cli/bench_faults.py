@@ -31,6 +31,7 @@ from raft_actors.faults.model.rules import UNTOLD_MS
 from raft_actors.kv.cli import demo_steps
 from raft_actors.kv.cli.bench_load import OUTSTANDING_MAX, WORKLOADS, PlannedCall, keys_for, load, play
 from raft_actors.kv.cli.demo import VERDICTS
+from raft_actors.kv.cli.demo_drops import connect_injector
 from raft_actors.kv.cli.demo_setup import ended_afterwards, fresh_directory, fresh_name, ray_running
 from raft_actors.kv.cli.demo_steps import STALL_S, NotInTime, results_of
 from raft_actors.kv.cli.options import Common, say
@@ -120,7 +121,7 @@ class LeaderKills:
                         time.sleep(random.uniform(*CALM_S))
                         if playing.done():
                             playing.result()  # raises what ended the load
-                        inject.kill("leader")
+                        inject.kill(inject.pick("leader", timeout_s=STALL_S))
                     say(f"Killed leader {number} of {self.count}.")
                 with step("waiting for a whole store, after the last kill"):
                     wait_until_whole(store.group, setup.members)
@@ -224,7 +225,7 @@ def _record(setup: Setup, experiment: DropSweep | LeaderKills, timeout_s: float)
             (path,) = results_of([find_actor(recorder_name(name)).directory.remote()])
             say(f"The load is {setup.workload}, {setup.rate:g} operations a second. The run is recorded in {path}")
         with step("starting the fault injector"):
-            inject = faults.connect(name, timeout_s=STALL_S)
+            inject = connect_injector(name)
             store = stack.enter_context(kv.connect(name, timeout_s=timeout_s, connect_timeout_s=STALL_S))
             # The other workloads write their own keys, so that the run holds nothing but the measured operations.
             if setup.workload == "get":

@@ -65,8 +65,8 @@ def commands() -> int:
 
 
 BUDGETS: dict[str, tuple[Callable[[], int], int]] = {
-    "public names": (public_names, 252),
-    "public names of kv": (lambda: len(kv.__all__), 59),
+    "public names": (public_names, 255),
+    "public names of kv": (lambda: len(kv.__all__), 60),
     "arguments of kv.start": (lambda: arguments(kv.start), 17),
     "options": (options, 75),
     "commands": (commands, 47),

@@ -15,6 +15,7 @@ import pytest
 
 from raft_actors.analysis import Run, check_run, close_run, detail, frame_from_rows, load_run, write_report
 from raft_actors.analysis import load as load_module
+from raft_actors.analysis.stats.faults import fault_ends
 from raft_actors.errors import RunError
 from raft_actors.recording.columns import lines_of
 from raft_actors.recording.schema import FRAMES, RUN_FORMAT, ColumnType, Row
@@ -365,4 +366,4 @@ def test_each_fault_has_only_its_newest_row(tmp_path: Path, as_parquet: bool) ->
 def test_a_kill_without_an_end_in_an_earlier_format_is_not_in_force(tmp_path: Path) -> None:
     meta = write(tmp_path / "run") / "meta.json"
     meta.write_text(json.dumps(json.loads(meta.read_text()) | {"format": 12}))
-    assert load_run(meta.parent).faults["t_end"].fillna(-1).tolist() == [3]
+    assert fault_ends(load_run(meta.parent).faults).tolist() == [3]
