@@ -90,11 +90,11 @@ def force_elections(inject: faults.Faults) -> None:
     time.sleep(4)
     inject.heal()
     time.sleep(5)  # a dropped call stays open for up to 4 s
-    inject.isolate(kv.status("gallery").leader)
+    inject.isolate("leader")
     time.sleep(4)
     inject.heal()
     time.sleep(5)
-    inject.kill(kv.status("gallery").leader)
+    inject.kill("leader")
     time.sleep(6)
 
 

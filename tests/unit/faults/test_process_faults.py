@@ -18,6 +18,7 @@ from ray.exceptions import ActorDiedError, RayTaskError
 
 import raft_actors.faults.process_faults
 from raft_actors.errors import FaultFailed, FaultUnanswered, TargetGone
+from raft_actors.faults.control import Faults
 from raft_actors.faults.fault_log import FaultLog
 from raft_actors.faults.process_faults import ProcessFaults
 
@@ -170,3 +171,25 @@ def test_a_pause_is_logged_from_the_moment_the_process_stopped(world: Callable[[
         asyncio.run(w.faults.last(0, kind, 60.0, None))
         (fault,) = w.fault_log.faults
         assert 0 <= fault.began_ns + ago_ns - asked_ns < 100 * 10**9
+
+
+@pytest.mark.parametrize(
+    ("begin", "end"),
+    [
+        *((kind, None) for kind in ("damage", "kill_node", "remove_actor", "wipe")),
+        *(("slow", "end_slow"), ("fail_disk", "repair_disk"), ("fill_object_store", "free_object_store")),
+    ],
+)
+def test_each_public_call_begins_or_ends_its_own_fault(
+    world: Callable[[FakeAgent], World], monkeypatch: pytest.MonkeyPatch, begin: str, end: str | None
+) -> None:
+    w, inject = world(FakeAgent(end=0)), Faults("g", None)
+    monkeypatch.setattr(inject, "_ask", lambda _, *arguments: asyncio.run(w.faults.do(*arguments)))
+    monkeypatch.setattr("raft_actors.faults.process_faults._store_bytes", lambda node_id: 1000)
+    monkeypatch.setattr("ray.kill", lambda actor, no_restart: None)
+    getattr(inject, begin)(0)
+    (fault,) = w.fault_log.faults
+    assert (fault.kind, fault.target, fault.ended_ns is None) == (begin, "0", end is not None)
+    if end is not None:
+        assert [getattr(inject, end)(0) for _ in range(2)] == [True, False]
+        assert fault.ended_ns is not None
