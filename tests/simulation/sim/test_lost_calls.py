@@ -14,8 +14,9 @@ from typing import Any
 import pytest
 
 from raft_actors.analysis.checker.history import Outcome
+from raft_actors.client.engine import ClientEngine
 from raft_actors.faults.model.rules import Part
-from raft_actors.network.slots import Slots
+from raft_actors.peer.window import CallWindow
 from tests.simulation.sim.client import ClientProcess
 from tests.simulation.sim.options import CALM, RATE_ONE, draw
 from tests.simulation.sim.timeline import SECOND_US
@@ -89,6 +90,8 @@ def test_appends_that_all_followers_missed_are_repeated_after_the_next_heartbeat
 def test_slow_disks_cause_few_repeats(members: int, disk_us: tuple[int, int], monkeypatch: pytest.MonkeyPatch) -> None:
     """A single member answers reads at once, so they overtake every write."""
     calls = OpenLoop(members, disk_us=disk_us).calls
-    monkeypatch.setattr(Slots, "lost_from_ms", lambda *_: 10**12)  # no call is ever presumed lost
+    # For comparison, neither the client nor a peer ever presumes a call lost.
+    monkeypatch.setattr(ClientEngine, "_overtake", lambda *_: None)
+    monkeypatch.setattr(CallWindow, "take_lost", lambda *_: [])
     for method, count in OpenLoop(members, disk_us=disk_us).calls.items():
         assert calls[method] <= 1.2 * count, method
