@@ -58,7 +58,8 @@ def hits_peer(faults: pd.DataFrame) -> pd.Series[bool]:
 def effect_ends(run: Run) -> pd.Series[int]:
     """Like `fault_ends`, but a kill lasts until its member runs again, and until a killed leader has a successor.
 
-    What the run does not show to happen, such as the return of a wiped member, is not waited for.
+    Ray restarts a member after a plain kill, so one that has not returned is still down at the end of the run. After
+    the other kills, such as a wipe, the member may have been replaced, so a return that the run lacks is not awaited.
     """
     ends = fault_ends(run.faults)
     states = run.events[run.events["kind"] == "state"]
@@ -66,8 +67,11 @@ def effect_ends(run: Run) -> pd.Series[int]:
     leaders = run.events[run.events["kind"] == "leader"]
     leaders = leaders[~detail(leaders, "term").duplicated()]
     kills = run.faults[run.faults["kind"].isin(KILLS) & hits_peer(run.faults)]
-    for row, member, killed_ns in zip(kills.index, kills["target"], kills["t_start"], strict=True):
-        awaited = [starts.loc[starts["member"] == member, "t_event"]]
+    for row, kind, member, killed_ns in kills[["kind", "target", "t_start"]].itertuples():
+        started = starts.loc[starts["member"] == member, "t_event"]
+        if kind == "kill" and started.max() < killed_ns:
+            ends[row] = NEVER
+        awaited = [started]
         if leaders.loc[leaders["t_event"] <= killed_ns, "member"].tail(1).isin([member]).any():
             awaited.append(leaders["t_event"])
         for times in awaited:

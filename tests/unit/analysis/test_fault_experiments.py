@@ -205,6 +205,8 @@ class TestASweep:
         run = run_of(steady(0, 10), faults=[fault(2, 2.01)], events=[event(5, 1, "state", state="running")])
         table = analysis.summary(run, by="fault")
         assert table[["fault", "count"]].to_numpy().tolist() == [["none", 140], ["kill member 1", 60]]
+        still_down = replace(run, events=run_of([], events=[event(0, 1, "state", state="running")]).events)
+        assert analysis.summary(still_down, by="fault")["count"].tolist() == [40, 160]
 
     def test_a_run_without_faults_or_operations_has_a_table_and_no_plot(self) -> None:
         assert analysis.summary(run_of([op(1, 5)]), "fault")["fault"].tolist() == ["none"]
