@@ -37,7 +37,7 @@ QUANTILES: Final = (0.5, 0.99)
 TOLERANCE: Final = 1.25
 """The largest factor, up or down, that "no change" leaves possible."""
 TAIL_TOLERANCE: Final = 2.0
-"""The same for the quantiles above `TAIL`, which rest on few operations."""
+"""The tolerance for the quantiles above `TAIL`, which rest on few operations."""
 TAIL: Final = 0.9
 LATENCY_MS_MIN: Final = 1e-6
 """A latency of 0 has no logarithm, and counts as one tick of the run's clock."""
@@ -52,7 +52,7 @@ def compare(
 ) -> pd.DataFrame:
     """Compares latency and failures: a row per quantile and per value of `by` that both runs have.
 
-    A failure ranks as slower than every answer. A rejection such as `VersionMismatch` is an answer.
+    A failure ranks as slower than every answer. A rejection such as a version mismatch is an answer.
 
     Columns: `by`, quantile, one_ms, other_ms (NaN among the failures, or with too few operations), ratio (other / one),
     low and high (95 % confidence bounds of the ratio, for all rows jointly), and the verdict on `other`:

@@ -42,7 +42,7 @@ def summary(
     named by fault and argument, such as `drop_request` and `delay_ms_max`.
 
     `count`, `ok`, `not_done`, `unknown`: numbers of operations. `failed_share`: the fraction that got no answer, from 0
-    to 1. A rejection such as `VersionMismatch` is `not_done`, but is an answer.
+    to 1. A rejection such as a version mismatch is `not_done`, but is an answer.
 
     `rate`: ok per second of `active_s`; NaN if no time passed, or for a single operation. `active_s`: the seconds of
     the group's stretches, each from its first invocation to its last return. A stretch ends with its run, where the

@@ -110,7 +110,7 @@ class LeaderKills:
     count: int
 
     def run(self, setup: Setup, store: kv.Client, inject: faults.Faults) -> None:
-        stop = threading.Event()
+        stop, rng = threading.Event(), random.Random(1)
         calls = takewhile(lambda _: not stop.is_set(), setup.calls())
         with ThreadPoolExecutor(1, thread_name_prefix="bench-load") as thread:
             playing = thread.submit(play, store, calls, OUTSTANDING_MAX, math.inf, may_give_up=False)
@@ -118,7 +118,7 @@ class LeaderKills:
                 for number in range(1, self.count + 1):
                     with step(f"waiting for a whole store, to kill leader {number} of {self.count}"):
                         wait_until_whole(store.group, setup.members)
-                        time.sleep(random.uniform(*CALM_S))
+                        time.sleep(rng.uniform(*CALM_S))
                         if playing.done():
                             playing.result()  # raises what ended the load
                         inject.kill(inject.pick("leader", timeout_s=STALL_S))
@@ -161,7 +161,7 @@ def wait_until_whole(name: str, members: int) -> None:
 def is_whole(status: kv.types.Status, members: int, committed: int) -> bool:
     """Whether all members run, follow one leader, have their server, and have applied up to the index `committed`.
 
-    Not up to what is committed now: while somebody writes, followers are always a message behind.
+    Not up to what is committed now: while a client writes, followers are always a message behind.
     """
     return len(status.members) == members and all(
         member.state == "running"
