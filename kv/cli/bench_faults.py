@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Any, Final
 
 import click
 
@@ -38,9 +38,6 @@ from raft_actors.kv.cli.options import Common, say
 from raft_actors.network.actors import find_actor
 from raft_actors.network.names import recorder_name
 from raft_actors.system import require_supported_system
-
-if TYPE_CHECKING:
-    import pandas as pd
 
 LOST_CALLS_S: Final = UNTOLD_MS[1] / 1000 + 0.5
 """Seconds after which every lost call has failed, and its caller has recovered."""
@@ -91,8 +88,8 @@ class DropSweep:
                     inject.heal()
                     time.sleep(LOST_CALLS_S)
 
-    def results(self, run: analysis.Run) -> tuple[pd.DataFrame, str]:
-        """Returns the table, and the text that explains it."""
+    def results(self, run: analysis.Run) -> tuple[Any, str]:
+        """Returns the table as a dataframe, and the text that explains it."""
         table = analysis.summary(run, "fault", include_failed="as_slowest")
         table["drop"] = table.get("drop_request", 0.0)
         table = table[table["drop"].isin(self.shares)]
@@ -129,8 +126,8 @@ class LeaderKills:
                 stop.set()
         playing.result()
 
-    def results(self, run: analysis.Run) -> tuple[pd.DataFrame, str]:
-        """Returns the table, and the text that explains it."""
+    def results(self, run: analysis.Run) -> tuple[Any, str]:
+        """Returns the table as a dataframe, and the text that explains it."""
         # These modules need pandas, without which the command line must still load.
         from raft_actors.analysis.stats.failures import is_answered  # noqa: PLC0415
         from raft_actors.analysis.stats.outages import distributions  # noqa: PLC0415
