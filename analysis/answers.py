@@ -207,6 +207,9 @@ def _busiest_method(run: Run) -> Iterator[Finding]:
 
 def _unmeasured(run: Run) -> Iterator[Finding]:
     """Yields the waits that the run is known to lack."""
+    if not run.meta["closed"]:
+        text = "The run has no end. An operation that was still waiting has no row, so a last outage may not show."
+        yield Finding("open", text)
     if len(unfinished := run.calls[run.calls["outcome"] == "unfinished"]):
         name = actor_name(*unfinished.iloc[0][["key", "class_name", "method"]])
         yield Finding("open", f"Calls without a recorded answer: {len(unfinished):,}. The first is of {name}.")

@@ -69,7 +69,7 @@ def fault_name(kind: object, target: object, params: object = None) -> str:
         return f"{kind} {'server' if member[1] else given.get('only') or 'member'} {member[2]}"
     rules = [rule for rule in given.get("rules", ()) if rule["kind"] == kind]
     amounts = [percent(rule["probability"]) for rule in rules if "probability" in rule]
-    amounts += ["{}..{} ms".format(*rule["ms"]) for rule in rules if "ms" in rule]
+    amounts += ["{}..{} ms".format(*rule["ms"]) for rule in rules if isinstance(rule.get("ms"), list)]
     where = target if isinstance(target, str) and target != "*->*" else ""
     return " ".join(filter(None, [str(kind), " / ".join(dict.fromkeys(amounts)), where]))
 

@@ -14,7 +14,7 @@ from matplotlib.patheffects import withStroke
 from raft_actors.analysis.arguments import require_run
 from raft_actors.analysis.plots.figures import FAILURES, MARKERS, SERIES, axes_for, latency_axis
 from raft_actors.analysis.run import Run
-from raft_actors.analysis.stats.faults import AMOUNT, FaultSets, fault_sets
+from raft_actors.analysis.stats.faults import AMOUNT, NO_FAULT, FaultDescription, FaultSets, fault_sets
 from raft_actors.analysis.stats.summary import QUANTILES, summary
 from raft_actors.analysis.wording import counted, number, percent
 from raft_actors.errors import ConfigError
@@ -22,6 +22,9 @@ from raft_actors.errors import ConfigError
 DRAWN: Final = ("p50_ms", "p90_ms", "p99_ms")
 HALO: Final = withStroke(linewidth=2.5, foreground="white")
 """Keeps a number legible where a line crosses it."""
+LABEL_PLACES: Final = (((0, -13), "center"), ((7, -3), "left"), ((0, 7), "center"))
+LINEAR_RANGE_MAX: Final = 50
+"""Steps that span a larger factor get a logarithmic axis."""
 DROPPED: Final = {"drop_request": "requests", "drop_reply": "replies"}
 LABELLED_STEPS_MAX: Final = 8
 """With more steps than this, their numbers would cover each other."""
@@ -36,8 +39,8 @@ def plot_sweep(run: Run, parameter: str | None = None, *, ax: Axes | None = None
     every answer, and a quantile among the failures has an arrow at the top instead of a point. The time without the
     fault is drawn at 0.
 
-    Steps are comparable only under the same other faults. If those change, the plot has the largest group of
-    comparable steps, and its title counts the operations that are left out.
+    Steps are comparable only under the same other faults, on the same links. The plot has the largest group of
+    comparable steps. Its title says what they have in common, and counts the operations that are left out.
 
     Args:
         run: A run, from `load_run`.
@@ -58,18 +61,21 @@ def plot_sweep(run: Run, parameter: str | None = None, *, ax: Axes | None = None
         raise ConfigError("pass a run whose operations met a fault with a numeric parameter, such as `drop` or `delay`")
     if parameter is None or parameter not in choices:
         raise ConfigError(f"pass one of this run's parameters as `parameter`: {choices}")
-    other_faults, names = _comparable_steps(sets, parameter)
+    common, names = _comparable_steps(sets, parameter)
     table = summary(run, "fault", include_failed="as_slowest")
     steps = table[table["fault"].isin(names)].fillna({parameter: 0}).sort_values(parameter)
 
     axes = axes_for(ax, run, height=4.8)
+    positive = steps.loc[steps[parameter] > 0, parameter]
+    if positive.max() > LINEAR_RANGE_MAX * positive.min():
+        axes.set_xscale("symlog", linthresh=positive.min())
     _draw_latencies(axes, steps, parameter)
     _draw_failures(axes.inset_axes((0, -FAILURES_HEIGHT - 0.06, 1, FAILURES_HEIGHT), sharex=axes), steps, parameter)
     title = f"Latency and failures of {counted(int(steps['count'].sum()), 'operation')}"
-    if other_faults:
-        title += f", all under {shorten(other_faults, 50, placeholder=' ...')}"
+    if common:
+        title += f", all with {shorten(common, 50, placeholder=' ...')}"
     if left_out := len(run.ops) - steps["count"].sum():
-        title += f" ({left_out:,} under different faults are left out)"
+        title += f" ({left_out:,} others are left out)"
     axes.set_title(title, loc="left", fontsize=10, parse_math=False)
     return axes
 
@@ -78,31 +84,54 @@ def swept_parameter(run: Run) -> str | None:
     """Returns the share or delay that has the most different values; None if none has two."""
     parameters = fault_sets(run).parameters()
     value_counts = {name: parameters[name].nunique() for name in parameters.columns if AMOUNT.fullmatch(name)}
+    # Of equally varied parameters the first wins, but the upper end of a range says more than its lower end.
+    value_counts = dict(sorted(value_counts.items(), key=lambda item: item[0].endswith("_min")))
     return max((name for name, count in value_counts.items() if count > 1), key=value_counts.__getitem__, default=None)
 
 
 def _comparable_steps(sets: FaultSets, parameter: str) -> tuple[str, list[str]]:
-    """Groups the sets by their faults without the parameter. Returns those of the largest group, and its sets."""
-    groups: defaultdict[str, list[str]] = defaultdict(list)
-    swept_counts: defaultdict[str, int] = defaultdict(int)
-    for name, faults in sets.by_name.items():
-        other_faults = " + ".join(sorted({fault.name for fault in faults if parameter not in fault.parameters}))
-        groups[other_faults].append(name)
-        swept_counts[other_faults] += any(parameter in fault.parameters for fault in faults)
-    return max(groups.items(), key=lambda group: (swept_counts[group[0]], len(group[1])))
+    """Returns what the steps of the largest comparable group have in common, and the names of their sets.
+
+    Other numbers may vary along with the parameter, as the shares of requests and of replies do. But if two steps then
+    have the same value, as in a grid, the other numbers must be fixed too.
+    """
+    values = sets.parameters()[parameter]
+    swept = [name for name, faults in sets.by_name.items() if any(parameter in each.parameters for each in faults)]
+    for fixes_numbers in (False, True):
+        groups: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
+        for name in swept:
+            groups[_conditions(sets.by_name[name], parameter, fixes_numbers)].append(name)
+        (other_faults, arguments), names = max(groups.items(), key=lambda group: len(group[1]))
+        if values[names].is_unique:
+            break
+    if not fixes_numbers and values[names].all():  # a step with the value 0 is a better baseline than a warm-up
+        names.append(other_faults or NO_FAULT)
+    return ", ".join(filter(None, [other_faults, arguments])), names
+
+
+def _conditions(faults: list[FaultDescription], parameter: str, fixes_numbers: bool) -> tuple[str, str]:
+    """Returns a step's other faults, and the arguments of its swept fault that comparable steps share."""
+    swept = [fault for fault in faults if parameter in fault.parameters][-1]
+    arguments = [
+        f"{name}={value}"
+        for name, value in swept.parameters.items()
+        if name != parameter and (fixes_numbers or isinstance(value, str))
+    ]
+    return " + ".join(sorted({fault.name for fault in faults} - {swept.name})), " ".join(arguments)
 
 
 def _draw_latencies(axes: Axes, steps: pd.DataFrame, parameter: str) -> None:
     values, has_arrows = steps[parameter], False
-    # Steps with the same value differ in something else, such as the link. A line between them would mean nothing.
+    # Steps with the same value differ in something else, such as the paused member. No line may join them.
     linestyle = "-" if values.is_unique else ""
     for position, (column, colour, marker) in enumerate(zip(DRAWN, SERIES, MARKERS, strict=False)):
         label = column.removesuffix("_ms")
-        axes.plot(values, steps[column], color=colour, marker=marker, linestyle=linestyle, label=label)
+        axes.plot(values, steps[column], color=colour, marker=marker, linestyle=linestyle, label=label, zorder=4)
         if len(steps) <= LABELLED_STEPS_MAX:
-            offset_pt = (0, 6) if position else (0, -12)  # p50 below its line, because p90 is often just above
+            # Each quantile has its own side of the point, because two quantiles are often almost equal.
+            offset_pt, alignment = LABEL_PLACES[position]
             for value, ms in steps[[parameter, column]].dropna().to_numpy():
-                style: dict[str, Any] = {"textcoords": "offset points", "ha": "center", "fontsize": 8, "color": colour}
+                style: dict[str, Any] = {"textcoords": "offset points", "ha": alignment, "fontsize": 8, "color": colour}
                 axes.annotate(number(ms), (value, ms), offset_pt, path_effects=[HALO], **style)
         among_failures = values[steps[column].isna() & (steps["failed_share"] > 1 - QUANTILES[column])]
         if len(among_failures):

@@ -140,7 +140,9 @@ def _describe(kind: str, target: object, params: object) -> FaultDescription:
             text = f"{low}..{high}"
         else:
             text = f"{value:.10g}" if isinstance(value, float) else str(value)
-            parameters[column] = text if isinstance(value, list | dict) else value
+            # A node is a number or a label. As text, it gives its column one type, and is not taken for a quantity.
+            is_text = isinstance(value, list | dict) or column.endswith(("_node", "_src", "_dst"))
+            parameters[column] = text if is_text else value
         name = column.removeprefix(f"{kind}_")
         if name not in TARGETS and kind not in FIXED_PROFILES:
             words.append(f"{name}={text}")

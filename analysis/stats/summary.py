@@ -105,7 +105,12 @@ def grouped_ops(source: object, by: str | Sequence[str], *columns: str) -> tuple
     if "phase" in by and "phase" not in ops:
         ops = ops.assign(phase=phases(require_run(source)))
     if "fault" in by and "fault" not in ops:
-        ops = ops.assign(fault=fault_sets(require_run(source)).of_ops)
+        if not isinstance(source, Run):
+            raise ConfigError(
+                "pass the whole run to group by fault: to see only some operations, add a column, as in "
+                "by=['fault', 'client'], and filter the result"
+            )
+        ops = ops.assign(fault=fault_sets(source).of_ops)
     return ops, columns_of(ops, by, "ops")
 
 

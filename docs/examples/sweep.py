@@ -25,8 +25,8 @@ class Driver:
 
 def main(seconds: float = 15) -> None:
     ray.init(address="auto")
-    kv.start("sweep", faults=True, record_dir="runs")
     try:
+        kv.start("sweep", faults=True, record_dir="runs")
         inject = faults.connect("sweep")
         drivers = [Driver.remote(f"driver-{number}") for number in range(4)]
         ray.get([driver.run.remote(0) for driver in drivers])  # a starting process would slow the first step

@@ -172,14 +172,14 @@ def is_whole(status: kv.types.Status, members: int, committed: int) -> bool:
 
 def run_experiment(common: Common, setup: Setup, experiment: DropSweep | LeaderKills) -> int:
     """Runs the experiment, prints its results, and writes its report. Returns the exit code: 1 if the history is not
-    linearizable, else 0. Raises a `ClickException` that names the step that could not run."""
+    linearizable or after Ctrl-C, else 0. Raises a `ClickException` that names the step that could not run."""
     require_supported_system()
     try:
         write_report = analysis.write_report  # a missing pandas must show before the experiment, not after it
     except ImportError as missing:
         raise click.ClickException(str(missing)) from missing
     with redirect_stdout(sys.stderr):  # Ray prints its warnings to stdout
-        path = _record(setup, experiment, common.timeout_s)
+        path, is_complete = _record(setup, experiment, common.timeout_s)
     with step("analysing the recorded run"):
         analysis.close_run(path)
         run = analysis.load_run(path)
@@ -196,11 +196,14 @@ def run_experiment(common: Common, setup: Setup, experiment: DropSweep | LeaderK
         click.echo(VERDICTS[verdict.judgement], err=is_for_scripts)
         write_report(run, verdict, path / "report.html")
         click.echo(f"Report: {path / 'report.html'}", err=is_for_scripts)
-    return int(verdict.judgement is Judgement.ILLEGAL)
+    return int(verdict.judgement is Judgement.ILLEGAL or not is_complete)
 
 
-def _record(setup: Setup, experiment: DropSweep | LeaderKills, timeout_s: float) -> Path:
-    """Runs the experiment on a new store, and removes the store. Returns the directory of the run."""
+def _record(setup: Setup, experiment: DropSweep | LeaderKills, timeout_s: float) -> tuple[Path, bool]:
+    """Runs the experiment on a new store, and removes the store.
+
+    Returns the directory of the run, and whether the experiment ran to its end.
+    """
     name = fresh_name("bench")
     with ExitStack() as stack:
         with step("starting Ray" if setup.address is None else "connecting to Ray"):
@@ -227,10 +230,22 @@ def _record(setup: Setup, experiment: DropSweep | LeaderKills, timeout_s: float)
             # The other workloads write their own keys, so that the run holds nothing but the measured operations.
             if setup.workload == "get":
                 store.put_many(dict.fromkeys(setup.keys, "x" * setup.value_bytes), timeout_s=STALL_S)
-        experiment.run(setup, store, inject)
+        is_complete = _run_until_interrupted(experiment, setup, store, inject, timeout_s)
         with step("cleaning up"):
             store.close()
             inject.close()
             kv.shutdown(name, delete_data=True)
             stack.close()
-    return Path(path)
+    return Path(path), is_complete
+
+
+def _run_until_interrupted(
+    experiment: DropSweep | LeaderKills, setup: Setup, store: kv.Client, inject: faults.Faults, timeout_s: float
+) -> bool:
+    try:
+        experiment.run(setup, store, inject)
+    except KeyboardInterrupt:
+        say("Interrupted. The results so far follow when the open operations have ended. Ctrl-C again skips them.")
+        time.sleep(timeout_s + POLL_S)  # closing the client would turn its open operations into failures
+        return False
+    return True

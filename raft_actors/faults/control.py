@@ -27,7 +27,7 @@ from raft_actors.cluster.packages import with_packages
 from raft_actors.errors import ConfigError, FaultFailed, RaftActorsError
 from raft_actors.faults.injector import RayFaultInjector, injector_actor_options
 from raft_actors.faults.model.plan import Words
-from raft_actors.faults.model.rules import ROLES, Node, Rule, Where, check_node, nodes_of, with_members
+from raft_actors.faults.model.rules import ROLES, Node, Rule, Where, check_node, nodes_of, plain, with_members
 from raft_actors.faults.model.transit import HeldCall
 from raft_actors.faults.model.wire import INJECTOR_POLL_S
 from raft_actors.faults.process_faults import AGENT_S, ASK_S
@@ -396,7 +396,7 @@ class Faults(Words[str | None], Closing):
     def _do_all(self, action: str, nodes: Sequence[Node], *arguments: Any) -> None:
         """Runs the action on all nodes at once. Raises the first failure after all have finished."""
         reject_in_a_fork()
-        begun = [self._injector.do.remote(action, node, *arguments) for node in nodes]
+        begun = [self._injector.do.remote(action, plain(node), *plain(arguments)) for node in nodes]
         failures = []
         for ref in begun:
             try:
@@ -409,7 +409,7 @@ class Faults(Words[str | None], Closing):
     def _do(self, action: str, node: Node, *arguments: Any) -> Any:
         """Runs the method `action` of `ProcessFaults` in the injector. "last" begins a fault that has a duration."""
         target = self._pick_now([node])[node] if node in ROLES else node
-        return self._ask("do", action, target, *arguments)
+        return self._ask("do", action, plain(target), *plain(arguments))
 
     def _ask(self, method: str, *arguments: Any) -> Any:
         reject_in_a_fork()
@@ -439,7 +439,7 @@ def _check_existing_targets(*nodes: Node) -> None:
                 "before the fault, and pass that number to both calls"
             )
         try:
-            check_node(node)
+            check_node(plain(node))
         except ValueError as invalid:
             raise ConfigError(str(invalid)) from None
 

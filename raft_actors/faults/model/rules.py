@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 from enum import StrEnum
-from typing import ClassVar, Final, NamedTuple, TypeAlias, TypedDict
+from typing import Any, ClassVar, Final, NamedTuple, TypeAlias, TypedDict
 
 Node: TypeAlias = int | str
 """A member's number, `"s0"` for the server of member 0, or a client's label. `Faults` also takes "leader" and
@@ -29,6 +29,9 @@ ROLES: Final = ("leader", "follower")
 
 Range: TypeAlias = tuple[int, int]
 """Minimum and maximum, both inclusive."""
+
+RANGES: Final = ("ms", "late_ms", "told_ms")
+"""The fields of rules that hold a `Range`."""
 
 UNTOLD_MS: Final[Range] = (1000, 4000)
 """Milliseconds until a lost call fails with a connection timeout, if no rule sets another time (`told_ms`)."""
@@ -67,6 +70,12 @@ class FaultEffect:
 # -- rules -----------------------------------------------------------------------------------------------------------
 
 
+def plain(value: Any) -> Any:
+    """Returns an argument in Python's own types. A sweep often takes its numbers from NumPy, and JSON lacks those."""
+    value = value.tolist() if hasattr(value, "tolist") else value
+    return tuple(map(plain, value)) if isinstance(value, list | tuple) else value
+
+
 class Where(TypedDict, total=False):
     """Selects the messages that a rule applies to. An omitted field matches all."""
 
@@ -90,6 +99,13 @@ class Rule:
     part: Part | None = None
     profile: str = ""
     """The name of the profile (a predefined set of rules, such as "unreliable") that added this rule, if any."""
+
+    def __post_init__(self) -> None:
+        for item in fields(self):
+            value = plain(getattr(self, item.name))
+            if item.name in RANGES and isinstance(value, tuple):  # `numpy.linspace` gives whole numbers as floats
+                value = tuple(int(ms) if isinstance(ms, float) and ms.is_integer() else ms for ms in value)
+            object.__setattr__(self, item.name, value)
 
     def matches(self, message: Message) -> bool:
         """Returns whether the message is in this rule's scope.
@@ -258,21 +274,25 @@ def check_rule(rule: Rule) -> None:
         check_node(node)
     if isinstance(rule, Partition) and sum(map(len, rule.sides)) != len(set().union(*rule.sides)):
         raise ValueError(
-            f"in the partition {rule.sides}, a node is on two sides: list each node at most once; "
-            "a node that is on no side reaches all sides"
+            f"in the partition {rule.sides}, a node is on two sides, or twice on one: list each node at most once; "
+            "'follower' means one member in the whole call, and a node that is on no side reaches all sides"
         )
-    for name in ("ms", "late_ms", "told_ms"):
-        match getattr(rule, name, None):
-            case (low, high) if not 0 <= low <= high:
-                raise ValueError(
-                    f"{name}=({low}, {high}) is not a valid range for a fault rule: "
-                    "give two non-negative numbers of milliseconds, the smaller one first"
-                )
-            case _:
+    for name in (name for name in RANGES if hasattr(rule, name)):
+        match getattr(rule, name):
+            case (int(low), int(high)) if 0 <= low <= high:
                 pass
+            case None if isinstance(rule, Drop):
+                pass
+            case invalid:
+                raise ValueError(
+                    f"{name}={invalid!r} is not a valid range for a fault rule: "
+                    "give two non-negative whole numbers of milliseconds, the smaller one first, as in (5, 20)"
+                )
+    if rule.part not in (None, *Part):
+        raise ValueError(f"part={rule.part!r} is not a part of a call: pass 'request' or 'reply'")
     probability = getattr(rule, "probability", 0.0)
-    if not 0.0 <= probability <= 1.0:
-        raise ValueError(f"a fault rule has a probability of {probability}: it must be between 0 and 1")
+    if not isinstance(probability, int | float) or not 0.0 <= probability <= 1.0:
+        raise ValueError(f"a fault rule has a probability of {probability!r}: it must be between 0 and 1")
 
 
 def member_of_node(node: Node) -> Node:

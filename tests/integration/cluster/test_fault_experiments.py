@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,8 @@ import pytest
 from click.testing import CliRunner
 
 from raft_actors import analysis
+from raft_actors.kv.cli.bench_faults import Setup
+from raft_actors.kv.cli.bench_load import PlannedCall
 from raft_actors.kv.cli.main import cli
 from tests.support.cluster.programs import joining_environment
 from tests.support.repository.blocks import SWEEP
@@ -19,12 +22,12 @@ from tests.support.repository.blocks import SWEEP
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("ray_cluster", "a_real_disk")]
 
 
-def bench(words: str, tmp_path: Path) -> tuple[list[dict[str, Any]], analysis.Run, str]:
+def bench(words: str, tmp_path: Path, exit_code: int = 0) -> tuple[list[dict[str, Any]], analysis.Run, str]:
     """Returns the printed rows, the recorded run and its report."""
     places = [f"--record-dir={tmp_path / 'runs'}", f"--data-dir={tmp_path / 'data'}"]
     result = CliRunner().invoke(cli, ["bench", *words.split(), *places, "--format=json"])
-    assert result.exit_code == 0, result.output
-    assert "The history is linearizable" in result.stderr
+    assert result.exit_code == exit_code, result.output
+    assert exit_code or "The history is linearizable" in result.stderr
     (path,) = (tmp_path / "runs").iterdir()
     return json.loads(result.stdout), analysis.load_run(path), (path / "report.html").read_text()
 
@@ -44,6 +47,18 @@ def test_each_killed_leader_has_its_election_and_its_gap(tmp_path: Path) -> None
     assert analysis.detail(run.faults, "only").isna().all()
     assert analysis.unavailability(run)["overlaps"].isna().all()
     assert "What the repeated fault cost" in report
+
+
+@pytest.mark.slow_cluster
+def test_ctrl_c_gives_the_results_so_far_and_causes_no_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def calls(setup: Setup) -> Iterator[PlannedCall]:
+        yield from [PlannedCall("put", "a", 1, 0)] * 10
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(Setup, "calls", calls)
+    (row,), run, _ = bench("--drop 1,0 --members 1 --timeout 1", tmp_path, exit_code=1)
+    assert row["count"] == 10
+    assert "ClientClosed" not in set(run.ops["error"])
 
 
 @pytest.mark.slow_cluster

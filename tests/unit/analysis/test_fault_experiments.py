@@ -81,6 +81,11 @@ class TestFailures:
         ranked = analysis.summary(run, "client", include_failed="as_slowest")[["p50_ms", "max_ms", "mean_ms"]]
         assert ranked.fillna(-1).iloc[0].tolist() == [7, -1, -1]
 
+    def test_a_run_without_an_end_cannot_rule_out_a_last_outage(self) -> None:
+        run = run_of(steady(0, 1))
+        headline, *facts = was_anything_slow(replace(run, meta=run.meta | {"closed": False}))
+        assert (headline.tone, "still waiting" in facts[-1].text) == ("open", True)
+
     def test_the_top_of_the_report_counts_quick_failures(self) -> None:
         failed = [op(1, 1, "not_done") | {"error": "Overloaded"}] * 62
         headline, *_ = was_anything_slow(run_of([*steady(0, 10), *failed]))
@@ -221,9 +226,24 @@ class TestASweep:
         assert p50 == [(0, 4), (0.05, 6), (0.1, 9)]
         assert math.isnan(p90[-1][1])
         assert points_of(failures.get_lines()[0]) == [(0, 0), (0.05, 0), (0.1, 0.2)]
-        assert "100 under different faults are left out" in axes.get_title("left")
+        assert "100 others are left out" in axes.get_title("left")
         assert "whole calls are lost, not packets" in failures.get_xlabel()
         assert points_of(analysis.plot_sweep(run, "delay_ms_max").get_lines()[0]) == [(0, 6), (20, 30)]
+
+    @pytest.mark.long
+    @pytest.mark.parametrize(
+        ("steps", "points"),
+        [
+            ([Plan().delay((5, 5)), Plan().delay((9, 9)), Plan().delay((99, 99), dst=1)], [(0, 1), (5, 2), (9, 3)]),
+            ([Plan().delay((0, 0)), Plan().delay((1, 9))], [(0, 2), (9, 3)]),
+            ([Plan().drop(request=a, reply=b) for a in (0.1, 0.2) for b in (0.1, 0.2)], [(0.1, 2), (0.2, 4)]),
+        ],
+        ids=["a step on another link", "a warm-up before a step of 0", "a grid"],
+    )
+    def test_the_plot_mixes_no_steps_that_differ_in_something_else(self, steps: list[Any], points: list[Any]) -> None:
+        ops = [each for second in range(len(steps) + 1) for each in steady(second, second + 1, second + 1)]
+        faults = [network_fault(second, second + 1, rules) for second, rules in enumerate(steps, start=1)]
+        assert points_of(analysis.plot_sweep(run_of(ops, faults=faults)).get_lines()[0]) == points
 
 
 @dataclass(frozen=True)

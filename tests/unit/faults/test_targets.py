@@ -6,11 +6,14 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import math
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
+import numpy as np
 import pytest
 
 from raft_actors.errors import ConfigError, FaultFailed
@@ -161,3 +164,33 @@ def test_a_step_of_a_sweep_ends_the_previous_step_although_they_share_a_rule(sto
     store.drop(request=0.1, reply=0)
     store.drop(request=0.2, reply=0)
     assert [row["t_end"] is None for row in store.faults()] == [False, True]
+
+
+def test_numpy_numbers_become_parameters_that_a_run_can_hold(store: Store) -> None:
+    one = np.int64(1)
+    calls: list[Call] = [
+        lambda faults: faults.delay((one, np.float64(2))),
+        lambda faults: faults.drop(request=np.float32(0.5), told_ms=np.array([1, 2]), dst=one),
+        lambda faults: faults.partition(np.array([1, 2]), [3]),
+        lambda faults: faults.pause(one, for_s=60 * one),
+        lambda faults: faults.kill(one, stay_down=np.True_),
+    ]
+    for call in calls:
+        call(store)
+    delay, *others = json.loads(json.dumps(store.faults()))
+    assert repr(delay["params"]["rules"][0]["ms"]) == "[1, 2]"
+    assert [row["target"] for row in others] == ["*->1", "1,2|3", "1", "1"]
+
+
+@pytest.mark.parametrize("ms", [5, (5,), (0.5, 1.5), (1, 2, 3), "12", (1, math.inf)])
+def test_a_range_that_would_stop_the_members_is_rejected(store: Store, ms: Any) -> None:
+    calls: list[Call] = [
+        lambda faults: faults.delay(ms),
+        lambda faults: faults.drop(request=0.1, told_ms=ms),
+        lambda faults: faults.reorder(0.1, late_ms=ms),
+        lambda faults: faults.duplicate(0.1, late_ms=ms),
+    ]
+    for call in calls:
+        with pytest.raises(ValueError, match=r"as in \(5, 20\)"):
+            call(store)
+    assert store.faults() == []
