@@ -188,6 +188,11 @@ def decode_settings(settings: bytes) -> Limits:
     Raises `IncompatibleVersion` for another machine version, and `ConfigError` for any other problem. The version is
     checked first, because another version may have fields that this version does not know.
     """
+    if not settings:
+        raise ConfigError(
+            "this store has a state machine of your own, and so no keys and values: in Python, call "
+            "raft_actors.connect(name) to send it commands and queries"
+        )
     try:
         require_whole(settings)
         values = msgpack.unpackb(settings)

@@ -13,6 +13,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
+from raft_actors.application.settings import is_of_own_class
+from raft_actors.client.discovery import RunningOptions
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, finite_s, limit_or_default_s, limit_s
 from raft_actors.cluster.caller.arguments import (
     binding_arguments,
@@ -65,6 +67,12 @@ def store_options(name: str, config: Config, **arguments: Any) -> GroupOptions:
         record_bytes_max=config.record_bytes_max,
         settings=config.settings(),
     )
+
+
+def runs_own_class(running: RunningOptions) -> bool:
+    """Whether a running group has a user's state machine. Its data decides, once a member has reported the settings."""
+    by_data = is_of_own_class(bytes.fromhex(running["settings"] or ""))
+    return running["state_machine"] != KVMachine.from_settings.__qualname__ if by_data is None else by_data
 
 
 @accepts_old_arguments()

@@ -36,6 +36,7 @@ PAGE_OF_PACKAGE = {
 SETTINGS = (kv.Config, kv.Limits, kv.ArchiveConfig, kv.RestoreConfig, raft_actors.RaftConfig, raft_actors.SessionLimits)
 FIRST = (kv.durable, kv.entities, kv.send, kv.start, kv.connect)
 """The names that open their pages, in this order."""
+OVERLOADED = (kv.durable, kv.admin.restore_snapshot, kv.admin.recover, kv.admin.recover_from_archive)
 WRAPPERS = ("Asked[", "Steps[", "-> Arguments", "awaited(", "submitted(")
 
 
@@ -83,8 +84,8 @@ def entries() -> dict[str, str]:
             options = "    options: {inherited_members: false}\n" if is_error(value) else ""
             if any(value is each for each in SETTINGS):
                 options = "    options: {members: false}\n"  # their docstrings list every setting
-            if value is kv.durable:
-                options = "    options: {show_overloads: false}\n"  # they would repeat its 15 arguments before its text
+            if any(value is each for each in OVERLOADED):
+                options = "    options: {show_overloads: false}\n"  # they would repeat the arguments before the text
             pages[page_of(path, value)] += f"::: {path}\n{options}\n"
     return pages
 

@@ -3,6 +3,8 @@
 `save_snapshot` writes a backup file, and `restore_snapshot` starts a new store from one. If a majority of the members
 is permanently lost, `plan_recovery` and `recover` rebuild the store from one member's data, and `recover_from_archive`
 from its `storage_path`. `SavedStore` reads the keys of a backup, for `raft-kv dump`.
+
+A group with a user's state machine takes the same steps. Its data does not hold the class, so the caller passes it.
 """
 
 from __future__ import annotations
@@ -12,10 +14,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from itertools import chain
-from typing import Any, Final, Self
+from typing import Any, Final, Self, overload
 
+from raft_actors.application.actor import ApplicationActor
 from raft_actors.application.host import STATE_FORMAT, ApplicationHost
-from raft_actors.application.settings import SessionLimits
+from raft_actors.application.machine import StateMachine
+from raft_actors.application.settings import SessionLimits, decode_settings, is_of_own_class
 from raft_actors.archive.location import is_uri
 from raft_actors.archive.transfers import downloaded, local_path, uploaded
 from raft_actors.client.discovery import RunningOptions, group_options
@@ -29,9 +33,12 @@ from raft_actors.cluster.caller.backup import Backup, OnCount, restore_group, sa
 from raft_actors.cluster.caller.disaster_recovery import RecoveryPlan, carry_out, stop_without_quorum, with_spread
 from raft_actors.cluster.caller.disaster_recovery import plan_recovery as plan_of
 from raft_actors.cluster.caller.first_write import start_and_write
+from raft_actors.cluster.caller.group import Group
+from raft_actors.cluster.caller.group import connect as connect_group
 from raft_actors.cluster.caller.lifecycle import Progress
 from raft_actors.cluster.caller.old_arguments import accepts_old_arguments
 from raft_actors.cluster.caller.start_configs import ArchiveConfig, to_options
+from raft_actors.cluster.compatibility import RECOVER_CALL, other_machine
 from raft_actors.cluster.deadline import start_limit_s
 from raft_actors.cluster.options import NEWEST, GroupOptions
 from raft_actors.core.types import MemberId
@@ -47,7 +54,7 @@ from raft_actors.kv import stand_ins
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Config, Limits, decode_genesis_settings, without_quota
 from raft_actors.kv.discovery import connect
-from raft_actors.kv.lifecycle import A_STORE, LOG, store_options, warn_of_other_quota
+from raft_actors.kv.lifecycle import A_STORE, LOG, runs_own_class, store_options, warn_of_other_quota
 from raft_actors.kv.protocol.encoded import INTERNAL, ITEM, SETTINGS, Encoded, Versioned
 from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.queues import ItemDetails, text_of
@@ -117,11 +124,34 @@ def save_snapshot(
     return replace(saved, path=path)
 
 
-@accepts_old_arguments(("upload_every_s", "take_over"))
+@overload
+def restore_snapshot(path: str, name: str = ..., *, state_machine: type[StateMachine], **options: Any) -> Group: ...
+@overload
+def restore_snapshot(
+    path: str,
+    name: str = ...,
+    *,
+    members: int | None = ...,
+    data_dir: str | None = ...,
+    storage_path: str | os.PathLike[str] | None = ...,
+    storage_options: Mapping[str, str] | None = ...,
+    archive: ArchiveConfig | None = ...,
+    placement: Sequence[Mapping[str, str]] | None = ...,
+    config: Config | None = ...,
+    record_dir: str | None = ...,
+    runtime_env: dict[str, Any] | None = ...,
+    allow_pickle: bool = ...,
+    start_timeout_s: float | UseDefault | None = ...,
+    verified: OnCount = ...,
+    progress: OnCount = ...,
+    on_progress: Progress | None = ...,
+) -> Client: ...
+@accepts_old_arguments(("upload_every_s", "take_over"))  # type: ignore[misc]  # `**options` abbreviates
 def restore_snapshot(
     path: str,
     name: str = "default",
     *,
+    state_machine: type[StateMachine] | None = None,
     members: int | None = None,
     data_dir: str | None = None,
     storage_path: str | os.PathLike[str] | None = None,
@@ -136,7 +166,7 @@ def restore_snapshot(
     verified: OnCount = lambda _: None,
     progress: OnCount = lambda _: None,
     on_progress: Progress | None = None,
-) -> Client:
+) -> Client | Group:
     """Starts a new store with the keys, values, versions and sessions of a file that `save_snapshot` wrote.
 
     The result is a new cluster with its own id, which never reuses a version that an earlier store may have assigned.
@@ -149,6 +179,7 @@ def restore_snapshot(
     Args:
         path: The backup file, or its URI. All of it is verified first.
         name: The new store's name.
+        state_machine: The class, if the group was started with `raft_actors.start`. The call then returns a `Group`.
         members: Number of members; by default that of the saved store.
         data_dir: Root of the data directories, as in `kv.start`.
         storage_path: Where the new store keeps its archive, as in `kv.start`. The file's state becomes the newest
@@ -172,8 +203,8 @@ def restore_snapshot(
         A client of the new store.
 
     Raises:
-        BackupError: The file is truncated or altered, is not a backup of a key-value store, or has a newer
-            format.
+        BackupError: The file is truncated or altered, or has a newer format. Or `state_machine` is missing for the
+            backup of your own class, or is given for that of a key-value store.
         BucketError: The file's bucket cannot be read, or has no such object. Or the first member's node cannot use
             `storage_path`.
         AlreadyExists: A store of that name runs, or has data on a live node.
@@ -184,13 +215,14 @@ def restore_snapshot(
     """
     stand_ins.reject_in_crash_test("kv.admin.restore_snapshot")
     check_group(name)
+    code = _code_of(state_machine, config)
     given = to_options(archive=archive)
     # An archive in a bucket uses the options of the backup's bucket, unless it has options of its own.
     if given["storage_options"] is None and storage_path is not None and local_path(os.fspath(storage_path)) is None:
         given["storage_options"] = storage_options
     own_archive = archive_options(storage_path, given["storage_options"], given, runtime_env)
     with open_backup(path, storage_options) as reader, head_timeout(silence_s=start_limit_s(start_timeout_s)):
-        wanted = _config_with_saved_limits(config, reader)
+        wanted = _config_with_saved_limits(config, reader, has_own_class=state_machine is not None)
         verified(reader.verify())
         options = store_options(
             name,
@@ -203,11 +235,33 @@ def restore_snapshot(
             take_over=given["take_over"],
             archive=own_archive,
         )
+        options = replace(options, **code, settings=reader.snapshot_header.genesis.settings)
         restore_group(reader, options, on_bytes=progress)
     client = _start_restored(options, allow_pickle, start_timeout_s, "restored", on_progress)
-    if config is not None:
+    if config is not None and isinstance(client, Client):
         warn_of_other_quota(client, config.limits)
     return client
+
+
+def _code_of(state_machine: object, config: object = None) -> dict[str, Any]:
+    """Returns the options that say which code the members run. Raises `ConfigError` for unusable arguments."""
+    if not isinstance(config, Config | None):
+        raise ConfigError(f"config must be a kv.Config, not {type(config).__name__}: pass kv.Config(raft=...)")
+    if state_machine is None:
+        return A_STORE
+    methods = ("apply", "query", "snapshot", "restore")
+    if not isinstance(state_machine, type) or not all(hasattr(state_machine, each) for each in methods):
+        raise ConfigError(
+            f"state_machine={state_machine!r:.80} is not a class with the methods {', '.join(methods)}: pass the class "
+            "that you gave to raft_actors.start"
+        )
+    return {**A_STORE, "machine": state_machine, "application": ApplicationActor}
+
+
+def _connect(options: GroupOptions, allow_pickle: bool, timeout_s: float | UseDefault | None) -> Client | Group:
+    if options.application.hosts_own_class():
+        return connect_group(options.group, connect_timeout_s=start_limit_s(timeout_s))
+    return connect(options.group, allow_pickle=allow_pickle, connect_timeout_s=start_limit_s(timeout_s))
 
 
 def _start_restored(
@@ -216,7 +270,7 @@ def _start_restored(
     timeout_s: float | UseDefault | None,
     rebuilt_as: str,
     on_progress: Progress | None,
-) -> Client:
+) -> Client | Group:
     """Starts the store on the newly restored directory, and returns a client.
 
     If the store then runs on another directory, a concurrent start has won. If the directory's node has left in the
@@ -226,16 +280,16 @@ def _start_restored(
     with head_timeout(start_limit_s(timeout_s)):
         note_change()  # the restored directory now exists
         start_and_write(start_options, {"data_dir": options.data_dir}, timeout_s, on_progress, rebuilt_as=rebuilt_as)
-        return connect(options.group, allow_pickle=allow_pickle, connect_timeout_s=start_limit_s(timeout_s))
+        return _connect(options, allow_pickle, timeout_s)
 
 
-def _config_with_saved_limits(config: Config | None, reader: BackupReader) -> Config:
+def _config_with_saved_limits(config: Config | None, reader: BackupReader, *, has_own_class: bool) -> Config:
     """Returns `config` with the limits that the saved store was created with.
 
     Raises `BackupError` for a file that this code cannot use, and `ConfigError` if `config` sets
     other limits, or options that conflict with the file's.
     """
-    limits, sessions = settings_of(reader)
+    limits, sessions = settings_of(reader, has_own_class=has_own_class)
     wanted, default = config or Config(), Config()
     has_other_limits = without_quota(wanted.limits) not in (without_quota(limits), default.limits)
     if has_other_limits or wanted.sessions not in (sessions, default.sessions):
@@ -271,10 +325,26 @@ def plan_recovery(name: str, member: int, *, data_dir: str | None = None) -> Rec
     return plan_of(name, MemberId(member), running["data_dir"] if running else data_root(data_dir))
 
 
-@accepts_old_arguments(("storage_options", "upload_every_s", "take_over"))
+@overload
+def recover(plan: RecoveryPlan, *, state_machine: type[StateMachine], **options: Any) -> Group: ...
+@overload
 def recover(
     plan: RecoveryPlan,
     *,
+    force_new_cluster: bool,
+    data_dir: str | None = ...,
+    storage_path: str | os.PathLike[str] | None = ...,
+    archive: ArchiveConfig | None = ...,
+    config: Config | None = ...,
+    allow_pickle: bool = ...,
+    start_timeout_s: float | UseDefault | None = ...,
+    on_progress: Progress | None = ...,
+) -> Client: ...
+@accepts_old_arguments(("storage_options", "upload_every_s", "take_over"))  # type: ignore[misc]
+def recover(
+    plan: RecoveryPlan,
+    *,
+    state_machine: type[StateMachine] | None = None,
     force_new_cluster: bool,
     data_dir: str | None = None,
     storage_path: str | os.PathLike[str] | None = None,
@@ -283,7 +353,7 @@ def recover(
     allow_pickle: bool = True,
     start_timeout_s: float | UseDefault | None = USE_DEFAULT,
     on_progress: Progress | None = None,
-) -> Client:
+) -> Client | Group:
     """Stops what is left of a store that lost its quorum permanently, and starts a new cluster from one member's data.
 
     Keys, versions and sessions carry over, and the store keeps its options. Members of the old cluster can never join
@@ -292,6 +362,7 @@ def recover(
 
     Args:
         plan: The result of `plan_recovery`.
+        state_machine: The class, if the group was started with `raft_actors.start`. The call then returns a `Group`.
         force_new_cluster: Must be True, to accept the losses that `plan.risks()` lists.
         data_dir: Root of the data directories; used only if no part of the store is running.
         storage_path: Where the store keeps its archive; used only if no part of the store is running.
@@ -309,7 +380,8 @@ def recover(
     Raises:
         ConfigError: `force_new_cluster` is not set.
         RecoveryRejected: The store still has a majority. Or the member's data cannot be found or used, or lacks
-            writes that the store's archive holds.
+            writes that the store's archive holds. Or `state_machine` is missing for a group with your own class, or is
+            given for a key-value store. Or the group has a `storage` of your own.
         AlreadyExists: Another process is starting the store.
         BucketError: The member's node cannot use the store's `storage_path`. The store is stopped; a second call
             without `storage_path` recovers it without an archive.
@@ -321,17 +393,19 @@ def recover(
             "recover creates a new cluster from one member's data, and writes that only the other members hold are "
             "lost: if those members are gone permanently, pass force_new_cluster=True (--force-new-cluster)"
         )
+    code = _code_of(state_machine, config)
     given = to_options(storage_path=storage_path, archive=archive, config=config)
     take_over = given.pop("take_over")
     with head_timeout(silence_s=start_limit_s(start_timeout_s)):
         running = _running(plan.group)
         if running:
-            options = with_spread(options_of_running(running, group=plan.group, **A_STORE))
+            options = with_spread(_options_to_recover(plan.group, running, code, RECOVER_CALL))
             if unused := [name for name, value in given.items() if value is not None]:
                 LOG.warning("store=%s keeps its running options, so %s had no effect", plan.group, " and ".join(unused))
         else:
             own_archive = archive_options(storage_path, given["storage_options"], given)
             options = store_options(plan.group, config or Config(), members=1, data_dir=data_dir, archive=own_archive)
+            options = replace(options, **code)
         if on_progress is not None:
             on_progress(f"creating a new cluster from member {plan.member}")
         genesis = carry_out(plan, replace(options, take_over=take_over))
@@ -342,13 +416,24 @@ def recover(
     return _start_restored(options, allow_pickle, start_timeout_s, "recovered", on_progress)
 
 
+@overload
+def recover_from_archive(name: str = ..., *, state_machine: type[StateMachine], **options: Any) -> Group: ...
+@overload
 def recover_from_archive(
+    name: str = ...,
+    *,
+    allow_pickle: bool = ...,
+    start_timeout_s: float | UseDefault | None = ...,
+    on_progress: Progress | None = ...,
+) -> Client: ...
+def recover_from_archive(  # type: ignore[misc]
     name: str = "default",
     *,
+    state_machine: type[StateMachine] | None = None,
     allow_pickle: bool = True,
     start_timeout_s: float | UseDefault | None = USE_DEFAULT,
     on_progress: Progress | None = None,
-) -> Client:
+) -> Client | Group:
     """Stops what is left of a store that lost its quorum permanently, and restores it from its `storage_path`.
 
     The writes since the last upload are lost. The store keeps its options, and its old directories are quarantined. The
@@ -357,6 +442,7 @@ def recover_from_archive(
 
     Args:
         name: The store's name.
+        state_machine: The class, if the group was started with `raft_actors.start`. The call then returns a `Group`.
         allow_pickle: Whether the client may pickle and unpickle values.
         start_timeout_s: Seconds that the start may take, as in `kv.start`.
         on_progress: Called with a line of text whenever the recovery advances, as in `kv.start`.
@@ -365,7 +451,7 @@ def recover_from_archive(
         A client of the restored store.
 
     Raises:
-        RecoveryRejected: The store still has a majority.
+        RecoveryRejected: The store still has a majority. Or `state_machine` does not fit, as in `recover`.
         OperationError: The store has no archive.
         UnknownStore: No part of the store is running. In that case, call `kv.start` to restore the archive.
     """
@@ -373,7 +459,8 @@ def recover_from_archive(
     with head_timeout(silence_s=start_limit_s(start_timeout_s)):
         if not (running := _running(name)):
             raise unknown_store(name)
-        options = options_of_running(running, group=name, **A_STORE)
+        call = "kv.admin.recover_from_archive(name, state_machine=YourClass)"
+        options = _options_to_recover(name, running, _code_of(state_machine), call)
         if options.archive is None:
             raise OperationError(
                 f"store {name!r} has no storage_path, and so no archive to restore: recover it from a member's data "
@@ -385,9 +472,24 @@ def recover_from_archive(
         stop_without_quorum(name)
         options = replace(options, restore_point=NEWEST, must_exist=True)
         began = start_and_write(options, {"members": options.members}, start_timeout_s, on_progress)
-        client = connect(name, allow_pickle=allow_pickle, connect_timeout_s=start_limit_s(start_timeout_s))
+        client = _connect(options, allow_pickle, start_timeout_s)
     client.began = began
     return client
+
+
+def _options_to_recover(name: str, running: RunningOptions, code: Mapping[str, Any], call: str) -> GroupOptions:
+    """Returns the running group's options with this `code`. Raises `RecoveryRejected` if the code cannot continue the
+    group's data, while nothing has been stopped yet. `call` is the Python call that takes a user's class."""
+    options = options_of_running(running, group=name, **code)
+    if running["storage"] != options.public()["storage"]:
+        raise RecoveryRejected(
+            f"store {name!r} runs with storage={running['storage']}, and a recovery works only with the default file "
+            "storage, so nothing was changed: bring a majority of the members back, or restore a backup under another "
+            "name"
+        )
+    if why := other_machine(options, runs_own_class(running), call):
+        raise RecoveryRejected(why)
+    return options
 
 
 def _running(name: str) -> RunningOptions:
@@ -422,11 +524,23 @@ def open_backup(path: str, storage_options: Mapping[str, str] | None) -> Iterato
         yield reader
 
 
-def settings_of(reader: BackupReader) -> tuple[Limits, SessionLimits]:
+def settings_of(reader: BackupReader, *, has_own_class: bool = False) -> tuple[Limits, SessionLimits]:
     """Returns the limits that the saved store was created with. Raises `BackupError` if this version cannot read the
-    file as a backup of a key-value store."""
+    file as a backup of a key-value store, or with `has_own_class` of a user's class, with the default `Limits`."""
+    settings = reader.snapshot_header.genesis.settings
+    if is_of_own_class(settings) not in (None, has_own_class):
+        raise BackupError(
+            f"{reader.path} is a backup of a key-value store, so nothing was changed: leave state_machine out"
+            if has_own_class
+            else f"{reader.path} is a backup of another state machine than the key-value store, and needs its class, "
+            "so nothing was changed: in Python, call kv.admin.restore_snapshot(path, name, state_machine=YourClass)",
+            path=reader.path,
+        )
     try:
-        limits, sessions = decode_genesis_settings(reader.snapshot_header.genesis.settings)
+        if has_own_class:
+            limits, sessions = Limits(), decode_settings(settings).sessions
+        else:
+            limits, sessions = decode_genesis_settings(settings)
         state_format = FieldReader(map(memoryview, reader.chunks())).read(str)
     except IncompatibleVersion as other:
         raise BackupError(f"{reader.path}: {other}", path=reader.path) from other

@@ -46,6 +46,7 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import UnknownStore, UnsupportedEnvironment
 from raft_actors.kv.cli.actor_findings import start_findings, stored_findings
 from raft_actors.kv.cli.ray_connection import sends_token, token_source
+from raft_actors.kv.lifecycle import runs_own_class
 from raft_actors.network.actors import ask, find_actor, get, wait_for_all
 from raft_actors.network.names import keeper_name, peer_name, server_name, shell_command
 from raft_actors.network.ray_internals import ABILITIES
@@ -85,6 +86,8 @@ class Findings:
     """False if the keeper, which reports `data_dir`, does not answer."""
     data_dir: str | None = None
     has_placement: bool = False
+    has_own_class: bool = False
+    """Whether the group runs a user's state machine, which has neither durable actors nor the store's quota."""
     nodes: list[dict[str, Any]] = field(default_factory=list)
     members: list[dict[str, Any]] = field(default_factory=list)
     data: list[dict[str, Any]] = field(default_factory=list)
@@ -167,6 +170,7 @@ def _examine_group(found: Findings, timeout_s: float) -> None:
         return
     found.data_dir = options["data_dir"]
     found.has_placement = bool(options.get("placement"))
+    found.has_own_class = runs_own_class(options)
 
 
 def _examine_durable_actors(found: Findings, timeout_s: float) -> None:
@@ -175,7 +179,7 @@ def _examine_durable_actors(found: Findings, timeout_s: float) -> None:
         problems, risks = start_findings(found.group, timeout_s)
         found.problems += problems
         found.risks += risks
-    if any(row["role"] == "leader" for row in found.members):
+    if not found.has_own_class and any(row["role"] == "leader" for row in found.members):
         problems, risks = stored_findings(found.group, _left_s(deadline_s))
         found.problems += problems
         found.risks += risks
@@ -298,7 +302,8 @@ def _examine_members(found: Findings, nodes: Sequence[RayNode], step_s: float = 
     found.risks.extend({member.demand for member in members if member.demand})
     if any(member.disk_repairs_stopped for member in members) and not any(member.disk_fault for member in members):
         found.risks.append(f"{REPAIRS_STOPPED} {shell_command(found.group, 'member replace ID')}")
-    found.risks.extend(quota_risks(found.group, members))
+    if not found.has_own_class:
+        found.risks.extend(quota_risks(found.group, members))
     if (problem := archive_problem(members)) is not None:
         found.problems.append(problem)
     elif any((member.archive_lag_s or 0) > ARCHIVE_LAG_S_MAX + (member.upload_every_s or 0) for member in members):

@@ -93,6 +93,10 @@ class KVServer(ApplicationActor):
         return commands.encode_skips_beyond(succession.floor_us, succession.generations, pause_ms=pause_ms)
 
     @staticmethod
+    def hosts_own_class() -> bool:
+        return False
+
+    @staticmethod
     def fixed_settings(settings: bytes) -> bytes:
         """Returns the part of the settings that must be the same at every start of the store.
 

@@ -242,6 +242,11 @@ class ApplicationActor:
         return []
 
     @staticmethod
+    def hosts_own_class() -> bool:
+        """Whether the state machine is a user's class, rather than the key-value store."""
+        return True
+
+    @staticmethod
     def fixed_settings(settings: bytes) -> bytes:
         """Returns a genesis's settings without what the log may change later. A start compares only the rest."""
         return settings

@@ -12,7 +12,7 @@ from typing import Final, NewType
 
 from raft_actors._version import __version__
 from raft_actors.config import require_positive
-from raft_actors.errors import IncompatibleVersion
+from raft_actors.errors import ConfigError, IncompatibleVersion
 from raft_actors.protocol.codec import Codec, Malformed
 
 SETTINGS_VERSION: Final = 3
@@ -87,6 +87,15 @@ def machine_settings(data: bytes) -> bytes:
     """Returns the machine's part of a genesis's settings, whichever release wrote them. Raises as `decode_settings`,
     but never `IncompatibleVersion`."""
     return _decode_any_version(data).machine
+
+
+def is_of_own_class(data: bytes) -> bool | None:
+    """Whether a genesis's settings are those of a user's class, rather than of the key-value store. Only the store has
+    settings for its machine. None if the settings cannot be read."""
+    try:
+        return not machine_settings(data)
+    except (ConfigError, Malformed):
+        return None
 
 
 def _decode_any_version(data: bytes) -> ApplicationSettings:

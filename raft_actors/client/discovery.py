@@ -46,6 +46,9 @@ class RunningOptions(TypedDict, total=False):
     """`storage_path` and `storage_options` are None for a group without an archive."""
     settings: str | None
     """Settings of the state machine in hexadecimal; None until a member reports them."""
+    state_machine: str
+    storage: str
+    """`state_machine` and `storage` are the names of the class or function."""
     origin: str | None
     """The source and point of the `restore_from` that created the group. Only the keeper sets this key."""
     version: str

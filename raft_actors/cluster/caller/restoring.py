@@ -12,6 +12,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any, Final
 
 from ray.exceptions import GetTimeoutError, RayActorError, RayError, RayTaskError
@@ -39,6 +40,9 @@ def restorer_of(options: GroupOptions, where: dict[str, Any], *, rejection: str)
     cannot be started during the block.
     """
     supply_nodes()
+    if isinstance(options.machine, type):
+        # The restorer only reports the name of a user's class, and its node may lack the class's module.
+        options = replace(options, machine=type(options.machine.__name__, (), {}))
     deadline_s = time.monotonic() + NAME_WAIT_S
     name = keeper_name(options.group)
     actor_options = {"name": name, "namespace": NAMESPACE, "max_restarts": 0, **IN_NO_GROUP}

@@ -12,16 +12,17 @@ from contextlib import suppress
 from itertools import chain
 from typing import Final, TypeVar
 
+from raft_actors.application.settings import is_of_own_class
 from raft_actors.archive.bucket import complete
 from raft_actors.archive.reading import PointReader
 from raft_actors.cluster.clock import BlockingClock
-from raft_actors.cluster.compatibility import judge_archive
+from raft_actors.cluster.compatibility import RECOVER_CALL, judge_archive, other_machine
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.restore.attempt import POLL_S, RestoreAttempt
 from raft_actors.core.types import MemberId
 from raft_actors.errors import DirectoryLocked, RaftActorsError, RecoveryRejected
 from raft_actors.storage.backups import header_of
-from raft_actors.storage.inspection import peek_identity, read_settings
+from raft_actors.storage.inspection import inspect_directory, peek_identity, read_settings
 from raft_actors.storage.restoring import RestoreSource, RestoreTarget
 from raft_actors.storage.wal import FileStorage
 
@@ -82,19 +83,27 @@ def open_old_directory(options: GroupOptions, target: RestoreTarget, clock: Bloc
             f"member {target.member_id} of store {target.group!r} has no data directory at {target.path}: "
             "check data_dir, or recover from another member"
         )
-    settings = None
-    with suppress(RaftActorsError, OSError):  # opening the directory repairs or reports the damage
-        settings = read_settings(target.path, group=target.group, member_id=target.member_id)
-    if settings is not None:  # check the version first, because opening a directory writes to it
-        options.application.check_settings(settings)
     deadline_s = clock.now_s() + LOCK_WAIT_S
     while True:
         try:
+            _check_settings(options, target)  # first, because opening a directory writes to it
             return target.open(target.path)
         except DirectoryLocked:
             if clock.now_s() > deadline_s:
                 raise
             clock.sleep(LOCK_POLL_S)
+
+
+def _check_settings(options: GroupOptions, target: RestoreTarget) -> None:
+    """Raises unless the group's code can continue the directory's data. Also raises the errors of opening it."""
+    try:
+        settings = read_settings(target.path, group=target.group, member_id=target.member_id)
+    except (RaftActorsError, OSError):  # the newest snapshot may be damaged, and the log has the settings too
+        settings = inspect_directory(target.path, group=target.group, member_id=target.member_id).settings
+    if settings is not None:
+        if why := other_machine(options, is_of_own_class(settings), RECOVER_CALL):
+            raise RecoveryRejected(why)
+        options.application.check_settings(settings)
 
 
 def _slots(count: int) -> list[MemberId]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import msgpack
@@ -15,11 +16,12 @@ import pytest
 from raft_actors import kv
 from raft_actors.application.settings import SessionLimits
 from raft_actors.cluster.options import GroupOptions
-from raft_actors.errors import BackupError, ConfigError
+from raft_actors.errors import BackupError, ConfigError, RecoveryRejected
 from raft_actors.kv.admin import backup
 from raft_actors.kv.config import Limits, encode_settings
 from raft_actors.protocol.codec import pack_fields
 from tests.support import error_cases
+from tests.support.cluster.world import FAST, Tally
 from tests.support.kv.backups import LIMITS, SESSIONS, STATE, saved, settings_of
 
 
@@ -68,6 +70,22 @@ class TestValidation:
         with error_cases.BACKUP_FOREIGN.raises():
             restore(saved(tmp_path, settings_of(encode_settings(LIMITS)), b"\x01"))
 
+    def test_a_backup_of_a_users_class_needs_the_class(self, tmp_path: Path) -> None:
+        file = saved(tmp_path, settings_of(b""))
+        with pytest.raises(BackupError, match=r"restore_snapshot\(path, name, state_machine=YourClass\)"):
+            restore(file)
+        for not_a_class in (Tally(), dict):
+            with pytest.raises(ConfigError, match="pass the class"):
+                restore(file, state_machine=not_a_class)
+        with pytest.raises(ConfigError, match=r"pass kv.Config\(raft="):
+            restore(file, state_machine=Tally, config=FAST)
+        with error_cases.RAY_NOT_INITIALISED.raises():
+            restore(file, state_machine=Tally, config=kv.Config(raft=FAST))
+
+    def test_a_backup_of_a_store_takes_no_class(self, tmp_path: Path) -> None:
+        with pytest.raises(BackupError, match="leave state_machine out"):
+            restore(saved(tmp_path, settings_of(encode_settings(LIMITS))), state_machine=Tally)
+
     def test_a_backup_of_a_newer_version_is_rejected(self, tmp_path: Path) -> None:
         newer = msgpack.unpackb(encode_settings(LIMITS)) | {"machine_version": 99}
         with pytest.raises(BackupError, match="machine version 99"):
@@ -98,3 +116,24 @@ def test_a_recovery_names_the_arguments_that_the_running_options_override(
     with pytest.raises(KeyboardInterrupt):
         kv.admin.recover(Mock(group="jobs"), force_new_cluster=True, storage_path="/archive")
     assert "storage_path had no effect" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("running", "given", "advice"),
+    [
+        ({}, {"state_machine": Tally}, "without state_machine"),
+        ({"settings": settings_of(b"").hex()}, {}, "state_machine=YourClass"),
+        ({"settings": None, "state_machine": "Tally"}, {}, "state_machine=YourClass"),
+        ({"settings": settings_of(b"").hex(), "storage": "Mine"}, {"state_machine": Tally}, "default file storage"),
+    ],
+)
+def test_a_recovery_with_the_wrong_code_is_rejected_before_it_uses_ray(
+    monkeypatch: pytest.MonkeyPatch, running: dict[str, Any], given: dict[str, Any], advice: str
+) -> None:
+    monkeypatch.setattr(
+        backup, "_running", lambda name: {**backup.store_options(name, kv.Config()).public(), **running}
+    )
+    with pytest.raises(RecoveryRejected, match=advice):
+        kv.admin.recover(Mock(group="jobs"), force_new_cluster=True, **given)
+    with pytest.raises(RecoveryRejected, match=advice):
+        kv.admin.recover_from_archive("jobs", **given)

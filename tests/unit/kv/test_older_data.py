@@ -22,7 +22,7 @@ from raft_actors.kv.server.actor import KVServer
 from raft_actors.storage.backups import BackupReader
 from raft_actors.storage.inspection import read_settings
 from tests.support import error_cases
-from tests.support.kv.backups import OLDER_SETTINGS, older_data_dir, saved
+from tests.support.kv.backups import OLDER_SETTINGS, older_data_dir, saved, settings_of
 
 
 def test_a_backup_is_rejected_as_older(tmp_path: Path) -> None:
@@ -50,7 +50,8 @@ class TestAStart:
     def test_another_versions_data_is_rejected_for_any_state_machine(self, version: bytes, named: str) -> None:
         options: Any = SimpleNamespace(group="tally", application=ApplicationActor)
         assert named in str(judge_version(options, [version + kv.Config().settings()[1:]]))
-        assert judge_version(options, [kv.Config().settings()]) is None
+        assert judge_version(options, [settings_of(b"")]) is None
+        assert "is a key-value store" in str(judge_version(options, [kv.Config().settings()]))
 
     def test_the_release_number_is_not_compared(self, monkeypatch: pytest.MonkeyPatch) -> None:
         ours = kv.Config().settings()
