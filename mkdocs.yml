@@ -79,6 +79,7 @@ nav:
       - guide/testing.md
       - guide/crash-tests.md
       - guide/state-machine.md
+      - guide/ruaft.md
       - guide/fault-injection.md
       - guide/fault-experiments.md
       - guide/analysing-a-run.md

@@ -17,7 +17,7 @@ from pathlib import Path
 import click
 
 import raft_actors
-from raft_actors import analysis, faults, kv, optuna, serve
+from raft_actors import analysis, faults, kv, optuna, serve, storage
 from raft_actors.analysis.__main__ import main as raft_analysis
 from raft_actors.kv import testing
 from raft_actors.kv.cli.main import cli as raft_kv
@@ -87,6 +87,10 @@ def entries() -> dict[str, str]:
             if any(value is each for each in OVERLOADED):
                 options = "    options: {show_overloads: false}\n"  # they would repeat the arguments before the text
             pages[page_of(path, value)] += f"::: {path}\n{options}\n"
+    # A persister's names follow the others, with its errors, which it raises and no caller has to handle.
+    pages["groups"] += f"::: {storage.__name__}\n    options: {{members: false}}\n\n"
+    for name in storage.__all__:
+        pages["groups"] += f"::: {storage.__name__}.{name}\n    options: {{inherited_members: false}}\n\n"
     return pages
 
 

@@ -429,9 +429,14 @@ def begin_quarantine(
     run_on(node, _quarantine_if_possible, data_dir, group, member_id, directory_id, once=True)
 
 
-def contents_of(held: Sequence[tuple[RayNode, FoundDirectory]], group: str, timeout_s: float) -> list[Holds | str]:
+def contents_of(
+    held: Sequence[tuple[RayNode, FoundDirectory]],
+    group: str,
+    timeout_s: float,
+    read: Callable[..., Holds] = inspect_directory,
+) -> list[Holds | str]:
     """Reads directories that are not in use. Returns each directory's content, or why it could not be read in time."""
-    return _read_each(held, group, timeout_s, inspect_directory)
+    return _read_each(held, group, timeout_s, read)
 
 
 def settings_in(held: Sequence[tuple[RayNode, FoundDirectory]], group: str, timeout_s: float) -> list[bytes]:

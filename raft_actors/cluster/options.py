@@ -29,7 +29,7 @@ from raft_actors.client.limits import require_capacity_for_batches
 from raft_actors.config import ARCHIVE_SETTINGS, RECORD_BYTES_MAX, ArchiveOptions, RaftConfig, check_record_bytes_max
 from raft_actors.errors import ConfigError, RaftActorsError
 from raft_actors.storage.interface import OpenStorage
-from raft_actors.storage.wal import FileStorage
+from raft_actors.storage.wal import is_file_storage
 
 MEMBERS_MAX: Final = 15
 """More voters would slow every write and protect against no realistic failure."""
@@ -280,8 +280,8 @@ class GroupOptions:
 
     @property
     def uses_files(self) -> bool:
-        """Whether members keep their logs in `data_dir`. Compares the class, because pickling copies a bound method."""
-        return getattr(self.open_storage, "__self__", None) is FileStorage
+        """Whether members use the default file storage."""
+        return is_file_storage(self.open_storage)
 
     def public(self) -> RunningOptions:
         """Returns the options of the running group, as plain values that can be compared and displayed."""

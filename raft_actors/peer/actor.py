@@ -47,6 +47,7 @@ from raft_actors.protocol.slices import INLINE_BYTES_MAX, SLICE, SLICE_REQUEST
 from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.columns import Lines
 from raft_actors.recording.recorder import FetchedRecorder, RunClock
+from raft_actors.storage.custom import LabelledStorage
 from raft_actors.storage.directory import (
     clear_stopped,
     exchange_archive_path,
@@ -60,7 +61,7 @@ from raft_actors.storage.directory import (
 from raft_actors.storage.inspection import ephemeral_scope, member_path, peek_identity
 from raft_actors.storage.interface import Reading, Storage
 from raft_actors.storage.starts import record_start
-from raft_actors.storage.wal import FileStorage
+from raft_actors.storage.wal import FileStorage, is_file_storage
 from raft_actors.system import boot_id
 
 if TYPE_CHECKING:
@@ -337,17 +338,24 @@ class _Node:
 
     def open_storage(self, reading: Reading) -> Storage:
         require_calls()
-        open_storage = self._options.open_storage
-        if is_ours := open_storage == FileStorage.open:
-            open_storage = partial(FileStorage.open, reading=reading)
-        with contextlib.nullcontext() if is_ours else reading():  # a custom storage does not say when it only reads
-            storage = open_storage(
-                self._path,
-                group=self._options.group,
-                member_id=self._options.member_id,
-                segment_bytes_max=self._options.config.segment_bytes,
-                allow_unsafe_data_dir=self._options.allow_unsafe_data_dir,
-            )
+        options = self._options
+        is_ours = is_file_storage(options.open_storage)
+        opening = partial(
+            partial(FileStorage.open, reading=reading) if is_ours else options.open_storage,
+            self._path,
+            group=options.group,
+            member_id=options.member_id,
+            segment_bytes_max=options.config.segment_bytes,
+            allow_unsafe_data_dir=options.allow_unsafe_data_dir,
+        )
+        storage: Storage
+        if is_ours:
+            storage = opening()
+        else:
+            with reading():  # a custom storage does not say when it only reads
+                storage = LabelledStorage(
+                    opening, self._path, options.group, options.member_id, options.allow_unsafe_data_dir
+                )
         self._opened_id = storage.recovered.incarnation.directory_id
         return storage
 

@@ -58,6 +58,8 @@ STOPPED: Final = "STOPPED"
 SUPERSEDED: Final = "DEPOSED"
 COUNTS: Final = "COUNTS"
 COPY: Final = "COPY"
+PERSISTER: Final = "PERSISTER"
+"""Marks the folder of a user's own storage (custom.py), which the file storage would take for an empty directory."""
 SEGMENT_SUFFIX: Final = ".seg"
 SNAPSHOT_SUFFIX: Final = ".snap"
 UNFINISHED_SUFFIX: Final = ".new"
@@ -138,6 +140,12 @@ def open_data_directory(
         to_close = [descriptor]
         try:
             check_ours(files, descriptor, path, stat.S_ISDIR, "directory")
+            if PERSISTER in files.list_names(descriptor):
+                raise StorageError(
+                    f"data directory {path} was written by a storage of your own, so the default file storage can "
+                    "neither resume nor recover it: shut the store down, and start it with that storage=...",
+                    path=path,
+                )
             # A foreign directory is not even locked.
             if read_identity(files, descriptor, path, group, member_id) is None:
                 _check_unclaimed(files, descriptor, path)

@@ -15,14 +15,16 @@ import tempfile
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from raft_actors.core.entries import Configuration
+from raft_actors.core.entries import Configuration, SnapshotMeta
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId
 from raft_actors.errors import StorageError, UnsupportedEnvironment
 from raft_actors.failures import describe
 from raft_actors.storage.backups import BackupReader
+from raft_actors.storage.custom import LabelledStorage, delete_labelled, read_label
 from raft_actors.storage.directory import (
     IDENTITY,
     LOCK,
@@ -34,9 +36,11 @@ from raft_actors.storage.directory import (
     read_stopped,
 )
 from raft_actors.storage.files import CREATE_NEW, Files, closed_after, write_all
+from raft_actors.storage.interface import OpenStorage, Recovered
+from raft_actors.storage.log_state import LogState
 from raft_actors.storage.protection import check_location, is_rejected
 from raft_actors.storage.records import SEGMENT_HEADER, SYNCED_MARK, record_kinds
-from raft_actors.storage.recovery import RecoveredLog, recover
+from raft_actors.storage.recovery import recover
 from raft_actors.storage.reserve import reserve_of
 from raft_actors.storage.snapshots import snapshot_names
 from raft_actors.storage.starts import read_starts
@@ -153,6 +157,9 @@ def peek_identity(path: str, *, group: str, member_id: MemberId) -> DirectoryId 
     """
     files = Files()
     try:
+        if label := read_label(path):
+            is_ours = (label.group, label.member_id) == (group, member_id)
+            return DirectoryId(bytes.fromhex(label.directory_id)) if is_ours else None
         with closed_after(files, files.open_directory(path)) as descriptor:
             identity = read_identity(files, descriptor, path, group, member_id)
     except (OSError, StorageError):
@@ -174,6 +181,8 @@ def holds_anything(path: str) -> bool:
     Takes no lock and verifies no checksums, so a partly written record counts, and the peer may be running. Raises
     OSError.
     """
+    if label := read_label(path):
+        return label.settings is not None
     for name in os.listdir(path):
         if name.endswith(SNAPSHOT_SUFFIX):
             return True
@@ -217,6 +226,8 @@ class Holds:
 def read_settings(path: str, *, group: str, member_id: MemberId) -> bytes | None:
     """Returns the state machine's settings from the directory's genesis; None if it has none. Reads only a snapshot's
     header if there is one, and otherwise the log, under the directory's lock."""
+    if label := read_label(path):
+        return None if label.settings is None else bytes.fromhex(label.settings)
     if names := snapshot_names(os.listdir(path)):
         with closing(BackupReader(os.path.join(path, names[-1].file))) as reader:
             return reader.snapshot_header.genesis.settings
@@ -231,29 +242,50 @@ def inspect_directory(path: str, *, group: str, member_id: MemberId) -> Holds:
     directory = open_data_directory(path, group=group, member_id=member_id, allow_unsafe_data_dir=True, files=Files())
     with closing(directory):
         log = recover(directory)
-        snapshot = log.snapshots.meta
-        configuration_index, configuration = _in_force(log)
-        return Holds(
-            cluster=None if log.state.genesis is None else log.state.genesis.cluster_id.hex(),
-            last=log.state.last,
-            snapshot_index=LogIndex(0) if snapshot is None else snapshot.last.index,
-            configuration=configuration,
-            configuration_index=configuration_index,
-            settings=None if log.state.genesis is None else log.state.genesis.settings,
-            stopped=read_stopped(path),
-            starts=read_starts(path, log.state.last),
-        )
+        return _holds(path, log.state, log.snapshots.meta)
 
 
-def _in_force(log: RecoveredLog) -> tuple[int, Configuration | None]:
+def inspect_with(
+    open_storage: OpenStorage, segment_bytes_max: int, path: str, *, group: str, member_id: MemberId
+) -> Holds:
+    """Like `inspect_directory`, for a group with a user's own storage, which alone can read its files."""
+    if read_label(path) is None:
+        return inspect_directory(path, group=group, member_id=member_id)
+    opening = partial(
+        open_storage,
+        path,
+        group=group,
+        member_id=member_id,
+        segment_bytes_max=segment_bytes_max,
+        allow_unsafe_data_dir=True,
+    )
+    with closing(LabelledStorage(opening, path, group, member_id, allow_unsafe=True)) as storage:
+        return _holds(path, storage.recovered, storage.recovered.snapshot)
+
+
+def _holds(path: str, log: LogState | Recovered, snapshot: SnapshotMeta | None) -> Holds:
+    configuration_index, configuration = _in_force(log, snapshot)
+    return Holds(
+        cluster=None if log.genesis is None else log.genesis.cluster_id.hex(),
+        last=log.last,
+        snapshot_index=LogIndex(0) if snapshot is None else snapshot.last.index,
+        configuration=configuration,
+        configuration_index=configuration_index,
+        settings=None if log.genesis is None else log.genesis.settings,
+        stopped=read_stopped(path),
+        starts=read_starts(path, log.last),
+    )
+
+
+def _in_force(log: LogState | Recovered, snapshot: SnapshotMeta | None) -> tuple[int, Configuration | None]:
     """Returns the newest configuration of the log, else of its snapshot, else of its genesis (dissertation §4.1), with
     the index of its entry."""
-    for entry in reversed(log.state.entries):
+    for entry in reversed(log.entries):
         if isinstance(entry.payload, Configuration):
             return entry.index, entry.payload
-    if (snapshot := log.snapshots.meta) is not None:
+    if snapshot is not None:
         return snapshot.configuration_id.index, snapshot.configuration
-    return 0, None if log.state.genesis is None else log.state.genesis.configuration
+    return 0, None if log.genesis is None else log.genesis.configuration
 
 
 def delete_directory(path: str, *, group: str, member_id: MemberId) -> bool:
@@ -264,6 +296,10 @@ def delete_directory(path: str, *, group: str, member_id: MemberId) -> bool:
     """
     if peek_identity(path, group=group, member_id=member_id) is None:
         return False
+    if read_label(path) is not None:
+        with suppress(FileNotFoundError):  # another Ray node on this machine has just deleted it
+            delete_labelled(path)
+        return True
     directory = open_data_directory(path, group=group, member_id=member_id, allow_unsafe_data_dir=True, files=Files())
     with closing(directory):
         names = directory.files.list_names(directory.descriptor)

@@ -409,3 +409,8 @@ class FileStorage:
                 f"the member's storage stopped after an earlier error: {self._failure}; "
                 "check the disk, then start the member again"
             )
+
+
+def is_file_storage(open_storage: object) -> bool:
+    """Whether this is `FileStorage.open`. Compares the class, because pickling copies a bound method."""
+    return getattr(open_storage, "__self__", None) is FileStorage

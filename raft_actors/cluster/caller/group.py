@@ -111,6 +111,7 @@ def start(
         sessions: Limits on the client sessions that the group stores for exactly-once execution. The default is
             `SessionLimits()`.
         storage: The function that opens a member's log and snapshots. It is called on the member's node.
+            `raft_actors.storage` has the types for one of your own, which every start of the group must then pass.
         allow_unsafe_data_dir: Whether `data_dir` may be on tmpfs, on a network file system or below a world-writable
             directory, and whether `data_dir` and `storage_path` may be in Ray's session folder.
         record_dir: Directory in which to record the run, for `analysis`. By default nothing is recorded.

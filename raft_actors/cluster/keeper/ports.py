@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import ray
@@ -40,7 +41,7 @@ from raft_actors.cluster.placement import Held
 from raft_actors.network.actors import this_node_id
 from raft_actors.network.head import ask_head
 from raft_actors.process import end_process
-from raft_actors.storage.inspection import Holds
+from raft_actors.storage.inspection import Holds, inspect_with
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -123,7 +124,11 @@ class Nodes:
         return self._preflight.run(nodes)
 
     def read_contents(self, held: Sequence[Held], timeout_s: float = PROBE_TIMEOUT_S) -> list[Holds | str]:
-        return contents_of(held, self._options.group, timeout_s)
+        options = self._options
+        if options.uses_files:
+            return contents_of(held, options.group, timeout_s)
+        read = partial(inspect_with, options.open_storage, options.config.segment_bytes)
+        return contents_of(held, options.group, timeout_s, read)
 
     def read_settings(self, held: Sequence[Held]) -> list[bytes]:
         return settings_in(held, self._options.group, PROBE_TIMEOUT_S)

@@ -1,0 +1,162 @@
+"""Makes the folder of a user's own storage (a *persister*) a data directory that the other processes recognise.
+
+The keeper finds a member's data by the directory's id, and must know whether the directory is empty. It cannot read a
+persister's files. So the member locks the folder, and copies both facts into a file of its own there, the *label*:
+
+    {"group": "tally", "member_id": 0, "directory_id": "9f...", "settings": null}
+
+`settings` are those of the genesis, the log's first record. They are null while the persister is empty.
+
+Each fact is durable in the persister first, then in the label, and only then does the member act on it. So a folder
+without a label has announced no id, and a folder whose label says "empty" has neither voted nor acknowledged an entry.
+A crash between the two writes is repaired by the next opening. A persister that holds less than its label says has lost
+data, or is another persister, and is rejected.
+
+A persister that creates no folder, such as one in memory, gets no label.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import stat
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any, NamedTuple
+
+from raft_actors.core.entries import Genesis
+from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, MemberId
+from raft_actors.errors import DirectoryLocked, StorageError
+from raft_actors.storage.directory import PERSISTER, named_os_errors, read_identity, read_text, write_text
+from raft_actors.storage.files import Files, closed_after
+from raft_actors.storage.interface import Storage
+from raft_actors.storage.protection import check_location, check_ours, sync_ancestors
+
+
+class Label(NamedTuple):
+    """The content of the PERSISTER file. Bytes are in hexadecimal."""
+
+    group: str
+    member_id: int
+    directory_id: str
+    settings: str | None
+
+
+def read_label(path: str) -> Label | None:
+    """Returns None unless a persister has opened this folder. Raises `StorageError` and OSError."""
+    if (text := read_text(Files(), path, PERSISTER)) is None:
+        return None
+    try:
+        label = Label(**json.loads(text))
+        for digits in (label.directory_id, label.settings or ""):
+            bytes.fromhex(digits)
+    except (ValueError, TypeError) as damage:
+        raise StorageError(
+            f"{os.path.join(path, PERSISTER)} is damaged: delete this file and restart the member, which then writes "
+            "the file again",
+            path=path,
+        ) from damage
+    return label
+
+
+@contextmanager
+def _locked(path: str) -> Iterator[None]:
+    """Locks the folder itself, because a persister may have a file named LOCK. Raises `DirectoryLocked`."""
+    files = Files()
+    with closed_after(files, files.open_directory(path)) as descriptor:
+        check_ours(files, descriptor, path, stat.S_ISDIR, "directory")
+        if not files.lock(descriptor):
+            raise DirectoryLocked(
+                f"data directory {path} is in use by another process; stop that process, or wait until it exits",
+                path=path,
+                holder="",
+            )
+        yield
+
+
+class LabelledStorage:
+    """An open persister, whose folder is locked and labelled. All other calls of `Storage` go to the persister."""
+
+    def __init__(
+        self, open_storage: Callable[[], Storage], path: str, group: str, member_id: MemberId, allow_unsafe: bool
+    ) -> None:
+        """Raises `StorageError`, OSError, and the persister's errors. After an error, nothing is left open."""
+        self._path = os.path.join(os.path.realpath(os.path.dirname(path)), os.path.basename(path))
+        self._group, self._member_id, self._allow_unsafe = group, member_id, allow_unsafe
+        self._lock = ExitStack()
+        self._is_locked = False
+        with ExitStack() as undo:
+            undo.callback(self._lock.close)
+            self._lock_folder()
+            self._storage = open_storage()
+            undo.callback(self._storage.close)
+            self._update_label(self._storage.recovered.genesis)
+            undo.pop_all()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._storage, name)
+
+    def write_genesis(self, genesis: Genesis) -> None:
+        self._storage.write_genesis(genesis)
+        self._update_label(genesis)
+
+    def close(self) -> None:
+        with self._lock:
+            self._storage.close()
+
+    def _lock_folder(self) -> bool:
+        """Returns False while the persister has not created its folder."""
+        if not self._is_locked and os.path.lexists(self._path):
+            check_location(Files(), self._path, self._allow_unsafe)
+            self._lock.enter_context(_locked(self._path))
+            self._is_locked = True
+        return self._is_locked
+
+    def _update_label(self, genesis: Genesis | None) -> None:
+        path, directory_id = self._path, self._storage.recovered.incarnation.directory_id
+        if len(directory_id) != DIRECTORY_ID_BYTES:
+            raise StorageError(
+                f"your storage reports a directory_id of length {len(directory_id)}: draw it once with "
+                f"os.urandom({DIRECTORY_ID_BYTES}), and store it"
+            )
+        new = Label(
+            self._group, self._member_id, directory_id.hex(), None if genesis is None else genesis.settings.hex()
+        )
+        with named_os_errors(path):
+            if not self._lock_folder():
+                return
+            old, file_storage_id = read_label(path), self._file_storage_id()
+            if old == new or file_storage_id == directory_id:  # a persister may wrap the file storage
+                return
+            if file_storage_id is not None or (old is not None and old.settings is not None):
+                raise StorageError(
+                    f"data directory {path} has data that your storage did not find: shut the store down, and start it "
+                    "with the storage that wrote the data; if this member's data is lost, replace the member",
+                    path=path,
+                )
+            os.chmod(path, stat.S_IRWXU)
+            sync_ancestors(Files(), path)
+            write_text(Files(), path, PERSISTER, json.dumps(new._asdict()))
+
+    def _file_storage_id(self) -> DirectoryId | None:
+        """An IDENTITY that cannot be read may be a file of the persister: RocksDB has one of that name."""
+        files = Files()
+        with suppress(StorageError), closed_after(files, files.open_directory(self._path)) as descriptor:
+            if identity := read_identity(files, descriptor, self._path, self._group, self._member_id):
+                return identity.directory_id
+        return None
+
+
+def delete_labelled(path: str) -> None:
+    """Deletes a persister's folder. The label goes last, so that an interrupted deletion can be retried.
+
+    Raises `DirectoryLocked` while the persister is open, and OSError.
+    """
+    with _locked(path):
+        for entry in sorted(os.scandir(path), key=lambda entry: entry.name == PERSISTER):
+            if entry.is_dir(follow_symlinks=False):
+                shutil.rmtree(entry.path)
+            else:
+                os.unlink(entry.path)
+        os.rmdir(path)

@@ -1,0 +1,56 @@
+"""Tests on real Ray of a user's persister that writes into its `path`. test_examples.py runs the guide's short case."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import pytest
+import ray
+
+import raft_actors
+from raft_actors import kv
+from raft_actors.kv.cli.doctor import examine
+from tests.support.cluster.world import FAST, PATIENCE_S, Tally, eventually
+from tests.support.storage.persister import SqlitePersister
+
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
+
+
+def test_a_group_starts_is_repaired_resumes_and_is_deleted(group_name: str, data_dir: str, tmp_path: Path) -> None:
+    start = partial(raft_actors.start, group_name, Tally, data_dir=data_dir, config=FAST)
+    group = start(storage=SqlitePersister)
+    for command in (b"a", b"b"):
+        group.submit(command, timeout_s=PATIENCE_S)
+        ray.get([peer.save_snapshot.remote() for peer in group.peers])
+    assert examine(group_name).problems == []
+
+    before = group.status()[0]
+    ray.get(group.peers[0].kill.remote())
+    eventually(lambda: (now := group.status()[0]).state == "running" and now.pid != before.pid)
+    assert group.status()[0].directory_id == before.directory_id
+    group.membership.replace(1)
+    group.submit(b"c", timeout_s=PATIENCE_S)
+    group.shutdown()
+
+    with pytest.raises(raft_actors.ConfigError, match="members: given 5, stored 3"):
+        start(storage=SqlitePersister, members=5)
+    with pytest.raises(raft_actors.ConfigError, match="only with the default file storage"):
+        start(storage=SqlitePersister, storage_path=tmp_path / "archive")
+    plan = kv.admin.plan_recovery(group_name, 0, data_dir=data_dir)
+    with pytest.raises(raft_actors.StorageError, match="neither resume nor recover"):
+        kv.admin.recover(plan, force_new_cluster=True, state_machine=Tally, data_dir=data_dir)
+    with pytest.raises(raft_actors.StartFailed, match="start it with that storage"):
+        start()
+    with suppress(raft_actors.PeerFailed):
+        kv.shutdown(group_name)
+
+    group = start(storage=SqlitePersister, must_exist=True)
+    assert group.began == "resumed"
+    backup = kv.admin.save_snapshot(group_name, str(tmp_path / "backup"))
+    group.shutdown(delete_data=True)
+    assert list(Path(data_dir).iterdir()) == []
+    with kv.admin.restore_snapshot(backup.path, group_name, state_machine=Tally, members=1, data_dir=data_dir) as group:
+        assert json.loads(group.query(b"")) == {"a": 1, "b": 1, "c": 1}
