@@ -4,6 +4,7 @@
 - `ray_store`: a real store on Ray, which is started before a `with` block and removed after it.
 - `crash`: simulates the death of a process that holds a lease, lock or claim, on either kind of store.
 - `assert_survives_crashes`: kills a durable actor around each of its commits, and compares what its callers see.
+- `assert_deterministic`: tests a state machine of your own, without Ray.
 
 Example:
     from raft_actors.kv import testing
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from raft_actors.kv.errors import InvalidArgument as InvalidArgument
     from raft_actors.kv.testing.clock import ManualClock as ManualClock
     from raft_actors.kv.testing.crashes import crash as crash
+    from raft_actors.kv.testing.determinism import assert_deterministic as assert_deterministic
     from raft_actors.kv.testing.memory import memory_store as memory_store
     from raft_actors.kv.testing.on_ray import ray_store as ray_store
     from raft_actors.kv.testing.survival.assertion import assert_survives_crashes as assert_survives_crashes

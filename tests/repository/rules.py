@@ -107,9 +107,12 @@ BANS = (
         ),
         instead="the writer of these bytes would run code here; use msgpack, or leave it to kv/protocol/values.py",
         # A crash test exchanges the user's scenario with its own subprocess, in a folder that only this user can write.
+        # `assert_deterministic` does so with the user's class.
         # A driver on Ray Client exchanges a call with its own task, whose argument and result Ray unpickles anyway.
         allowed_in=(
             "kv/pickling/pickles.py",
+            "kv/testing/determinism.py",
+            "kv/testing/machine_runs.py",
             "kv/testing/survival/driver.py",
             "kv/testing/survival/runs.py",
             "raft_actors/cluster/caller/ray_client.py",

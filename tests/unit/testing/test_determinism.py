@@ -1,0 +1,213 @@
+"""`assert_deterministic` finds each kind of fault in a state machine, names its cause, and passes correct classes."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import sqlite3
+import subprocess
+import sys
+import time
+import uuid
+from datetime import UTC, datetime
+
+import pytest
+
+from raft_actors.kv.testing import InvalidArgument, assert_deterministic
+
+pytestmark = pytest.mark.long
+
+COMMANDS = [b"ann", b"bob", b"cy"]
+DRAWN_AT_IMPORT = uuid.uuid4()
+
+
+class Names:
+    """Correct, although no two of its snapshots have the same bytes."""
+
+    def __init__(self):
+        self.names = set()
+
+    def apply(self, index, command):
+        self.names.add(command)
+        return b"%d" % len(self.names)
+
+    def query(self, request):
+        return {b"": b" ".join(sorted(self.names))}[request]
+
+    def snapshot(self):
+        return iter([os.urandom(8), pickle.dumps(self.names)])
+
+    def restore(self, chunks):
+        self.names = pickle.loads(b"".join(chunks)[8:])
+
+
+def drawn_at_import(_):
+    return DRAWN_AT_IMPORT
+
+
+def test_a_correct_class_passes_although_its_snapshots_differ_and_a_query_raises():
+    assert_deterministic(Names, iter(COMMANDS), [b"", b"unknown"])
+
+
+SOURCES = {
+    "set": list,
+    "pid": lambda _: os.getpid(),
+    "day": lambda _: time.time() // 86_400,
+    "date": lambda _: datetime.now().date(),
+    "second": lambda _: datetime.now(UTC).replace(microsecond=0),
+    "import": drawn_at_import,
+}
+
+
+@pytest.mark.parametrize("source", SOURCES.values(), ids=SOURCES)
+def test_what_differs_between_members_is_found(source):
+    class Local(Names):
+        def apply(self, index, command):
+            super().apply(index, command)
+            return str(source(self.names)).encode()
+
+    with pytest.raises(AssertionError, match=r"Local answers differently in another process.\ncommands\["):
+        assert_deterministic(Local, COMMANDS)
+
+
+class QueryAdds(Names):
+    def query(self, request):
+        self.names.add(request)
+        return b""
+
+
+class QueryCounts(Names):
+    count = 0
+
+    def query(self, request):
+        self.count += 1
+        return b"%d" % self.count
+
+
+class SnapshotEmpties(Names):
+    def snapshot(self):
+        yield from super().snapshot()
+        self.names.clear()
+
+
+class CopiesLate(Names):
+    def snapshot(self):
+        yield bytes(8)
+        yield pickle.dumps(self.names)
+
+
+class KeepsAGlobal(Names):
+    names = set()  # noqa: RUF012 - the planted fault
+
+    def __init__(self):
+        pass
+
+    def restore(self, chunks):
+        pass
+
+
+class TrustsBoundaries(Names):
+    def restore(self, chunks):
+        self.names = pickle.loads(list(chunks)[1])
+
+
+class ReturnsText(Names):
+    def query(self, request):
+        return "text"
+
+
+class Exits(Names):
+    def apply(self, index, command):
+        os._exit(0)
+
+
+class OnSqlite(Names):
+    check_same_thread = True
+
+    def __init__(self):
+        super().__init__()
+        self.db = sqlite3.connect(":memory:", check_same_thread=self.check_same_thread)
+
+    def apply(self, index, command):
+        self.db.execute("SELECT 1")
+        return super().apply(index, command)
+
+
+@pytest.mark.parametrize(
+    ("machine", "report"),
+    [
+        (QueryAdds, r"after a query.\ncommands\[0\] = b'ann': expected b'1', got b'2'"),
+        (QueryCounts, r"after a query.\nqueries\[0\]"),
+        (SnapshotEmpties, "after a snapshot"),
+        (CopiesLate, "after a restore of the snapshot of 2 commands"),
+        (KeepsAGlobal, "after a restore of the snapshot of 3 commands"),
+        (TrustsBoundaries, r"restore\(\) after 3 commands raised"),
+        (ReturnsText, "must return bytes, not str"),
+        (Exits, "exited early"),
+        (OnSqlite, "same thread"),
+    ],
+)
+def test_a_fault_is_reported_with_its_cause(machine, report, monkeypatch):
+    monkeypatch.setattr("raft_actors.kv.testing.determinism.OTHER_MEMBERS", (1,))  # saves three processes
+    with pytest.raises(AssertionError, match=report):
+        assert_deterministic(machine, COMMANDS, [b""])
+
+
+def test_sqlite_passes_once_it_allows_other_threads():
+    class Allows(OnSqlite):
+        check_same_thread = False
+
+    assert_deterministic(Allows, COMMANDS, timeout_s=None)
+
+
+def test_a_hang_is_ended():
+    class Hangs(Names):
+        def apply(self, index, command):
+            time.sleep(3600)
+
+    with pytest.raises(AssertionError, match="did not end within 1 s"):
+        assert_deterministic(Hangs, COMMANDS, timeout_s=1)
+
+
+def test_arguments_that_would_test_nothing_are_rejected():
+    for arguments in ((Names, []), (Names(), COMMANDS)):
+        with pytest.raises(InvalidArgument):
+            assert_deterministic(*arguments)
+    for arguments in (([5],), (COMMANDS, b""), (COMMANDS, ["text"])):
+        with pytest.raises(TypeError, match="list of bytes"):
+            assert_deterministic(Names, *arguments)
+
+
+FILE = """
+import sys
+from raft_actors.kv.testing import assert_deterministic
+
+class Echo:
+    def apply(self, index, command):
+        assert "ray" not in sys.modules
+        return command
+    def query(self, request): return request
+    def snapshot(self): return iter(())
+    def restore(self, chunks): pass
+
+def test_echo():
+    assert_deterministic(Echo, [b"a"])
+    assert "ray" not in sys.modules
+"""
+
+
+@pytest.mark.parametrize(
+    ("words", "last_line", "error"),
+    [
+        (["folder/test_echo.py"], "test_echo()", ""),
+        (["-P", "-m", "pytest", "--import-mode=importlib"], "", ""),
+        (["-c", "import folder.test_echo"], "test_echo()", "move the call into a test function"),
+    ],
+    ids=["script", "test file that is not importable", "call at import"],
+)
+def test_where_the_class_may_be_defined(tmp_path, words, last_line, error):
+    (tmp_path / "folder").mkdir()
+    (tmp_path / "folder" / "test_echo.py").write_text(FILE + last_line)
+    ended = subprocess.run([sys.executable, *words], cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert bool(ended.returncode) == bool(error), ended.stdout + ended.stderr
+    assert error in ended.stderr
