@@ -303,9 +303,9 @@ class HeadUnreachable(ServiceUnavailable):
 
 
 class Overloaded(ServiceUnavailable):
-    """Too many operations are already waiting.
+    """Too many operations are already waiting, or the members' results differ and no majority agrees.
 
-    What to do: Send fewer operations at a time.
+    What to do: Send fewer operations at a time. If the message says "not deterministic", follow its advice instead.
     """
 
 

@@ -33,6 +33,7 @@ from raft_actors.cluster.caller.status import (
     MemberStatus,
     archive_loss,
     archive_problem,
+    divergence,
     dropped_archive,
     group_status,
     low_priority,
@@ -294,7 +295,7 @@ def _examine_members(found: Findings, nodes: Sequence[RayNode], step_s: float = 
     found.problems.extend({member.keeper_failure for member in members if member.keeper_failure})
     # A kill by Ray's memory monitor that is a member's current error is reported with that member instead.
     with_other_error = [each for each in members if each.memory_kill != each.error]
-    found.problems.extend(filter(None, [memory_problem(with_other_error)]))
+    found.problems.extend(filter(None, [memory_problem(with_other_error), divergence(members)]))
     risks = (risk(members) for risk in (low_priority, dropped_archive, archive_loss, retention_warning))
     found.risks.extend(filter(None, risks))
     crowded = shared_machine(found.group, members, nodes, has_placement=found.has_placement)

@@ -25,7 +25,7 @@ from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
 from raft_actors.cluster.caller.lifecycle import KEEPER_TIMEOUT_S, groups, members_of
 from raft_actors.cluster.caller.membership import FILL_TIMEOUT_S, TIMEOUT_S, Members
 from raft_actors.cluster.caller.spreading import shared_machine
-from raft_actors.cluster.caller.status import MemberStatus, memory_problem, retention_warning
+from raft_actors.cluster.caller.status import MemberStatus, divergence, memory_problem, retention_warning
 from raft_actors.cluster.nodes import live_nodes
 from raft_actors.cluster.phases import RECOVERING
 from raft_actors.core.configuration import majority
@@ -279,7 +279,8 @@ def status(common: Common) -> None:
             common.name, found.members, live_nodes(), has_placement=bool(store_options.get("placement"))
         )
     superseded = next(filter(None, (member.superseded for member in found.members)), None)
-    with preserve_exit_code(0 if found.has_quorum and not superseded else NO):
+    why_unserved = superseded or divergence(found.members)
+    with preserve_exit_code(0 if found.has_quorum and not why_unserved else NO):
         common.show(found.rows(), STATUS_COLUMNS)
         say(f"Keeper: {found.keeper_phase or 'no answer'}.")
         if found.recording:
@@ -298,8 +299,8 @@ def status(common: Common) -> None:
             say(describe_settings(max(leaders, key=lambda member: member.term or 0)))
         if sentence := retention_warning(found.members):
             say(sentence)
-    if superseded:
-        raise No(superseded)
+    if why_unserved:
+        raise No(why_unserved)
     if not found.has_quorum:
         raise No(
             f"Store {common.name!r} has no quorum: a majority of its members is not working, so it cannot accept "

@@ -248,6 +248,8 @@ class KVServer(ApplicationActor):
                 return Superseded(why)
             case application_messages.AwaitingFirstSnapshot(why=why):
                 return OperationError(f"{me} rejected the operation, and nothing happened: {why}; try again later")
+            case application_messages.InDoubt():
+                return OperationError(f"{me} rejected the operation, because {answer.why}; {answer.advice}")
             case Unknown(why=why):
                 return OperationError(
                     f"{me} does not know the outcome of the operation ({why}): repeat it only with a condition",

@@ -27,7 +27,13 @@ from raft_actors.application.machine import BatchMachine, StateMachine, containe
 from raft_actors.application.proposals import EndedAttempts, Proposal, Proposals
 from raft_actors.application.reads import ReadLease, Reads
 from raft_actors.application.sessions import Sessions
-from raft_actors.application.settings import CHECKPOINT_INTERVAL, HostLimits, SessionLimits, Ticket
+from raft_actors.application.settings import (
+    CHECKPOINT_INTERVAL,
+    CHECKPOINT_PERIOD_MS,
+    HostLimits,
+    SessionLimits,
+    Ticket,
+)
 from raft_actors.core.entries import Command, Configuration, Entry, Noop, Payload
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, EntryId, LogIndex, Term
 from raft_actors.errors import RaftActorsError
@@ -60,8 +66,9 @@ _KINDS: Final[dict[type[Payload], int]] = {Command: 0, Noop: 1, Configuration: 2
 class StateHash:
     """The running hash of all applied entries: h = XXH3(h, index, term, stamp, kind, payload, encoded results).
 
-    A *checkpoint* is the hash at a multiple of `CHECKPOINT_INTERVAL`. The latest checkpoints are kept for the
-    comparison with other members. The hash finds accidents, not enemies: a client could choose commands that collide.
+    A *checkpoint* is the hash at a multiple of `CHECKPOINT_INTERVAL`, or at the first entry of a new
+    `CHECKPOINT_PERIOD_MS` of log time. The latest checkpoints are kept for the comparison with other members. The hash
+    finds accidents, not enemies: a client could choose commands that collide.
     """
 
     def __init__(self, checkpoints_max: int) -> None:
@@ -69,6 +76,8 @@ class StateHash:
         self.value = BEGINNING
         """The state hash up to the last entry applied."""
         self._checkpoints: OrderedDict[LogIndex, bytes] = OrderedDict()
+        self._period = 0
+        """The period of the newest checkpoint. A restored state lacks it, which only adds a checkpoint."""
 
     def restore(self, value: bytes) -> None:
         """Continue from a snapshot's state hash, and drop the earlier checkpoints."""
@@ -83,7 +92,8 @@ class StateHash:
         state_hash.update(batches)
         state_hash.update(results)
         self.value = state_hash.digest()
-        if entry.index % CHECKPOINT_INTERVAL == 0:
+        if entry.index % CHECKPOINT_INTERVAL == 0 or entry.stamp_ms // CHECKPOINT_PERIOD_MS > self._period:
+            self._period = entry.stamp_ms // CHECKPOINT_PERIOD_MS
             self._checkpoints[entry.index] = self.value
             if len(self._checkpoints) > self._checkpoints_max:
                 self._checkpoints.popitem(last=False)
@@ -180,8 +190,12 @@ class ApplicationHost:
         return self._reported("next_due_ms")
 
     def checkpoints(self) -> tuple[Checkpoint, ...]:
-        """The state hashes kept for comparison with other members, oldest first."""
-        return self._state_hash.checkpoints(LogIndex(0), self.applied_index)
+        """The state hashes kept for comparison with other members, oldest first. The last is the current hash: in an
+        idle group, no apply call would tell it to the peer."""
+        if self.applied_index == 0:
+            return ()
+        earlier = self._state_hash.checkpoints(LogIndex(0), LogIndex(self.applied_index - 1))
+        return *earlier, Checkpoint(index=self.applied_index, state_hash=self.state_hash)
 
     def take_answers(self) -> tuple[list[tuple[Ticket, Answer]], list[tuple[Ticket, QueryAnswer]]]:
         """Returns the answers collected since the last call: those for attempts, and those for queries."""

@@ -112,6 +112,8 @@ Ticket = NewType("Ticket", int)
 
 CHECKPOINT_INTERVAL: Final = 1_024
 """Members compare their state hashes at each multiple of this index; a constant, as all must use the same."""
+CHECKPOINT_PERIOD_MS: Final = 3_000
+"""Members also compare at the first entry of each such period of log time, because 1,024 entries may take hours."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -140,7 +142,7 @@ class HostLimits:
     reads_waiting_max: int = 10_000
     """Calls with queries that wait for their index; then `Overloaded`."""
     checkpoints_max: int = 64
-    """State hashes kept for comparison: those of the last 65,536 entries."""
+    """The number of the newest checkpoints that are kept for comparison."""
 
     def __post_init__(self) -> None:
         require_positive(self)

@@ -81,6 +81,7 @@ from raft_actors.protocol.client_messages import (
 )
 from raft_actors.protocol.rejections import (
     AwaitingFirstSnapshot,
+    InDoubt,
     LogFull,
     NotLeader,
     Overloaded,
@@ -150,6 +151,8 @@ class ClientEngine:
         names the cause from this answer."""
         self._awaiting_first_snapshot: dict[MemberId, str] = {}
         """For each server whose latest answer was `AwaitingFirstSnapshot`, the reason that it gave."""
+        self._leader_in_doubt: MemberId | None = None
+        """The server whose latest answer was `InDoubt`, unless another leader has served this client since."""
 
     # -- the caller -----------------------------------------------------------------------------------------------
 
@@ -260,6 +263,7 @@ class ClientEngine:
         # The longest reason is the leader's, which includes the error from the archive's bucket.
         reason = max(self._awaiting_first_snapshot.values(), key=len, default=None)
         error_of = partial(outcomes.deadline_passed, now_ms=now_ms, leader_known=knows_leader, pending=reason)
+        error_of = partial(error_of, in_doubt=self._leader_in_doubt is not None)
         if operation.kind is OperationKind.FLUSH and knows_leader and self._uploading is not None:
             error_of = partial(outcomes.not_flushed, cause=self._uploading.cause)
         self._end([(each, error_of(each)) for each in timed_out], batch)
@@ -533,8 +537,10 @@ class ClientEngine:
             self._note_generation(answer.cluster_id)
         if self._awaiting_first_snapshot or isinstance(answer, AwaitingFirstSnapshot):
             self._note_awaiting_first_snapshot(call.member_id, answer)
+        if self._leader_in_doubt is not None or isinstance(answer, InDoubt):
+            self._note_doubt(call, answer)
         # These two kinds do not wait for a known leader, so only a backoff keeps them from being repeated at once.
-        is_unserved = answer is None or isinstance(answer, Unknown | AwaitingFirstSnapshot)
+        is_unserved = answer is None or isinstance(answer, Unknown | AwaitingFirstSnapshot | InDoubt)
         if is_unserved and call.kind in (OperationKind.CONTACT, OperationKind.STALE):
             self._pending[call.kind].backoff.grow(now_ms, self._timeouts.usual_ms)
         if answer is None:
@@ -583,6 +589,14 @@ class ClientEngine:
             self._awaiting_first_snapshot.clear()
         else:
             self._awaiting_first_snapshot.pop(member_id, None)
+
+    def _note_doubt(self, call: ServerCall, answer: Answer | QueryAnswer | None) -> None:
+        if call.kind is OperationKind.STALE:
+            return  # even a leader in doubt serves stale reads
+        if isinstance(answer, InDoubt):
+            self._leader_in_doubt = call.member_id
+        elif call.member_id == self._leader_in_doubt or isinstance(answer, Done | QueryDone):
+            self._leader_in_doubt = None
 
     def _contact_answered(self, call: ServerCall, answer: Answer | QueryAnswer | None, now_ms: int) -> None:
         """Handle the answer to a read that looks for the leader. Only the leader answers it with `QueryDone`."""

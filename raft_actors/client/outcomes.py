@@ -38,6 +38,7 @@ from raft_actors.protocol.client_messages import (
     encode_submit,
 )
 from raft_actors.protocol.codec import Codec, Malformed, split_fragments
+from raft_actors.protocol.rejections import InDoubt
 
 E = TypeVar("E", bound=OperationError)
 
@@ -107,11 +108,14 @@ def _failed(
     return kind(text, outcome=outcome or outcome_of(operation), attempts=attempts, **details)
 
 
-def deadline_passed(operation: Operation, *, now_ms: int, leader_known: bool, pending: str | None) -> OperationError:
+def deadline_passed(
+    operation: Operation, *, now_ms: int, leader_known: bool, pending: str | None, in_doubt: bool = False
+) -> OperationError:
     """The error for a passed deadline. The outcome is unknown if any attempt lacks a definite answer, or if the
     command's batch continues for other operations. Otherwise the error names the obstacle.
 
     `pending`: the reason from an `AwaitingFirstSnapshot` answer, if the servers are not serving callers yet.
+    `in_doubt`: the leader's latest answer was `InDoubt`.
     """
     batch = operation.batch
     is_still_retried = batch is not None and operation.kind.is_command and now_ms < batch.last_deadline_ms
@@ -124,7 +128,12 @@ def deadline_passed(operation: Operation, *, now_ms: int, leader_known: bool, pe
             if operation.kind.is_command
             else ": try the call again, or check with `raft-kv status` that a majority runs"
         )
+        if in_doubt:
+            advice += f"; {InDoubt.why}"
         return _failed(Timeout, operation, f"the store gave no answer {within}{advice}", "unknown")
+    if in_doubt:
+        sentence = f"the operation was not accepted {within} and nothing happened, because {InDoubt.why}"
+        return _failed(Overloaded, operation, f"{sentence}; {InDoubt.advice}")
     # If the operation was never sent although the leader is known, then it has waited behind other operations.
     is_overloaded = leader_known if batch is None else batch.overloaded
     if is_overloaded:

@@ -201,6 +201,8 @@ class RayPeer(Peer):
                 raise Superseded(why)
             case application_messages.AwaitingFirstSnapshot(why=why):
                 raise OperationError(f"nothing was appended: {why}; try again later")
+            case application_messages.InDoubt():
+                raise OperationError(f"nothing was appended, because {answer.why}; {answer.advice}")
             case _:
                 raise OperationError(
                     f"nothing was appended, because the leader cannot accept a command now ({type(answer).__name__}); "

@@ -166,7 +166,9 @@ class PeerEngine:
         now_ms = self._clock.now_ms()
         if self.archive is not None and (archive_rejection := self.archive.rejection(now_ms)):
             self._ports.proposal_ended(proposal_id, archive_rejection)
-        elif self.state_hashes.in_doubt or len(data) > self._config.proposal_bytes_max:
+        elif self.state_hashes.in_doubt:
+            self._ports.proposal_ended(proposal_id, application_messages.InDoubt())
+        elif len(data) > self._config.proposal_bytes_max:
             self._ports.proposal_ended(proposal_id, application_messages.Overloaded())
         elif rejection := self._rejection_for_space(write_class, ENTRY_OVERHEAD_BYTES + len(data), now_ms):
             self._ports.proposal_ended(proposal_id, rejection)
@@ -239,7 +241,7 @@ class PeerEngine:
         Rejects while the state hashes are in doubt. Only the attached application gets a read lease.
         """
         if self.state_hashes.in_doubt:
-            self._ports.read_ended(read_id, application_messages.Overloaded())
+            self._ports.read_ended(read_id, application_messages.InDoubt())
         elif isinstance(request, application_messages.Read):
             self.verify_authority(read_id)
         elif request.epoch == self.feed.epoch:
@@ -304,7 +306,7 @@ class PeerEngine:
             check_state(self.state, entries_max=STATE_CHECK_ENTRIES if has_written else EVENT_CHECK_ENTRIES)
         if now_ms - self._hashes_reported_ms >= REPORT_INTERVAL_MS:
             self._hashes_reported_ms = now_ms
-            self.state_hashes.send_report()
+            self.state_hashes.poll(self.feed.last_answer)
         self.invitations.poll(now_ms)
         self._feed_application()
         if self.state.log.free_discarded(ENTRIES_FREED_PER_TICK):

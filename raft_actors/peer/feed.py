@@ -72,6 +72,8 @@ class ApplicationFeed:
         self._entry_due_ms: int | None = None
         """The log time at which the application next needs an entry, for example to expire a lease; None if never."""
         self.applied_index = LogIndex(0)
+        self.last_answer: Applied | None = None
+        """The attached application's latest answer, which has its state hash; None before the first."""
         self.state_bytes: int | None = None
         """The size of the state at `applied_index`; None if the application has not reported one."""
         self.served_ms: int | None = None
@@ -93,6 +95,7 @@ class ApplicationFeed:
         self._proposals.clear()
         self._absent_since_ms = self._entry_due_ms = self.served_ms = self._target_index = self.state_bytes = None
         self.applied_index = applied_index
+        self.last_answer = None
 
     def detach(self, now_ms: int) -> None:
         """The application is gone; it comes back with another epoch."""
@@ -163,7 +166,7 @@ class ApplicationFeed:
         match answer:
             case Applied(applied_index=applied_index, checkpoints=checkpoints, next_due_ms=due_ms):
                 self.applied_index, self._entry_due_ms = max(self.applied_index, applied_index), due_ms
-                self.state_bytes = answer.state_bytes
+                self.state_bytes, self.last_answer = answer.state_bytes, answer
                 self._note_progress(last_index, now_ms)
                 for index in [index for index in self._proposals if index <= applied_index]:
                     del self._proposals[index]

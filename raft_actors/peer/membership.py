@@ -58,6 +58,8 @@ class Membership:
     moves: tuple[Move, ...] = ()
     annotations: bytes = b""
     """`moves` and `annotations` are those of the configuration."""
+    in_doubt: bool = False
+    """Whether the leader serves no requests, because the members' results differ and no majority agrees."""
 
     @property
     def size(self) -> int:
@@ -69,7 +71,7 @@ class Membership:
         return next((member for member in self.members if member.member_id == member_id), None)
 
 
-def membership_of(state: State, now_ms: int) -> Membership | None:
+def membership_of(state: State, now_ms: int, *, in_doubt: bool = False) -> Membership | None:
     """Returns this leader's view of the membership; None if this peer does not lead."""
     leading, configurations = state.leading, state.configurations
     if leading is None:
@@ -105,6 +107,7 @@ def membership_of(state: State, now_ms: int) -> Membership | None:
         members=tuple(members),
         moves=configurations.in_force.moves,
         annotations=configurations.in_force.annotations,
+        in_doubt=in_doubt,
     )
 
 

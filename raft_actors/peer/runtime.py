@@ -374,7 +374,10 @@ class Runtime:
         if not isinstance(answer, application_messages.ReadAt):
             return answer if isinstance(answer, application_messages.NotLeader) else None
         found = self.query(
-            lambda engine: membership_of(engine.state, engine.now_ms()) or application_messages.NotLeader(leader=None),
+            lambda engine: (
+                membership_of(engine.state, engine.now_ms(), in_doubt=engine.state_hashes.in_doubt)
+                or application_messages.NotLeader(leader=None)
+            ),
             deadline_ms - self._clock.now_ms(),
         )
         return found if isinstance(found, Membership | application_messages.NotLeader) else None

@@ -1,7 +1,7 @@
 """Detects a member whose state has diverged, for example through a non-deterministic state machine, and stops it.
 
 An *application* is the process with a member's state machine. Every application hashes each entry *and its results*
-into a running state hash. A *checkpoint* is that hash at a log index that is a multiple of 1,024. Members report their
+into a running state hash. A *checkpoint* is that hash together with its log index. Members report their
 checkpoints to the leader. A checkpoint is *agreed* once a majority of the voters has reported it, and the leader then
 announces it to all members. For example, with the voters A, B and C at index 1,024:
 
@@ -17,6 +17,11 @@ would outvote A. So each report names the member that *computed* the state, by t
 such member counts once. A restored state is attributed to the member that computed it until the state matches a later
 agreed checkpoint. A checkpoint that all voters report is agreed regardless of its origin, since no voter is outvoted.
 
+Members need no message and no write to choose the same indexes. An application makes a checkpoint every 1,024 entries
+and every 3 s of log time (application/host.py). A member adds one at the index where its application has stayed for a
+second, which in an idle group is the end of the log. Only hashes of the same index are compared, so a checkpoint that
+no other member makes is harmless. Once the end of the log is agreed, an idle group sends no more reports.
+
 `OwnHashes` is every member's side of this, and `HashComparison` is the leader's. The peer's engine drives `HashWatch`,
 which connects the two and sends the messages.
 """
@@ -31,8 +36,9 @@ from raft_actors.core.configuration import majority
 from raft_actors.core.effects import RoleChanged
 from raft_actors.core.state import State
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Role
-from raft_actors.protocol.application_messages import Checkpoint, ClusterId, Provenance
+from raft_actors.protocol.application_messages import Applied, Checkpoint, ClusterId, Provenance
 from raft_actors.protocol.codec import Codec
+from raft_actors.protocol.rejections import InDoubt
 
 T = TypeVar("T")
 
@@ -114,6 +120,8 @@ class HashComparison:
 
     agreed: Checkpoint | None = None
     """The newest agreed checkpoint."""
+    disputed_index: LogIndex | None = None
+    """The lowest index at which reports differ and none is agreed. Any thread may read it."""
     _reports: dict[LogIndex, dict[DirectoryId, tuple[bytes, DirectoryId]]] = field(default_factory=dict)
     """The state hash and the directory that computed it, by index and reporter."""
 
@@ -139,14 +147,17 @@ class HashComparison:
             self.agreed = checkpoint
             for index in [index for index in self._reports if index <= checkpoint.index]:
                 del self._reports[index]
-            return True
         _forget_oldest(self._reports)
-        return False
+        self.disputed_index = min(filter(self._is_disputed, self._reports), default=None)
+        return self.agreed == checkpoint
+
+    def _is_disputed(self, index: LogIndex) -> bool:
+        return len({state_hash for state_hash, _ in self._reports[index].values()}) > 1
 
     @property
     def in_doubt(self) -> bool:
         """Reports differ at some index and none of them is agreed."""
-        return any(len({state_hash for state_hash, _ in at_index.values()}) > 1 for at_index in self._reports.values())
+        return self.disputed_index is not None
 
 
 def _forget_oldest(by_index: dict[LogIndex, T]) -> None:
@@ -178,6 +189,10 @@ class HashWatch:
         self._restored_index = LogIndex(0)
         """The applied index with which a restored state attached; 0 for a state that was not restored. Agreement up to
         this index does not confirm that state: it may have diverged between the agreed checkpoint and the snapshot."""
+        self._polled: Checkpoint | None = None
+        """Our application's state hash at the previous `poll`."""
+        self._at_rest: Checkpoint | None = None
+        """The last state hash that became a checkpoint because two polls in a row found it."""
 
     @property
     def in_doubt(self) -> bool:
@@ -191,6 +206,13 @@ class HashWatch:
         if news.role is Role.LEADER:
             self._comparison = HashComparison()
 
+    def divergence(self) -> str | None:
+        """Returns why this leader is in doubt, for `status`; None if it is not. Any thread may call this."""
+        index = self._comparison.disputed_index
+        if index is None or self._state.role is not Role.LEADER:
+            return None
+        return f"{InDoubt.why} (found at log index {index}), so no request is served: {InDoubt.advice}"
+
     def attached(self, applied_index: LogIndex, provenance: Provenance | None) -> None:
         """Begin anew with an application that has attached. `provenance` says who computed its state; None means that
         the application applied every entry itself.
@@ -199,6 +221,7 @@ class HashWatch:
         engine calls `computed` next, with the new application's checkpoints.
         """
         self._own.reset()
+        self._polled = self._at_rest = None
         self._computed_by = self._state.directory_id if provenance is None else provenance.computed_by
         self._restored_index = LogIndex(0) if provenance is None else applied_index
 
@@ -218,8 +241,20 @@ class HashWatch:
         if has_any:
             self.send_report()
 
+    def poll(self, answer: Applied | None) -> None:
+        """Make a checkpoint if our application has come to rest, and repeat the report, which may have been lost. Call
+        this once a second, with the application's latest answer."""
+        previous = self._polled
+        current = None if answer is None else Checkpoint(index=answer.applied_index, state_hash=answer.state_hash)
+        self._polled = current
+        if current is not None and current == previous and current != self._at_rest:
+            self._at_rest = current
+            self.computed([current])
+        else:
+            self.send_report()
+
     def send_report(self) -> None:
-        """Send the leader the checkpoints not yet agreed. Also called periodically, because reports may be lost."""
+        """Send the leader the checkpoints not yet agreed."""
         checkpoints = self._own.to_report()
         leader = self._state.leader_hint
         if not checkpoints or leader is None:

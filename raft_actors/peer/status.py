@@ -194,6 +194,8 @@ class RunningRow(Gauges, ArchiveRow, total=False):
     snapshot: str | None
     """The snapshot being taken or fetched, and how much of it has arrived."""
     snapshot_error: str | None
+    divergence: str | None
+    """Why this leader is in doubt (state_hash.py), and what to do."""
     pressure: str
     """A name of `Pressure`, in lower case."""
     warning: str | None
@@ -327,6 +329,7 @@ def status_of_running(runtime: Runtime) -> RunningRow:
         "snapshot_index": 0 if state.snapshot is None else state.snapshot.last.index,
         "snapshot": snapshots.progress(),
         "snapshot_error": snapshots.error,
+        "divergence": runtime.engine.state_hashes.divergence(),
         "application": feed.epoch is not None,
         "reads_waiting": 0 if state.leading is None else len(state.leading.reads),
         **_free_space_of(runtime.engine.capacity),

@@ -32,6 +32,7 @@ from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.protocol.codec import Codec, Malformed
 from raft_actors.protocol.entries import CodecError, entry_parts, read_entries
 from raft_actors.protocol.rejections import AwaitingFirstSnapshot as AwaitingFirstSnapshot
+from raft_actors.protocol.rejections import InDoubt as InDoubt
 from raft_actors.protocol.rejections import LogFull as LogFull
 from raft_actors.protocol.rejections import NotLeader as NotLeader
 from raft_actors.protocol.rejections import Overloaded as Overloaded
@@ -54,7 +55,7 @@ EXCHANGE_VERSION: Final = 3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checkpoint:
-    """The state hash at a log index. Members compare these hashes at fixed indexes, to detect diverging states."""
+    """The state hash at a log index. Members compare their hashes of the same index, to detect diverging states."""
 
     index: LogIndex
     state_hash: bytes
@@ -273,10 +274,12 @@ class ArchiveState:
 
 AttachAnswer: TypeAlias = Attached | NotReady | Restore
 ApplyAnswer: TypeAlias = Applied | Gap | WrongEpoch | Stopped
-ProposeRejection: TypeAlias = NotLeader | Overloaded | LogFull | Superseded | ShuttingDown | AwaitingFirstSnapshot
+ProposeRejection: TypeAlias = (
+    NotLeader | Overloaded | LogFull | Superseded | ShuttingDown | AwaitingFirstSnapshot | InDoubt
+)
 ProposeAnswer: TypeAlias = Started | ProposeRejection
 ReadRequest: TypeAlias = Read | AskReadLease
-ReadAnswer: TypeAlias = ReadAt | NotLeader | Overloaded
+ReadAnswer: TypeAlias = ReadAt | NotLeader | Overloaded | InDoubt
 
 ATTACH: Final[Codec[Attach]] = Codec(Attach, version=EXCHANGE_VERSION)
 ATTACH_ANSWER: Final[Codec[AttachAnswer]] = Codec(AttachAnswer, version=EXCHANGE_VERSION)

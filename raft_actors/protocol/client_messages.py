@@ -32,6 +32,7 @@ from raft_actors.protocol.batches import read_head as read_batch_head
 from raft_actors.protocol.codec import Codec, Malformed, join_fragments, split_fragments
 from raft_actors.protocol.rejections import (
     AwaitingFirstSnapshot,
+    InDoubt,
     LogFull,
     NotLeader,
     Overloaded,
@@ -172,9 +173,10 @@ Answer: TypeAlias = (
     | Superseded
     | ShuttingDown
     | AwaitingFirstSnapshot
+    | InDoubt
 )
 QueryAnswer: TypeAlias = (
-    QueryDone | NotLeader | Overloaded | Unknown | Superseded | Uploading | NoArchive | AwaitingFirstSnapshot
+    QueryDone | NotLeader | Overloaded | Unknown | Superseded | Uploading | NoArchive | AwaitingFirstSnapshot | InDoubt
 )
 
 ANSWER: Final[Codec[Answer]] = Codec(Answer, version=PROTOCOL_VERSION)

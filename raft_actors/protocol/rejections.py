@@ -7,6 +7,7 @@ certainly had no effect. The *archive* is the bucket to which a group with a `st
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import ClassVar
 
 from raft_actors.core.types import MemberId
 
@@ -21,6 +22,17 @@ class NotLeader:
 @dataclass(frozen=True, slots=True)
 class Overloaded:
     """Definite, nothing was appended or read: too many requests are already waiting."""
+
+
+@dataclass(frozen=True, slots=True)
+class InDoubt(Overloaded):
+    """Definite, nothing was appended or read: the members' state hashes differ, and no majority agrees. Callers retry
+    as after `Overloaded`, because a lagging member may still break the tie."""
+
+    why: ClassVar[str] = "the state machine is not deterministic: the members' results differ, and no majority agrees"
+    advice: ClassVar[str] = (
+        "if a member is down, start it to break the tie; otherwise fix `apply`, and `recover` from one member"
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

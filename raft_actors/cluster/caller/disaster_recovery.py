@@ -2,7 +2,8 @@
 
 This is disaster recovery, like etcd's `--force-new-cluster`: writes that the chosen member lacks are lost.
 `plan_recovery` shows what each member holds and changes nothing. `carry_out` stops the group and rewrites the chosen
-member's data directory; its caller then starts the group. A group that still has a quorum is rejected.
+member's data directory; its caller then starts the group. A group that still has a quorum is rejected, unless its
+members' results differ and no majority agrees (peer/state_hash.py).
 """
 
 from __future__ import annotations
@@ -30,6 +31,8 @@ from raft_actors.peer.status import PeerRow
 
 QUORUM_TIMEOUT_S: Final = 3.0
 """Seconds to wait for the group to show that it has a leader. Longer than an election takes."""
+TIE_BREAK_S: Final = 4.0
+"""Seconds to wait for a majority to agree, if the members' results differ. A running member reports its hash sooner."""
 POLL_S: Final = 0.1
 INSPECT_TIMEOUT_S: Final = 60.0
 """Seconds allowed for reading a data directory, which may hold a large log."""
@@ -168,7 +171,10 @@ def stop_without_quorum(group: str) -> None:
 
 def _reject_quorum(group: str, quorum_timeout_s: float) -> None:
     view = confirmed_membership(group, quorum_timeout_s)
-    if view is not None:
+    if view is not None and view.in_doubt:
+        time.sleep(TIE_BREAK_S)
+        view = confirmed_membership(group, quorum_timeout_s)
+    if view is not None and not view.in_doubt:
         raise RecoveryRejected(
             f"store {group!r} has a quorum, led by member {view.leader}, so it needs no recovery: restart the missing "
             "members, or replace them with `raft-kv member replace`",

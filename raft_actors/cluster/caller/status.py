@@ -8,8 +8,8 @@ A row's `error` is the first of these that exists:
 1. The keeper's report that one of the member's actors cannot be created or keeps exiting, unless the member's server is
    attached to its peer (`_status_rows`).
 2. For an unreachable member, the reason why the keeper waits for it (`with_missing_members`).
-3. What the member says: the peer's error, or else the `failure` of either actor, or else the server's error
-   (`status_of`).
+3. What the member says: the peer's error, or else the `failure` of either actor, or else the server's error, or else
+   its `divergence` (`status_of`).
 4. For an unreachable member, a recent kill by Ray's memory monitor (`_with_memory_kills`).
 5. For an unreachable member, `SILENT`: a fixed text that says only that the member does not answer.
 
@@ -154,6 +154,9 @@ class MemberStatus:
     server_pid: int | None = None
     state_hash: str | None = None
     """Hash of the member's state at `last_applied`."""
+    divergence: str | None = None
+    """Says that the members' results differ and no majority agrees, and what to do. Only the leader reports it, and
+    serves no requests meanwhile."""
     stall_ms_max: float | None = None
     """Longest recent stall of the peer's main loop. A large value suggests that the machine is short of CPU."""
     server_stall_ms_max: float | None = None
@@ -250,7 +253,7 @@ def status_of(answers: MemberAnswers) -> MemberStatus:
     failure = failing.get("failure")
     is_still_retrying = failure and peer.get("state") != "failed"
     columns |= {
-        "error": peer.get("error") or failure or server.get("error"),
+        "error": peer.get("error") or failure or server.get("error") or peer.get("divergence"),
         "failure": failure,
         "failure_count": failing["failure_count"] if is_still_retrying else 0,
         "niceness": max((each["niceness"] for each in (peer, server) if "niceness" in each), default=None),
@@ -313,6 +316,11 @@ def low_priority(rows: Sequence[MemberStatus]) -> str | None:
         f"their nodes can make every call many times slower: shut the store down, and start it with "
         f"{NICENESS_VARIABLE}=0 in its runtime_env's env_vars, on a Ray that does not run under `nice`"
     )
+
+
+def divergence(rows: Sequence[MemberStatus]) -> str | None:
+    """Returns a message if the members' results differ and no majority agrees; otherwise None."""
+    return next(filter(None, (row.divergence for row in rows)), None)
 
 
 def memory_problem(rows: Sequence[MemberStatus]) -> str | None:

@@ -77,6 +77,7 @@ class Scene:
         disks: Disks = {"memory": MemoryDisks, "faulty": FaultyDisks}[options.pop("disks", "memory")]()
         if "compare" in options:
             self.monkeypatch.setattr(host, "CHECKPOINT_INTERVAL", int(options.pop("compare")))
+            self.monkeypatch.setattr(host, "CHECKPOINT_PERIOD_MS", 10**12)
         numbers = {option: int(value) for option, value in options.items()}
         of_sessions = {option: numbers.pop(option) for option in list(numbers) if option in SESSION_LIMITS}
         self._group = Group(

@@ -143,6 +143,10 @@ MESSAGES: list[tuple[Codec[Any], Any]] = [
     *((codec, ShuttingDown()) for codec in (application_messages.PROPOSE_ANSWER, ANSWER)),
     (QUERY_ANSWER, Uploading(index=LogIndex(5), cause="403")),
     (QUERY_ANSWER, NoArchive()),
+    *(
+        (codec, application_messages.InDoubt())
+        for codec in (application_messages.PROPOSE_ANSWER, application_messages.READ_ANSWER, ANSWER, QUERY_ANSWER)
+    ),
     (
         application_messages.ARCHIVE_STATE,
         ArchiveState(

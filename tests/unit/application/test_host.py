@@ -229,7 +229,7 @@ class TestTheStateHash:
         assert [checkpoint.index for checkpoint in second.checkpoints] == [1_024, 2_048]
         assert apply(host, 1_024, noop()).checkpoints == second.checkpoints[:1]
         apply(host, 2_124, *[noop()] * 1_000)
-        assert [checkpoint.index for checkpoint in host.checkpoints()] == [2_048, 3_072]
+        assert [checkpoint.index for checkpoint in host.checkpoints()] == [2_048, 3_072, host.applied_index]
         assert host.checkpoints()[0] == second.checkpoints[1]
 
 

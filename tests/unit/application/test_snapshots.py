@@ -289,7 +289,7 @@ class TestPreconditions:
         original = host()
         original.attach(EPOCH)
         apply(original, 1, *entries(1, 1_100))
-        assert original.checkpoints()
+        assert original.checkpoints()[0].index < original.applied_index
         other = restored(original.snapshot(OWN))
-        assert other.checkpoints() == ()
+        assert other.checkpoints() == original.checkpoints()[-1:]
         assert other.applied_index == LogIndex(1_100)

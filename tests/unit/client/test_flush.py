@@ -180,6 +180,31 @@ class TestGroupAwaitingItsFirstSnapshot:
         assert not rig.engine._awaiting_first_snapshot
 
 
+@pytest.mark.parametrize("knows_leader", [True, False])
+def test_errors_name_a_leader_in_doubt_until_it_serves_again(knows_leader: bool) -> None:
+    rig = held_rig() if knows_leader else Rig(effect=lambda _: "hold")
+    numbers = [rig._begin(kind, b"x", 3_005) for kind in (OperationKind.COMMAND, OperationKind.READ)]
+    for _ in range(310):
+        held, rig.held = rig.held, []
+        for call in held:
+            codec = ANSWER if call.kind.is_command else QUERY_ANSWER
+            rig.engine.answered(call.number, codec.encode(rejections.InDoubt()), rig.now_ms)
+        rig.pass_time(10)
+    for error in map(rig.result, numbers):
+        assert (type(error).__name__, error.outcome) == ("Overloaded", "not_done")
+        assert "not deterministic" in str(error)
+    assert len(rig.calls) < 150
+
+    rig.effect = lambda _: "deliver"
+    served = rig.submit()
+    rig.pass_time(2_000)
+    assert isinstance(rig.result(served), bytes)
+    rig.effect = lambda _: "hold"
+    unanswered = rig._begin(OperationKind.COMMAND, b"x", 100)
+    rig.pass_time(200)
+    assert "not deterministic" not in str(rig.result(unanswered))
+
+
 def test_a_write_during_a_shutdown_ends_at_once_and_definitely() -> None:
     rig = held_rig()
     number = rig.submit()

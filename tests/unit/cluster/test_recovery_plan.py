@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from raft_actors.cluster.caller import disaster_recovery
@@ -81,3 +83,15 @@ def test_an_interrupted_recovery_is_the_only_thing_reported_for_its_node(monkeyp
     assert (plan.node, plan.chosen, plan.problems) == (NODE, None, ())
     with pytest.raises(RecoveryRejected, match="the recovery of member 0 was cut off"):
         plan_recovery("g", MemberId(1), None)
+
+
+def test_a_group_with_a_quorum_is_stopped_only_if_its_doubt_lasts(monkeypatch: pytest.MonkeyPatch) -> None:
+    views = (SimpleNamespace(leader=0, in_doubt=in_doubt) for in_doubt in (True, False, True, True))
+    stopped = []
+    monkeypatch.setattr(disaster_recovery, "TIE_BREAK_S", 0.0)
+    monkeypatch.setattr(disaster_recovery, "confirmed_membership", lambda *_: next(views))
+    monkeypatch.setattr(disaster_recovery, "stop_group", lambda group, **_: stopped.append(group))
+    with pytest.raises(RecoveryRejected, match="has a quorum"):
+        disaster_recovery.stop_without_quorum("tie-broken")
+    disaster_recovery.stop_without_quorum("diverged")
+    assert stopped == ["diverged"]
