@@ -50,6 +50,7 @@ from raft_actors.application.peer_link import PeerEnd, PeerLink
 from raft_actors.application.proposals import EndedAttempts
 from raft_actors.application.reads import Known, ReadRounds, settle
 from raft_actors.application.settings import HostLimits, Ticket, decode_settings
+from raft_actors.application.slow_calls import SlowCalls
 from raft_actors.application.snapshot_transfer import SnapshotTransfer
 from raft_actors.clock import COUNTS_SLEEP, lease_clock_ms, monotonic_ms
 from raft_actors.core.types import LogIndex, MemberId, WriteClass
@@ -450,6 +451,7 @@ class ApplicationActor:
                 self._host.detach()
                 self._deliver()
             self._host = self._new_host(attached.settings)
+        self._host.slow_calls = SlowCalls(f"store={self._group} member={self._member_id}", time.perf_counter)
         self._host.attach(self._epoch)
         self._peer_has_failed = False
         self._cluster_id = attached.cluster_id

@@ -34,6 +34,7 @@ from raft_actors.application.settings import (
     SessionLimits,
     Ticket,
 )
+from raft_actors.application.slow_calls import SlowCalls
 from raft_actors.core.entries import Command, Configuration, Entry, Noop, Payload
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, EntryId, LogIndex, Term
 from raft_actors.errors import RaftActorsError
@@ -160,6 +161,8 @@ class ApplicationHost:
         """Why this host has stopped applying, as reported to the peer; None while it runs."""
         self.provenance: Provenance | None = None
         """Provenance of the snapshot that this state was restored from; None: every entry was applied here."""
+        self.slow_calls = SlowCalls()
+        """Times the machine's methods, if the shell replaces it with one that has a clock."""
 
     @property
     def applied(self) -> EntryId:
@@ -234,7 +237,9 @@ class ApplicationHost:
             return Gap(applied_index=self.applied_index)
         already_applied_count = self.applied_index + 1 - request.first_index
         for entry in request.entries[already_applied_count:]:
+            self.slow_calls.begin()
             self._apply_entry(entry, request.proposals.get(entry.index))
+            self.slow_calls.end("apply")
             if is_time_up():
                 return None
         if not self._reads.applied(self.applied_index, self._query, is_time_up):
@@ -364,6 +369,7 @@ class ApplicationHost:
         results: list[bytes] = []
         failed: list[QueryFailed] = []
         size_bytes = 0
+        self.slow_calls.begin()
         for request in requests:
             try:
                 result = _bytes(self._machine.query(request))
@@ -374,6 +380,7 @@ class ApplicationHost:
             size_bytes += len(result)
             if size_bytes >= ANSWER_BYTES_MAX:
                 break
+        self.slow_calls.end("query")
         return QueryDone(results=join_fragments(results), failed=tuple(failed), applied_index=self.applied_index)
 
     def _reported(self, name: str) -> int | None:

@@ -16,12 +16,14 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from time import perf_counter
 from typing import Any, Final, Protocol
 
 import ray
 from ray.exceptions import RayError
 
 from raft_actors.application.host import ApplicationHost
+from raft_actors.application.slow_calls import SlowCalls
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import SnapshotFailed, SnapshotGone
 from raft_actors.network.head import check_head
@@ -153,7 +155,8 @@ class SnapshotTransfer:
         self._giving: _OutgoingSnapshot | None = None
         """The snapshot that is being sent, if any. It may be replaced or dropped during any `await`."""
         self._asked_s = 0.0
-        """When a slice was last requested."""
+        """When a slice was last requested or gathered."""
+        self._slow_calls = SlowCalls(f"store={group} member={member_id}", perf_counter)
 
     def peer_gone(self) -> None:
         """Drop the transfer and the handle: the next peer is a new process, and starts over."""
@@ -166,7 +169,7 @@ class SnapshotTransfer:
 
     def expire(self) -> None:
         """Release a snapshot that the peer no longer asks for. Call this periodically."""
-        if self._giving is not None and time.monotonic() - self._asked_s > IDLE_S_MAX:
+        if self._giving is not None and not self._giving.gathering and time.monotonic() - self._asked_s > IDLE_S_MAX:
             self._giving = None
 
     async def give(self, host: ApplicationHost | None, asked: AskSlice, link: SliceReceiver) -> None:
@@ -183,7 +186,9 @@ class SnapshotTransfer:
         giving = self._giving
         if asked.offset == 0 and host is not None and (giving is None or giving.job != asked.job):
             try:
+                self._slow_calls.begin()
                 slicer = StateSlicer(host.applied, host.snapshot(asked.provenance))
+                self._slow_calls.end("snapshot")
             except Exception as failure:
                 self._giving = None
                 self._reject(asked.job, failure, link)
@@ -205,6 +210,7 @@ class SnapshotTransfer:
             return
         finally:
             giving.gathering = False
+            self._asked_s = time.monotonic()  # the machine's time is not the peer's silence
         if self._giving is not giving:
             return  # another job replaced this one, or the peer is gone
         if found is None:
@@ -233,7 +239,7 @@ class SnapshotTransfer:
         found = slicer.again(giving.asked.offset, giving.asked.bytes_max)
         if found is None and giving.asked.offset == slicer.offset:
             begun_s = step_s = time.monotonic()
-            while not slicer.gather(giving.asked.bytes_max):
+            while not self._gather(giving):
                 now_s = time.monotonic()
                 if now_s - begun_s > SLICE_S_MAX and slicer.gathered_bytes:
                     break
@@ -244,6 +250,12 @@ class SnapshotTransfer:
                         return None
             found = await asyncio.to_thread(slicer.take, giving.asked.bytes_max)  # copies and checksums megabytes
         return found
+
+    def _gather(self, giving: _OutgoingSnapshot) -> bool:
+        self._slow_calls.begin()
+        is_ready = giving.slicer.gather(giving.asked.bytes_max)
+        self._slow_calls.end("snapshot")
+        return is_ready
 
     async def _send(self, asked: AskSlice, slice_: Slice, data: bytes, link: SliceReceiver) -> None:
         """Send the slice through the object store if the peer asked for that and the store has free space; else by

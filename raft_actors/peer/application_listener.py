@@ -37,7 +37,8 @@ RETRY_S: Final = 0.1
 ACCEPT_WAIT_S: Final = 0.5
 """Longest time in seconds until the listener thread notices `close`."""
 WRITE_TIMEOUT_S: Final = 5.0
-"""An application that reads nothing for this long is disconnected; it attaches again when it recovers."""
+"""An application that reads nothing for this long is disconnected, unless it is taking a snapshot. It attaches again
+when it recovers."""
 CONNECTIONS_MAX: Final = 4
 READ_BYTES: Final = 256 * 1024
 LISTENING: Final = "it cannot listen for its server"
@@ -159,9 +160,22 @@ class ApplicationConnection:
     def _write(self, kind: IpcKind, number: int, *payload: bytes) -> None:
         """Send one frame. `number` pairs a request with its answer, and is 0 where no pairing is needed."""
         try:
-            self._socket.sendall(encode_frame(kind, number, *payload))
+            self._send_all(encode_frame(kind, number, *payload))
         except OSError:  # disconnected or timed out; part of a frame may have been sent
             self.close()
+
+    def _send_all(self, data: bytes | memoryview) -> None:
+        while True:
+            try:
+                sent = self._socket.send(data)
+            except TimeoutError:
+                peer = self._running_peer()
+                if isinstance(peer, application_messages.NotReady) or not peer.awaits_snapshot():
+                    raise
+                continue  # a disconnection would discard the snapshot
+            if sent == len(data):
+                return
+            data = memoryview(data)[sent:]
 
     # -- the reader thread --------------------------------------------------------------------------------------------
 

@@ -237,6 +237,11 @@ class ArchiveControl:
         """
         return self.is_pending and self._leads and self._state.log.last.index < max(1, self._snapshot_floor)
 
+    @property
+    def awaits_snapshot(self) -> bool:
+        """Whether the upload waits for this leader to take a snapshot."""
+        return self._leads and self._snapshot_floor > 0
+
     def needed_after(self, applied_index: LogIndex) -> LogIndex:
         """Returns the index after which the log should stay in memory, for the application and the upload."""
         return applied_index if self.term is None else min(applied_index, self.flushed_index)

@@ -89,6 +89,7 @@ class Runtime:
         failed: Callable[[str, BaseException | None], None],
         trace: Callable[[str], None] | None = None,
         node: str = "localhost",
+        snapshot_may_block: bool = False,
         check_every_event: bool = False,
         archive_uri: str | None = None,
         is_pending: bool = False,
@@ -114,6 +115,7 @@ class Runtime:
             ports=ports,
             log_bytes=storage.log_bytes,
             node=node,
+            snapshot_may_block=snapshot_may_block,
             check_every_event=check_every_event,
             archive_uri=archive_uri,
             is_pending=is_pending,
@@ -361,6 +363,9 @@ class Runtime:
     def _renew_or_fail(self, request: SliceRequest, why: str, engine: PeerEngine) -> None:
         if not engine.renew_unreadable_snapshot(request.index, request.asker, why):
             self._failed(why, StorageFailed(why))
+
+    def awaits_snapshot(self) -> bool:
+        return self.engine.snapshots.awaits_application
 
     def renew_snapshot(self, after: LogIndex) -> bool:
         return self.query(lambda engine: engine.snapshots.renew(after), ASK_TIMEOUT_MS) is True

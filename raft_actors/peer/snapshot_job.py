@@ -24,7 +24,8 @@ from raft_actors.protocol.application_messages import AskSlice, Provenance
 from raft_actors.protocol.slices import Slice, SliceRequest, SliceTransferMode
 
 STALL_TIMEOUT_MS: Final = 10_000
-"""How long a snapshot may make no progress."""
+"""How long a fetch may make no progress. Our own application has no limit: `snapshot()` cannot be interrupted, and a
+second attempt would take as long as the first."""
 ASK_AGAIN_MS: Final = 200
 """Delay before a lost slice is requested again."""
 SLICES_AHEAD_MAX: Final = 2
@@ -171,15 +172,20 @@ class Job:
             return None  # waiting for the disk, which has no timeout
         if self.source is not None and self.meta is not None and self.meta.last.index <= self._state.commit_index:
             self.abandon()  # log replication caught up first
-        elif now_ms - self._progress_ms >= STALL_TIMEOUT_MS:
+        elif self.source is not None and now_ms - self._progress_ms >= STALL_TIMEOUT_MS:
             return f"nothing came for {STALL_TIMEOUT_MS // 1000} s"
         elif self._lost_ms is not None and now_ms - self._lost_ms >= ASK_AGAIN_MS:
             self.ask(now_ms)
-        elif self._asked_ms is not None and now_ms - self._asked_ms >= 2 * self._config.rpc_deadline_ms:
+        elif self._asked_ms is not None and now_ms - self._asked_ms >= self._answer_timeout_ms(self._asked_ms):
             self._asked_ms = None  # a late answer is still accepted
             self._mode.lost()
             self.ask(now_ms)
         return None
+
+    def _answer_timeout_ms(self, asked_ms: int) -> int:
+        """Doubles while our own application is silent, so that few requests pile up in its socket."""
+        silent_ms = asked_ms - self._progress_ms if self.source is None else 0
+        return max(2 * self._config.rpc_deadline_ms, silent_ms)
 
     def must_yield_to(self, leader: MemberId, now_ms: int) -> bool:
         """Whether to abandon this job for the snapshot that `leader` offers. A snapshot of our own lagging application

@@ -21,8 +21,8 @@ Why this is safe, and always makes progress:
   log write to wait for.
 - Late and duplicate messages change nothing: only the requested slice of the current job is accepted, and reports of
   finished jobs are ignored.
-- Every job ends. A job that receives nothing for STALL_TIMEOUT_MS is abandoned, whatever the application or the other
-  peer does (only the disk has no timeout). Retries back off after each failure, and no job starts before the previous
+- A fetch that receives nothing for STALL_TIMEOUT_MS is abandoned. A local snapshot waits as long as its application is
+  attached, and the disk has no timeout. Retries back off after each failure, and no job starts before the previous
   job's file is reported ended. An offered snapshot takes priority over a local snapshot.
 - An idle log shrinks to its target size. A burst of writes beside a slow snapshot leaves it larger, and no further
   growth comes to trigger the next snapshot. So that snapshot is taken anyway. If the newest snapshot covers the whole
@@ -138,6 +138,12 @@ class SnapshotManager:
         job = self._job
         return None if job is None or job.is_abandoned else job.describe()
 
+    @property
+    def awaits_application(self) -> bool:
+        """Whether a local snapshot lacks slices, so that the application may be busy in `snapshot()`. Thread-safe."""
+        job = self._job
+        return job is not None and job.source is None and not job.is_abandoned and not job.is_complete
+
     def disk_fault(self) -> DiskFault | None:
         """Returns the fault "failing" if the last job has failed because of a bad device. Thread-safe."""
         failed_ms = self._disk_failed_ms
@@ -181,7 +187,7 @@ class SnapshotManager:
                 RetryTimer(*RETRY_MS),
             )  # a new source has no backoff
         if self._job is not None and self._job.must_yield_to(offer.source, now_ms):
-            self._job.abandon()  # else the job could delay a needed member for STALL_TIMEOUT_MS
+            self._job.abandon()  # else the job could delay a needed member for long
         if self._job is None and now_ms >= self._fetch_backoff.until_ms:
             self._begin(offer, now_ms)
         return None

@@ -23,6 +23,7 @@ from typing import Any, Final
 from ray.exceptions import GetTimeoutError, RayError, RayTaskError
 
 from raft_actors.application.snapshot_transfer import read_snapshot
+from raft_actors.client.timeouts import finite_s
 from raft_actors.cluster.actors import MemberAnswers, peers_of
 from raft_actors.cluster.caller.disaster_recovery import confirmed_membership
 from raft_actors.cluster.caller.lifecycle import member_rows, members_of
@@ -139,7 +140,7 @@ def _state_covering(group: str, index: LogIndex, deadline_s: float) -> _Source:
                 reason = failure
                 # "not_done": the member has given up on the snapshot, for example because its disk is full.
                 is_rejected = isinstance(failure, OperationError) and failure.outcome == "not_done"
-                if is_rejected and (source := _state_in_memory(group, row.member_id, index)) is not None:
+                if is_rejected and (source := _state_in_memory(group, row.member_id, index, deadline_s)) is not None:
                     return source
                 continue
             if header is not None and header.meta.last.index >= index:
@@ -163,6 +164,7 @@ def _members_that_applied(group: str, index: LogIndex, *, leader_too: bool) -> l
     rows = member_rows(group)
     is_alone = len(rows) == 1
     able = [row for row in rows if applied(row) >= index and (leader_too or is_alone or not is_leader(row))]
+    able = [row for row in able if row.server is not None]  # a peer would wait for a hung server without a limit
     return sorted(able, key=lambda row: (is_leader(row), -applied(row)))
 
 
@@ -201,14 +203,15 @@ def _state_of(group: str, member: MemberId, header: SnapshotHeader) -> Iterator[
     return read_snapshot(peer, wanted)
 
 
-def _state_in_memory(group: str, member: MemberId, index: LogIndex) -> _Source | None:
+def _state_in_memory(group: str, member: MemberId, index: LogIndex, deadline_s: float) -> _Source | None:
     """Reads the state from the server's memory, which needs no free disk space. Returns None if that fails."""
     peer, server = find_actor(peer_name(group, member)), find_actor(server_name(group, member))
     if peer is None or server is None:
         return None
 
     def read(asked: AskSlice) -> tuple[Slice, bytes]:
-        found: tuple[Slice, bytes] | None = get(server.read_state.remote(asked), SAVE_CALL_S)
+        wait_s = max(SAVE_CALL_S, finite_s(deadline_s - time.monotonic()))  # a retry would repeat a slow `snapshot()`
+        found: tuple[Slice, bytes] | None = get(server.read_state.remote(asked), wait_s)
         if found is None:
             raise SnapshotGone(f"the server of member {member} discarded the state before all of it was read")
         return found

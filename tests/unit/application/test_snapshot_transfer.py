@@ -305,6 +305,29 @@ class TestSending:
 
         run_with_actor(scenario)
 
+    def test_a_slow_snapshot_is_logged_and_is_not_dropped_as_idle(
+        self, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s)
+        monkeypatch.setattr(snapshot_transfer, "time", clock)
+        monkeypatch.setattr(snapshot_transfer, "perf_counter", clock.monotonic)
+        transfer = snapshot_transfer.SnapshotTransfer("g", MemberId(0))
+
+        class Slow(Journal):
+            def snapshot(self) -> Iterator[bytes]:
+                for took_s in (40.0, 50.0):
+                    clock.now_s += took_s
+                    asyncio.get_running_loop().call_soon(transfer.expire)
+                    yield bytes(1_000)
+
+        host = ApplicationHost(Slow(), SessionLimits())
+        asked = AskSlice(job=1, offset=0, bytes_max=1_500, by_reference=False, provenance=BY)
+        assert asyncio.run(transfer.export(host, asked)) is not None
+        transfer.expire()
+        assert transfer.holds_state
+        assert "`snapshot` took 40.0 s" in caplog.text
+        assert "`snapshot` took 50.0 s" in caplog.text
+
     def test_an_idle_job_is_dropped(self, monkeypatch: pytest.MonkeyPatch) -> None:
         async def scenario(pair: Pair) -> None:
             peer, _ = await applied(pair, b"x")

@@ -68,6 +68,12 @@ class Host:
         self.links: queue.SimpleQueue[ApplicationLink] = queue.SimpleQueue()
         self.asked: queue.SimpleQueue[tuple[object, ...]] = queue.SimpleQueue()
         self.gone: list[ApplicationLink] = []
+        self.is_taking_snapshot = False
+        self.write_timeouts = 0
+
+    def awaits_snapshot(self) -> bool:
+        self.write_timeouts += 1
+        return self.is_taking_snapshot
 
     def running(self) -> Host | NotReady:
         return self if self.ready else NotReady(why="still starting")
@@ -277,6 +283,19 @@ class TestEntries:
         wait_for(lambda: harness.host.gone == [link])
         other, _ = harness.attach()  # it may attach again
         assert other is not None
+
+    def test_an_application_that_takes_a_snapshot_gets_the_whole_frame_later(
+        self, harness: Harness, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(application_listener, "WRITE_TIMEOUT_S", 0.02)
+        harness.host.is_taking_snapshot = True
+        client, link = harness.attach()
+        large = call(1, os.urandom(2 * 1024 * 1024))
+        writer = threading.Thread(target=link.apply, args=(large, lambda _: None))
+        writer.start()
+        wait_for(lambda: harness.host.write_timeouts >= 3 or bool(harness.host.gone))
+        assert application_messages.decode_apply(client.take().payload).entries == large.entries
+        writer.join(LONG_S)
 
     def test_silence_of_the_application_is_no_fault(self) -> None:
         """The socket's timeout is for writes; an idle application sends nothing for hours."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raft_actors.core.types import LogIndex, WriteSeq
-from raft_actors.peer.leadership import DISK_SILENT_MS_MAX, LeaderHealth
+from raft_actors.peer.leadership import DISK_SILENT_MS_MAX, EXCUSED_MS_MAX, LeaderHealth
 from tests.support.core.builders import leader
 
 ABSENT_MS_MAX = 2_000
@@ -68,3 +68,11 @@ def test_a_new_leader_without_an_application_gets_a_grace_period() -> None:
         monitored.leader_health.why_not(monitored.state, LATE_MS, LATE_MS + ABSENT_MS_MAX + 1)
         == "its application is away"
     )
+
+
+def test_a_snapshot_for_the_archive_excuses_the_application_for_a_limited_time() -> None:
+    state, health = leader(log=()).state, LeaderHealth(ABSENT_MS_MAX, 0)
+    for absent_ms in range(0, EXCUSED_MS_MAX + 10_000, 1_000):
+        health.excuse_application(absent_ms, LATE_MS + absent_ms)
+        stays = health.why_not(state, absent_ms, LATE_MS + absent_ms) is None
+        assert stays == (absent_ms <= EXCUSED_MS_MAX + ABSENT_MS_MAX)

@@ -115,7 +115,7 @@ class TestExplicitRequests:
         bench.applied = 8
         assert bench.poll().slice_requests
 
-    @pytest.mark.parametrize("end", ["rejected", "file", "patience", "application"])
+    @pytest.mark.parametrize("end", ["rejected", "file", "application"])
     def test_a_failed_request_gets_the_reason(self, end: str) -> None:
         bench = Bench()
         bench.manager.want(7, 8)
@@ -125,13 +125,11 @@ class TestExplicitRequests:
             bench.reject("it cannot")
         elif end == "file":
             bench.filed(FileStep.ENDED, "no space")
-        elif end == "patience":
-            bench.poll(STALL_TIMEOUT_MS)
         else:
             bench.manager.application_changed(bench.now_ms)
         bench.filed(FileStep.ENDED)
         assert [number for number, _ in bench.ports.ended] == [7, 8]
-        why = {"rejected": "it cannot", "file": "no space", "patience": "nothing came for 10 s"}
+        why = {"rejected": "it cannot", "file": "no space"}
         expected = NotSaved(why=why.get(end, "the application went away"))
         assert [answer for _, answer in bench.ports.ended] == [expected, expected]
 
@@ -286,8 +284,18 @@ class TestLostSlices:
 
 
 class TestAbandoningAJob:
-    def test_a_stalled_job_is_abandoned_at_the_timeout(self) -> None:
+    def test_a_slow_application_is_waited_for_and_gets_few_requests(self) -> None:
         bench = Bench().taking()
+        for _ in range(3_600):
+            bench.poll(1_000)
+        assert bench.abandoned_jobs == []
+        assert len(bench.slice_requests) < 20
+        assert bench.manager.awaits_application
+        assert len(bench.deliver_slice(ends=True).stores) == 1
+        assert not bench.manager.awaits_application
+
+    def test_a_stalled_fetch_is_abandoned_at_the_timeout(self) -> None:
+        bench = Bench().fetching()
         for _ in range(STALL_TIMEOUT_MS // 100 - 1):
             bench.poll(100)
         assert bench.abandoned_jobs == []
@@ -295,11 +303,11 @@ class TestAbandoningAJob:
 
     @pytest.mark.parametrize("progress", ["slice", "written"])
     def test_progress_restarts_the_stall_timeout(self, progress: str) -> None:
-        bench = Bench().taking().deliver_slice()
+        bench = Bench().fetching(snapshot(1, 30)).deliver_slice(last=EntryId(1, 30))
         for _ in range(2):
             bench.poll(STALL_TIMEOUT_MS - 1)
             if progress == "slice":
-                bench.deliver_slice()
+                bench.deliver_slice(last=EntryId(1, 30))
             else:
                 bench.written()
             assert bench.abandoned_jobs == []
@@ -308,9 +316,9 @@ class TestAbandoningAJob:
         assert bench.poll(STALL_TIMEOUT_MS).abandoned_jobs == [bench.job]
 
     def test_a_slow_disk_is_waited_for(self) -> None:
-        bench = Bench().taking()
+        bench = Bench().fetching(snapshot(1, 30))
         for _ in range(SLICES_AHEAD_MAX):
-            bench.deliver_slice()
+            bench.deliver_slice(last=EntryId(1, 30))
         assert bench.poll(10 * STALL_TIMEOUT_MS).abandoned_jobs == []
         assert bench.written().poll(STALL_TIMEOUT_MS - 1).abandoned_jobs == []
 
