@@ -72,3 +72,14 @@ def test_a_slow_snapshot_reaches_the_archive(data_dir: str, group_name: str, tmp
     raft_actors.start(group_name, machine, members=3, data_dir=data_dir, storage_path=archive, start_timeout_s=90.0)
     assert journal.read_text().count("copying") == 1
     kv.shutdown(group_name, delete_data=True, flush=False)
+
+
+def test_a_shutdown_waits_for_one_slow_snapshot_of_each_member(
+    data_dir: str, group_name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    journal = tmp_path / "journal"
+    group = raft_actors.start(group_name, slow_machine(journal, 40.0), members=3, data_dir=data_dir)
+    group.submit(b"x", timeout_s=PATIENCE_S)
+    group.shutdown()
+    assert "final snapshot" not in caplog.text
+    assert journal.read_text().count("copying") == len(list(Path(data_dir).rglob("*.snap"))) == 3
