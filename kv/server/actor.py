@@ -49,6 +49,7 @@ from raft_actors.protocol.client_messages import (
 )
 from raft_actors.protocol.codec import Malformed, split_fragments
 from raft_actors.protocol.frames import IpcKind
+from raft_actors.protocol.rejections import MachineStopped
 from raft_actors.sockets.client_listener import Method, Reply
 
 T = TypeVar("T")
@@ -246,7 +247,7 @@ class KVServer(ApplicationActor):
                 )
             case application_messages.Superseded(why=why):
                 return Superseded(why)
-            case application_messages.AwaitingFirstSnapshot(why=why):
+            case application_messages.AwaitingFirstSnapshot(why=why) | MachineStopped(why=why):
                 return OperationError(f"{me} rejected the operation, and nothing happened: {why}; try again later")
             case application_messages.InDoubt():
                 return OperationError(f"{me} rejected the operation, because {answer.why}; {answer.advice}")

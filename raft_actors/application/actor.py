@@ -88,6 +88,7 @@ from raft_actors.protocol.client_messages import (
 )
 from raft_actors.protocol.codec import Codec, Malformed
 from raft_actors.protocol.frames import IpcKind
+from raft_actors.protocol.rejections import MachineStopped
 from raft_actors.protocol.slices import Slice
 from raft_actors.relay.relayed_calls import RelayedCalls
 from raft_actors.retry import Backoff
@@ -210,6 +211,8 @@ class ApplicationActor:
         self._apply_failed = False
         """Whether applying failed, leaving the state unknown. The peer runs again only after the machine is fixed; this
         process then exits, and its successor starts without state and with the new code."""
+        self._machine_stopped: MachineStopped | None = None
+        """The answer to every client while this member is stopped by its state machine."""
         self._peer_has_failed = False
         """Whether the peer has failed. The application's state may be the cause, and gets no more entries, so it is not
         read."""
@@ -431,6 +434,9 @@ class ApplicationActor:
         """Adopt the new epoch at once: entries may directly follow this answer."""
         if self._apply_failed and not isinstance(answer, application_messages.NotReady):
             end_process()  # the peer runs again; Ray restarts this actor without the broken state
+        if not self._apply_failed:  # the machine may have stopped in an earlier process, which only the peer remembers
+            why = answer.why if isinstance(answer, application_messages.NotReady) else ""
+            self._machine_stopped = MachineStopped(why=why) if application_messages.MACHINE_STOPPED in why else None
         if isinstance(answer, Attached):
             try:
                 self._adopt_attachment(answer)
@@ -470,8 +476,12 @@ class ApplicationActor:
             return host.apply(request, is_time_up)
         except ApplicationStopped as stopped:
             self._error, self._apply_failed = str(stopped), True
-            LOG.error("store=%s member=%s %s", self._group, self._member_id, stopped)
-            return host.stopped or application_messages.Stopped(index=LogIndex(0), why="unknown")
+            # The author of a class needs the exception's text. In the store, that text could show keys and values.
+            cause = stopped.__cause__ if isinstance(self._machine, type) else None
+            LOG.error("store=%s member=%s %s", self._group, self._member_id, stopped, exc_info=cause)
+            assert host.stopped is not None, "a host raises ApplicationStopped only once it has stopped"
+            self._machine_stopped = MachineStopped(why=host.stopped.describe())
+            return host.stopped
         except Exception as bug:  # our bug, not the machine's: the state is unknown, so this member stops too
             self._error, self._apply_failed = f"{type(bug).__name__}: {bug}", True
             LOG.exception(
@@ -592,11 +602,11 @@ class ApplicationActor:
         try:
             if self._host is None:
                 self._ended.add(attempt.key)
-                self._waits.end(ticket, application_messages.NotLeader(leader=None))
+                self._waits.end(ticket, self._machine_stopped or application_messages.NotLeader(leader=None))
             else:
                 self._host.submit(ticket, attempt, monotonic_ms() + timeout_ms)
         except ApplicationStopped:  # this process proposes nothing any more
-            self._waits.end(ticket, application_messages.NotLeader(leader=None))
+            self._waits.end(ticket, self._machine_stopped or application_messages.NotLeader(leader=None))
         self._propose_and_deliver()
 
     def _query(self, data: bytes, reply: Reply) -> None:
@@ -606,8 +616,8 @@ class ApplicationActor:
             self._count_malformed(malformed)
             reply(QUERY_ANSWER.encode(Unknown(why=str(malformed))))
             return
-        if self._flushes.rejection is not None:
-            reply(QUERY_ANSWER.encode(self._flushes.rejection))
+        if (rejection := self._machine_stopped or self._flushes.rejection) is not None:
+            reply(QUERY_ANSWER.encode(rejection))
             return
         if request.flush_index is not None:
             self._flush(request, lambda outcome: reply(QUERY_ANSWER.encode(from_cluster(self._cluster_id, outcome))))

@@ -14,6 +14,7 @@ detect a state machine that is not deterministic: such a machine's results diffe
 from __future__ import annotations
 
 import itertools
+import os
 import struct
 import traceback
 from collections import OrderedDict
@@ -125,7 +126,7 @@ _ONLY_BYTES: Final = frozenset({bytes})
 
 
 class ApplicationStopped(RaftActorsError):
-    """The state machine raised while applying; this replica is stopped, fix the machine and replace the member.
+    """The state machine raised while applying; this replica is stopped, fix the machine and start the group again.
 
     Carries `index` of the entry and `why`: which exception, and where, without any value of a user.
     """
@@ -421,8 +422,8 @@ class ApplicationHost:
     @staticmethod
     def _stop_error(stopped: Stopped) -> ApplicationStopped:
         return ApplicationStopped(
-            f"the state machine raised {stopped.why} while applying entry {stopped.index}; "
-            "fix the state machine's code, then replace this member",
+            f"the state machine could not apply entry {stopped.index} ({stopped.why}): "
+            "shut the store down, and start it with a class that can",
             index=stopped.index,
             why=stopped.why,
         )
@@ -450,6 +451,12 @@ def _bytes(result: object) -> bytes:
 
 
 def _describe_failure(failure: BaseException) -> str:
-    """Returns the exception's type and location, without its message, which may contain user values."""
-    where = traceback.extract_tb(failure.__traceback__)[-1]
+    """Returns the exception's type and location, without its message, which may contain user values.
+
+    The location is the last line in the state machine's own file, and not a line of a library that the machine called.
+    """
+    frames = traceback.extract_tb(failure.__traceback__)
+    files = (frame.filename for frame in frames if os.path.dirname(frame.filename) != os.path.dirname(__file__))
+    machine_file = next(files, frames[-1].filename)
+    where = [frame for frame in frames if frame.filename == machine_file][-1]
     return f"{type(failure).__name__} in {where.name} ({where.filename}:{where.lineno})"

@@ -83,6 +83,7 @@ from raft_actors.protocol.rejections import (
     AwaitingFirstSnapshot,
     InDoubt,
     LogFull,
+    MachineStopped,
     NotLeader,
     Overloaded,
     ShuttingDown,
@@ -153,6 +154,8 @@ class ClientEngine:
         """For each server whose latest answer was `AwaitingFirstSnapshot`, the reason that it gave."""
         self._leader_in_doubt: MemberId | None = None
         """The server whose latest answer was `InDoubt`, unless another leader has served this client since."""
+        self._machine_stopped: str | None = None
+        """Why a member's state machine has stopped, if a server has said so since the last successful call."""
 
     # -- the caller -----------------------------------------------------------------------------------------------
 
@@ -266,6 +269,8 @@ class ClientEngine:
         error_of = partial(error_of, in_doubt=self._leader_in_doubt is not None)
         if operation.kind is OperationKind.FLUSH and knows_leader and self._uploading is not None:
             error_of = partial(outcomes.not_flushed, cause=self._uploading.cause)
+        if self._machine_stopped is not None:
+            error_of = partial(outcomes.with_stopped_machine, error_of, self._machine_stopped)
         self._end([(each, error_of(each)) for each in timed_out], batch)
         if batch is not None and now_ms >= batch.last_deadline_ms:
             self._give_up(batch, now_ms)
@@ -535,12 +540,15 @@ class ClientEngine:
             return
         if isinstance(answer, Done | QueryDone):
             self._note_generation(answer.cluster_id)
+            self._machine_stopped = None
+        elif isinstance(answer, MachineStopped):
+            self._machine_stopped = answer.why
         if self._awaiting_first_snapshot or isinstance(answer, AwaitingFirstSnapshot):
             self._note_awaiting_first_snapshot(call.member_id, answer)
         if self._leader_in_doubt is not None or isinstance(answer, InDoubt):
             self._note_doubt(call, answer)
         # These two kinds do not wait for a known leader, so only a backoff keeps them from being repeated at once.
-        is_unserved = answer is None or isinstance(answer, Unknown | AwaitingFirstSnapshot | InDoubt)
+        is_unserved = answer is None or isinstance(answer, Unknown | AwaitingFirstSnapshot | InDoubt | MachineStopped)
         if is_unserved and call.kind in (OperationKind.CONTACT, OperationKind.STALE):
             self._pending[call.kind].backoff.grow(now_ms, self._timeouts.usual_ms)
         if answer is None:
@@ -610,6 +618,8 @@ class ClientEngine:
                 if self._operations and not self._timeouts.is_quick:  # pause as long as answers take now
                     pause_ms = max(self._limits.backoff_ms_min, now_ms - call.began_ms)
                     self._pending[OperationKind.CONTACT].backoff.shorten(now_ms + pause_ms)
+            case MachineStopped():
+                self._route.does_not_lead(call.member_id)
             case Superseded(why=why):
                 self._reject_what_waits(partial(outcomes.superseded, why=why), now_ms)
             case _:
@@ -677,7 +687,7 @@ class ClientEngine:
         match answer:
             case NotLeader(leader=hint):
                 self._route.does_not_lead(call.member_id, hint)
-            case AwaitingFirstSnapshot():
+            case AwaitingFirstSnapshot() | MachineStopped():
                 self._route.does_not_lead(call.member_id)
             case None | Unknown() | Retired():
                 batch.unknown = True

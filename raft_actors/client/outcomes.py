@@ -9,6 +9,7 @@ A rejection by the state machine, such as a version mismatch, is not built here:
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from raft_actors.client.operation import READ_CONSISTENCY, Operation, OperationKind, PendingBatch, Result
@@ -154,6 +155,19 @@ def deadline_passed(
         operation,
         f"no leader was found {within}, so nothing happened: check with `raft-kv status` that a majority of the "
         "members is running",
+    )
+
+
+def with_stopped_machine(
+    error_of: Callable[[Operation], OperationError], why: str, operation: Operation
+) -> OperationError:
+    """Adds to the error of a passed deadline why a member's state machine has stopped. Class and outcome stay."""
+    error = error_of(operation)
+    return type(error)(
+        f"{error}. A member reports that {why}. See that member's log, correct the class, shut the store down "
+        "with flush=False, and start it again",
+        outcome=error.outcome,
+        **error.details,
     )
 
 

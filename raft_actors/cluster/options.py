@@ -309,8 +309,11 @@ class GroupOptions:
 
 
 def _name_of(code: object) -> str:
-    """Omits the module, because one program may import a class that another defines in its `__main__`."""
-    return getattr(code, "__qualname__", type(code).__qualname__)
+    """Omits the module, because one program may import a class that another defines in its `__main__`.
+
+    Also omits what encloses a class, such as `main.<locals>.`, because a class that is pickled by value loses that.
+    """
+    return code.__name__ if isinstance(code, type) else getattr(code, "__qualname__", type(code).__name__)
 
 
 def _names_with(*lifetimes: Lifetime) -> tuple[str, ...]:

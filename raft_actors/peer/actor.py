@@ -28,7 +28,7 @@ from raft_actors.core.types import DirectoryId, EntryId, MemberId
 from raft_actors.errors import DiskFull, LogFull, OperationError, PeerFailed, StorageError, Superseded
 from raft_actors.failures import Failures
 from raft_actors.faults.model.wire import subscribe
-from raft_actors.network.actors import DIRECT, detached
+from raft_actors.network.actors import DIRECT, detached, was_restarted
 from raft_actors.network.keepalive import probe_idle_connections
 from raft_actors.network.logs import set_up_logging
 from raft_actors.network.object_store import GET_TIMEOUT_S, Bytes, share, shared
@@ -42,7 +42,7 @@ from raft_actors.preflight import require_calls
 from raft_actors.process import end_process, give_memory_back, niceness, switch_threads_often
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import listener_address
-from raft_actors.protocol.batches import join_batches, raw_batch
+from raft_actors.protocol.batches import as_bytes, join_batches, raw_batch
 from raft_actors.protocol.slices import INLINE_BYTES_MAX, SLICE, SLICE_REQUEST
 from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.columns import Lines
@@ -181,9 +181,9 @@ class RayPeer(Peer):
     def start(self, command: bytes) -> application_messages.Started | application_messages.NotLeader:
         """Ruaft's `start`: append one command without a session. The applied entries show whether it commits.
 
-        Raises `OperationError`, definite when nothing was appended.
+        Raises `OperationError`, definite when nothing was appended, and `TypeError` unless `command` is bytes-like.
         """
-        answer = self.propose(join_batches([raw_batch([bytes(command)])]))
+        answer = self.propose(join_batches([raw_batch([as_bytes(command, "command")])]))
         match answer:
             case application_messages.Started() | application_messages.NotLeader():
                 return answer
@@ -370,7 +370,12 @@ class _Node:
         return RayTransport(options.group, others, hello, wire, self._records, self._retried)
 
     def stopped_reason(self) -> str | None:
-        return read_stopped(self._path) if os.path.isdir(self._path) else None
+        """A new actor, as after a shutdown, may come with new code. So it retries a state machine that has stopped."""
+        reason = read_stopped(self._path) if os.path.isdir(self._path) else None
+        if reason is not None and reason.startswith(application_messages.MACHINE_STOPPED) and not was_restarted():
+            self.clear_stopped()
+            return None
+        return reason
 
     def write_stopped(self, reason: str) -> None:
         """Write the STOPPED file, unless another directory has replaced ours: its member may be running."""

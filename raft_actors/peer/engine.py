@@ -454,7 +454,7 @@ class PeerEngine:
             return
         outcome = self.feed.answered(call_id, answer, self.state.log.last.index, now_ms)
         if isinstance(outcome, application_messages.Stopped):
-            self._ports.failed(f"the state machine stopped at index {outcome.index}: {outcome.why}")
+            self._ports.failed(outcome.describe())
         else:
             self.state_hashes.computed(outcome)
         if self.state.holder is not None:  # our application may hold a read lease

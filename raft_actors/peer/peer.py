@@ -65,6 +65,7 @@ from raft_actors.peer.status import (
     status_of_running,
 )
 from raft_actors.protocol import application_messages
+from raft_actors.protocol.batches import as_bytes
 from raft_actors.protocol.entries import CodecError, decode_genesis
 from raft_actors.protocol.peer_messages import Hello, decode_join, encode_hello
 from raft_actors.protocol.slices import Slice
@@ -481,6 +482,7 @@ class Peer:
             return application_messages.NotReady(why=self._status.why_not_running(), has_failed=has_failed)
 
     def propose(self, data: bytes, timeout_ms: int = ASK_TIMEOUT_MS) -> application_messages.ProposeAnswer | None:
+        data = as_bytes(data, "proposal")
         runtime = self.runtime
         return application_messages.NotLeader(leader=None) if runtime is None else runtime.propose(data, timeout_ms)
 

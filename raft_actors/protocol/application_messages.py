@@ -49,6 +49,9 @@ ClusterId = NewType("ClusterId", bytes)
 
 EXCHANGE_VERSION: Final = 3
 
+MACHINE_STOPPED: Final = "the state machine stopped at index "
+"""Begins the failure of a member that its state machine has stopped, also in the STOPPED files of earlier releases."""
+
 
 # -- attach -----------------------------------------------------------------------------------------------------------
 
@@ -174,6 +177,9 @@ class Stopped:
 
     index: LogIndex
     why: str
+
+    def describe(self) -> str:
+        return f"{MACHINE_STOPPED}{self.index}: {self.why}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

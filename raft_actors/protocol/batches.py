@@ -11,9 +11,10 @@ and it is decoded only when its entry is applied. *Fragments* are the byte strin
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from struct import Struct, pack
-from typing import Final, NamedTuple, NewType, TypeAlias
+from typing import Any, Final, NamedTuple, NewType, TypeAlias
 
 from xxhash import xxh3_64_intdigest
 
@@ -56,6 +57,21 @@ def encode_batch(batch: Batch) -> bytes:
     opens = -1 if batch.opens is None else batch.opens
     head = _HEAD.pack(BATCH_VERSION, batch.client_id, batch.sequence, batch.acked_below, opens)
     return head + join_fragments(batch.commands)
+
+
+def as_bytes(value: Any, name: str) -> bytes:
+    """Returns a caller's bytes-like command or request as `bytes`, and raises `TypeError` for anything else.
+
+    `bytes(5)` would return five zero bytes instead.
+    """
+    if type(value) is bytes:
+        return value
+    with suppress(TypeError), memoryview(value) as view:
+        if view.ndim:  # NumPy's numbers have a buffer too, without dimensions
+            return view.tobytes()
+    raise TypeError(
+        f"a {name} must be bytes-like, not {type(value).__name__}: encode it, for example with pickle.dumps"
+    )
 
 
 def raw_batch(commands: Sequence[bytes]) -> bytes:

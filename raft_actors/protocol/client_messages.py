@@ -34,6 +34,7 @@ from raft_actors.protocol.rejections import (
     AwaitingFirstSnapshot,
     InDoubt,
     LogFull,
+    MachineStopped,
     NotLeader,
     Overloaded,
     ShuttingDown,
@@ -174,9 +175,19 @@ Answer: TypeAlias = (
     | ShuttingDown
     | AwaitingFirstSnapshot
     | InDoubt
+    | MachineStopped
 )
 QueryAnswer: TypeAlias = (
-    QueryDone | NotLeader | Overloaded | Unknown | Superseded | Uploading | NoArchive | AwaitingFirstSnapshot | InDoubt
+    QueryDone
+    | NotLeader
+    | Overloaded
+    | Unknown
+    | Superseded
+    | Uploading
+    | NoArchive
+    | AwaitingFirstSnapshot
+    | InDoubt
+    | MachineStopped
 )
 
 ANSWER: Final[Codec[Answer]] = Codec(Answer, version=PROTOCOL_VERSION)

@@ -62,6 +62,14 @@ class AwaitingFirstSnapshot:
     """Names the path. The leader adds why its last upload failed, if it did."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MachineStopped:
+    """Definite, nothing was appended or read: this member's state machine has stopped. Ask another member."""
+
+    why: str
+    """Names the entry, and the exception's class and line. It holds no user values."""
+
+
 @dataclass(frozen=True, slots=True)
 class ShuttingDown:
     """Definite, nothing was appended: the group uploads its last writes, and then ends."""

@@ -55,6 +55,7 @@ from raft_actors.network.actors import (
 )
 from raft_actors.network.names import check_group, peer_name, server_name
 from raft_actors.network.ray_internals import is_ray_client
+from raft_actors.protocol.batches import as_bytes
 from raft_actors.protocol.client_messages import CONSISTENCIES, Consistency
 from raft_actors.recording.recorder import Recorder
 from raft_actors.recording.schema import Row
@@ -303,8 +304,9 @@ class Group(Closing):
 
         Raises:
             OperationError: The call failed. Its `outcome` says whether the command may still be applied.
+            TypeError: `command` is not bytes-like.
         """
-        return self._requester.wait(_Command(command, exempt), timeout_s)
+        return self._requester.wait(_Command(as_bytes(command, "command"), exempt), timeout_s)
 
     def query(
         self,
@@ -325,8 +327,11 @@ class Group(Closing):
 
         Raises:
             OperationError: The call failed.
+            TypeError: `request` is not bytes-like.
         """
-        return self._requester.wait(_Query(request, _chosen(consistency, self._consistency)), timeout_s)
+        return self._requester.wait(
+            _Query(as_bytes(request, "request"), _chosen(consistency, self._consistency)), timeout_s
+        )
 
     def flush(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> None:
         """Returns when the archive at `storage_path` holds every command that was acknowledged before the call.
@@ -419,8 +424,9 @@ class AsyncGroup:
 
         Raises:
             OperationError: The call failed. Its `outcome` says whether the command may still be applied.
+            TypeError: `command` is not bytes-like.
         """
-        return await self._requester.perform(_Command(command, exempt), timeout_s)
+        return await self._requester.perform(_Command(as_bytes(command, "command"), exempt), timeout_s)
 
     async def query(
         self,
@@ -441,8 +447,11 @@ class AsyncGroup:
 
         Raises:
             OperationError: The call failed.
+            TypeError: `request` is not bytes-like.
         """
-        return await self._requester.perform(_Query(request, _chosen(consistency, self._consistency)), timeout_s)
+        return await self._requester.perform(
+            _Query(as_bytes(request, "request"), _chosen(consistency, self._consistency)), timeout_s
+        )
 
     async def flush(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> None:
         """Returns when the archive at `storage_path` holds every command that was acknowledged before the call.

@@ -45,6 +45,7 @@ from raft_actors.network.actors import (
 )
 from raft_actors.network.head import note_change
 from raft_actors.network.names import check_group, faults_name, keeper_name, server_name
+from raft_actors.protocol.application_messages import MACHINE_STOPPED
 from raft_actors.storage.inspection import delete_beside, delete_directory, member_directories, member_path
 
 LOG: Final = logging.getLogger("raft_actors.cluster")
@@ -115,6 +116,9 @@ def stop_group(group: str, *, delete_data: bool, flush: bool = True, flush_timeo
         ray.kill(successor, no_restart=False)
     if unflushed is not None:
         raise _stopped_without_flush(group, unflushed) from unflushed
+    for failure in [each for each in failures if MACHINE_STOPPED in each]:  # this shutdown is a part of the cure
+        LOG.warning("store=%s the next start retries a member that had failed: %s", group, failure)
+        failures.remove(failure)
     if failures:
         raise PeerFailed(
             f"store {group!r} was shut down, but with errors: {'; '.join(failures)}; fix their causes before you "

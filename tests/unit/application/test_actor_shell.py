@@ -7,6 +7,7 @@ attachment to the peer has a new *epoch*.
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import threading
 import time
@@ -41,6 +42,7 @@ from raft_actors.protocol.client_messages import (
     encode_submit,
 )
 from raft_actors.protocol.frames import IpcFrame, IpcKind
+from raft_actors.protocol.rejections import MachineStopped
 from raft_actors.relay.bundles import RELAY_ID_BYTES, decode_frames, encode_frames
 from tests.support.application.builders import Committed, Journal, apply_request, batch, encoded, entry, noop
 from tests.support.application.fake_peer import CLUSTER, LONG_S, attached, until
@@ -409,7 +411,7 @@ class TestCommands:
             assert isinstance(answer, Stopped)
             assert (answer.index, "ZeroDivisionError" in answer.why, "secret" in answer.why) == (1, True, False)
             assert "ZeroDivisionError" in await pair.error()
-            assert await pair.submit(b"b") == NotLeader(leader=None)
+            assert await pair.submit(b"b") == await pair.query(b"all") == MachineStopped(why=answer.describe())
             peer.close()
             failed = await pair.listening.accept()
             await failed.answer_attach(NotReady(why="member 0 is failed"))
@@ -417,6 +419,38 @@ class TestCommands:
             await until(context.ended.is_set)
 
         run_with_actor(scenario, Broken)
+
+    @pytest.mark.parametrize("is_users_class", [True, False])
+    def test_an_error_names_the_machines_own_line_and_only_a_users_class_logs_its_text(
+        self, is_users_class: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        class Parsing(Journal):
+            def apply(self, index: int, command: bytes) -> bytes:
+                return bytes(json.loads(command))
+
+        async def scenario(pair: Pair) -> None:
+            peer, request = await pair.attached()
+            answer = await peer.apply(apply_request(1, entry(b"a"), epoch=request.epoch))
+            line = Parsing.apply.__code__.co_firstlineno + 1
+            assert answer == Stopped(index=LogIndex(1), why=f"JSONDecodeError in apply ({__file__}:{line})")
+
+        monkeypatch.setattr(actor_module.LOG, "handlers", [caplog.handler])
+        run_with_actor(scenario, Parsing if is_users_class else lambda _: Parsing())
+        assert "JSONDecodeError" in caplog.text
+        assert ("Expecting value" in caplog.text) == is_users_class
+
+    def test_a_restarted_server_repeats_why_the_machine_stopped_until_its_peer_runs(self) -> None:
+        async def scenario(pair: Pair) -> None:
+            peer = await pair.listening.accept()
+            why = "member 0 is failed: the state machine stopped at index 3: KeyError in apply (bank.py:7)"
+            await peer.answer_attach(NotReady(why=why, has_failed=True))
+            await until(lambda: pair.actor._peer_has_failed)
+            assert await pair.submit(b"a") == await pair.query(b"all") == MachineStopped(why=why)
+            await peer.answer_attach(attached())
+            await until(lambda: not pair.actor._peer_has_failed)
+            assert isinstance(await pair.query(b"all", consistency="stale"), QueryDone)
+
+        run_with_actor(scenario)
 
     def test_no_read_is_served_while_the_peer_has_failed(self) -> None:
         """The peer may have failed because this state diverged from the majority's."""
