@@ -52,6 +52,7 @@ from raft_actors.application.reads import Known, ReadRounds, settle
 from raft_actors.application.settings import HostLimits, Ticket, decode_settings
 from raft_actors.application.slow_calls import SlowCalls
 from raft_actors.application.snapshot_transfer import SnapshotTransfer
+from raft_actors.application.versions import versions_of
 from raft_actors.clock import COUNTS_SLEEP, lease_clock_ms, monotonic_ms
 from raft_actors.core.types import LogIndex, MemberId, WriteClass
 from raft_actors.errors import ConfigError, OperationError
@@ -140,6 +141,10 @@ class ServerRow(TypedDict):
 
     member_id: int
     attached: bool
+    restoring: bool
+    """Whether the application is reading a snapshot."""
+    machine_version: int | None
+    """The `version` of a user's class; None for the store."""
     applied_index: int
     state_hash: str | None
     waiting: int
@@ -183,6 +188,8 @@ class ApplicationActor:
         self._member_id = member_id
         self._member = f"{group}/{member_id}"
         self._machine = machine
+        self._versions = versions_of(machine)
+        self._is_restoring = False
         self._host_limits = limits or HostLimits()
         self._ended = EndedAttempts(self._host_limits.attempts_remembered_max)
         """The attempts that were answered. Kept here, so that they are remembered when the host is replaced."""
@@ -336,6 +343,7 @@ class ApplicationActor:
                     applied_index=self._host.applied_index if self._host is not None else LogIndex(0),
                     checkpoints=self._host.checkpoints() if self._host is not None else (),
                     provenance=self._host.provenance if self._host is not None else None,
+                    machine_version=None if self._versions is None else self._versions.own,
                 )
             )
             try:
@@ -367,13 +375,16 @@ class ApplicationActor:
         collect_all()  # free the old state and any failed restore: two states at a time are enough
         self._error = f"it reads the peer's snapshot of index {restore.index}"
         began_s = time.monotonic()
+        self._is_restoring = True
         try:
             host = await self._snapshots.restore(restore, partial(self._new_host, restore.settings))
         except Exception as failure:  # the file is gone, damaged or unreadable: the peer will name another
+            self._is_restoring = False
             self._record(RESTORING, failure)
             took_s = time.monotonic() - began_s  # each attempt may read the whole state
             await asyncio.sleep(max(self._restore_backoff.next_pause(), min(took_s, FORGET_S / 2)))
             return False
+        self._is_restoring = False
         self._restore_backoff.reset()
         self._failures.clear(RESTORING)
         self._host, self._cluster_id, self._error, self._peer_has_failed = host, restore.cluster_id, None, False
@@ -383,7 +394,7 @@ class ApplicationActor:
     def _new_host(self, settings: bytes) -> ApplicationHost:
         decoded = decode_settings(settings)
         machine = create_machine(self._machine, decoded.machine)
-        return ApplicationHost(machine, decoded.sessions, self._host_limits, self._ended)
+        return ApplicationHost(machine, decoded.sessions, self._host_limits, self._ended, self._versions)
 
     def _schedule_check(self, wait_s: float) -> None:
         """Schedule `_check` in `wait_s` seconds, unless it is already due sooner."""
@@ -472,6 +483,8 @@ class ApplicationActor:
         host = self._host
         if host is None:
             return application_messages.WrongEpoch()
+        if host.stopped is not None:
+            return host.stopped
         try:
             return host.apply(request, is_time_up)
         except ApplicationStopped as stopped:
@@ -732,6 +745,8 @@ class ApplicationActor:
         return {
             "member_id": int(self._member_id),
             "attached": host is not None and host.epoch is not None,
+            "restoring": self._is_restoring,
+            "machine_version": None if self._versions is None else self._versions.own,
             "applied_index": host.applied_index if host is not None else 0,
             "state_hash": host.state_hash.hex() if host is not None else None,
             "waiting": host.waiting_count if host is not None else 0,

@@ -36,6 +36,7 @@ from raft_actors.application.settings import (
     Ticket,
 )
 from raft_actors.application.slow_calls import SlowCalls
+from raft_actors.application.versions import Versions
 from raft_actors.core.entries import Command, Configuration, Entry, Noop, Payload
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, EntryId, LogIndex, Term
 from raft_actors.errors import RaftActorsError
@@ -52,7 +53,7 @@ from raft_actors.protocol.application_messages import (
     TermLost,
     WrongEpoch,
 )
-from raft_actors.protocol.batches import encode_outcomes, split_batches
+from raft_actors.protocol.batches import encode_outcomes, split_batches, tagged_version
 from raft_actors.protocol.client_messages import Answer, Attempt, QueryAnswer, QueryDone, QueryFailed, Unknown
 from raft_actors.protocol.codec import COUNT_MAX, FieldReader, Malformed, join_fragments, pack_fields
 
@@ -141,15 +142,20 @@ class ApplicationHost:
         sessions: SessionLimits,
         limits: HostLimits | None = None,
         ended: EndedAttempts | None = None,
+        versions: Versions | None = None,
     ) -> None:
         """`machine` and `sessions` follow the genesis record. `limits` are local to this process, and so is `ended`,
-        which holds the attempts that ended at earlier hosts."""
+        which holds the attempts that ended at earlier hosts. `versions` are those of a user's class."""
         limits = limits or HostLimits()
         self._machine = machine
         self._batch_machine = BatchMachine(machine)
         self._sessions = Sessions(sessions)
         self._state_hash = StateHash(limits.checkpoints_max)
-        self._proposals = Proposals(limits, EndedAttempts(limits.attempts_remembered_max) if ended is None else ended)
+        ended = EndedAttempts(limits.attempts_remembered_max) if ended is None else ended
+        self._proposals = Proposals(limits, ended, None if versions is None else versions.own)
+        self._versions = versions
+        self._has_own_commands = False
+        """Whether this host has applied commands that were tagged with its own version."""
         self._reads = Reads(limits)
         self.epoch: Epoch | None = None
         """The epoch of the current attachment; None while detached."""
@@ -268,7 +274,8 @@ class ApplicationHost:
         The stream has the state hash, the provenance, the sessions, and then the machine's own snapshot
         (docs/internals/formats.md). Raises `ApplicationStopped`.
         """
-        self._raise_if_stopped()
+        if self.stopped is None or not self.stopped.wants_snapshot:
+            self._raise_if_stopped()
         agreed = provenance.agreed
         # `agreed` is the last checkpoint on which a majority agreed. This state may not have reached it yet.
         if agreed is None or agreed.index > self.applied_index:
@@ -350,16 +357,28 @@ class ApplicationHost:
             f"entry {index} after {self.applied_index}: they come in the log's order"
         )
         assert entry.term >= self._applied_term, f"entry {index}: terms never fall along a log (Raft §5.3)"
+        data = entry.payload.data if isinstance(entry.payload, Command) else b""
+        batches = split_batches(data)
+        if self._versions is not None:
+            self._check_version(self._versions, index, tagged_version(batches))
         try:
             self._batch_machine.begin_entry(index, entry.stamp_ms)
         except BaseException as failure:
             raise self._stop(index, failure) from failure
-        data = entry.payload.data if isinstance(entry.payload, Command) else b""
-        outcomes = self._sessions.apply_entry(index, entry.stamp_ms, split_batches(data), partial(self._run, index))
+        outcomes = self._sessions.apply_entry(index, entry.stamp_ms, batches, partial(self._run, index))
         self._state_hash.extend(entry, data, encode_outcomes(outcomes))
         self.applied_index, self._applied_term = index, entry.term
         if proposal is not None:
             self._proposals.applied(proposal, index, entry.term, outcomes)
+
+    def _check_version(self, versions: Versions, index: LogIndex, logged: int | None) -> None:
+        """Stop before an entry whose commands the class must not apply."""
+        if (why := versions.refusal(logged)) is not None:
+            # Take a snapshot only if one is needed, because the other class may be unable to read it.
+            self.stopped = Stopped(index=index, why=why, wants_snapshot=self._has_own_commands)
+            self._end_epoch(STOPPED)
+            raise ApplicationStopped(self.stopped.describe(), index=index, why=why)
+        self._has_own_commands = self._has_own_commands or logged == versions.own
 
     def _machine_snapshot(self) -> Iterator[bytes]:
         with contained():

@@ -39,6 +39,7 @@ from raft_actors.protocol.batches import (
     SequenceTaken,
     join_batches,
     raw_batch,
+    version_tag,
 )
 from raft_actors.protocol.client_messages import Answer, Attempt, AttemptKey, Done, TooLarge, Unknown
 
@@ -103,7 +104,9 @@ _Entry: TypeAlias = tuple[_Waiting, ...]
 class Proposals:
     """The waiting attempts of one application. Answers collect until `take_answers`."""
 
-    def __init__(self, limits: HostLimits, ended: EndedAttempts) -> None:
+    def __init__(self, limits: HostLimits, ended: EndedAttempts, version: int | None = None) -> None:
+        """`version` is that of a user's class. Each entry with commands is tagged with it."""
+        self._tags = [] if version is None else [version_tag(version)]
         self._limits = limits
         self._ended = ended
         self._answers: list[tuple[Ticket, Answer]] = []
@@ -204,12 +207,13 @@ class Proposals:
         Urgent attempts go first, the newest in front. An entry holds one class, by which the peer accepts or rejects
         it. `preface`: a command without a session, applied right before the clients' commands.
         """
+        assert preface is None or not self._tags, "only the store has a preface, and only a user's class a version"
         self._pipeline.measure(now_ms)
         if not self._queue:
             return None
         if not self._pipeline.has_space(self._first_class, self._queued_commands, self._queued_bytes, now_ms):
             return None
-        preface_batches = [] if preface is None else [raw_batch([preface])]
+        preface_batches = self._tags if preface is None else [raw_batch([preface])]
         entry: list[_Waiting] = []
         command_count, size_bytes = 0, sum(FRAME_BYTES + len(batch) for batch in preface_batches)
         if preface_batches and self._reject_above(self._limits.proposal_bytes_max - size_bytes):
@@ -226,6 +230,8 @@ class Proposals:
             ):
                 break
             entry.append(waiting)
+        if self._tags and not any(waiting.attempt.command_count for waiting in entry):
+            preface_batches = []  # such as a start's first write, which every version may apply
         self._proposal_count += 1
         self._pipeline.begin(self._proposal_count, self._first_class, now_ms)
         for waiting in entry:
@@ -277,7 +283,7 @@ class Proposals:
         if entry is None:
             return  # it was given up before
         self._pipeline.end(number, is_applied=True)
-        surplus = len(outcomes) - len(entry)  # 1 if the entry begins with a preface, whose outcome no caller waits for
+        surplus = len(outcomes) - len(entry)  # 1 if the entry begins with a preface or a tag, for which no caller waits
         assert surplus in (0, 1), f"entry {index}: {len(outcomes)} outcomes for {len(entry)} batches and a preface"
         for waiting, outcome in zip(entry, outcomes[surplus:], strict=True):
             match outcome:

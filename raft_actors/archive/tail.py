@@ -27,6 +27,7 @@ class Tail:
     def __init__(self, found: Survey, record: RecordName, point: Point) -> None:
         listing = found.listing
         self.index = point.last.index
+        self.snapshot_index = point.snapshot.upload.index
         self.snapshot_us = point.snapshot.time_us
         self.snapshot_bytes = listing.size_bytes([point.snapshot, *point.snapshot.parts()])
         self.log_bytes = listing.size_bytes(point.segments)

@@ -151,6 +151,10 @@ class Uploader:
         """Takes the latest change of the settings that the member knows to be committed."""
         self._change = change
 
+    def want_snapshot(self, index: int) -> None:
+        """Makes a snapshot due in the next step, unless a restore would begin with one that covers `index`."""
+        self._snapshots.wanted_index = index
+
     def close(self) -> None:
         """Abandons the snapshot upload in progress, if any. A later clean-up deletes its parts."""
         self._snapshots.close()
@@ -167,6 +171,7 @@ class Uploader:
             ended=self._heartbeats.has_ended and self._may_end(),
             snapshot_pending=self._snapshot_due_s() < inf,
             snapshot_floor=self._snapshots.floor or 0,
+            snapshot_index=0 if self._tail is None else self._tail.snapshot_index,
         )
 
     # -- survey ---------------------------------------------------------------------------------------------------

@@ -40,6 +40,7 @@ class RunningOptions(TypedDict, total=False):
     allow_unsafe_data_dir: bool
     record_dir: str | None
     faults: bool
+    has_user_class: bool
     runtime_env: dict[str, Any] | None
     storage_path: str | None
     storage_options: dict[str, str] | None

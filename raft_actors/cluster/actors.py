@@ -150,6 +150,12 @@ def peers_of(group: str) -> dict[MemberId, Any]:
     return {member_id: peer for member_id, peer in found.items() if peer is not None}
 
 
+def servers_of(group: str) -> dict[MemberId, Any]:
+    """Returns the handles of the existing servers."""
+    found = {member_id: find_actor(server_name(group, member_id)) for member_id in members_with_actors(group)}
+    return {member_id: server for member_id, server in found.items() if server is not None}
+
+
 def peers_were_made_with(group: str, timeout_s: float) -> PeerOptions | None:
     """Asks the peers for the options they were created with. Returns None if no peer answers."""
     refs = {member_id: begin(peer, "made_with") for member_id, peer in peers_of(group).items()}
@@ -416,6 +422,7 @@ class Actors:
                 allow_unsafe_data_dir=options.allow_unsafe_data_dir,
                 open_storage=options.open_storage,
                 archive=self.archive,
+                has_user_class=options.has_user_class,
             )
             actor_options = {**peer_actor_options(peer), **own_variables(), **pin}
             if options.placement is None:

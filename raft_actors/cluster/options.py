@@ -24,6 +24,7 @@ import ray
 
 from raft_actors._version import __version__
 from raft_actors.application.machine import MachineSource
+from raft_actors.application.versions import versions_of
 from raft_actors.client.discovery import RunningOptions
 from raft_actors.client.limits import require_capacity_for_batches
 from raft_actors.config import ARCHIVE_SETTINGS, RECORD_BYTES_MAX, ArchiveOptions, RaftConfig, check_record_bytes_max
@@ -230,6 +231,7 @@ class GroupOptions:
             if (check := option.metadata.get("check")) and (value := getattr(self, option.name)) is not None:
                 check(option.name, value)
         require_capacity_for_batches(self.config)
+        versions_of(self.machine)  # for its `ConfigError`
         if self.placement is not None and len(self.placement) != self.members:
             raise ConfigError(
                 f"placement has {len(self.placement)} label selectors, but the store has {self.members} members: "
@@ -269,6 +271,11 @@ class GroupOptions:
             )
 
     @property
+    def has_user_class(self) -> bool:
+        """Whether the state machine is a user's class. The store's comes from a factory."""
+        return isinstance(self.machine, type)
+
+    @property
     def recovers_by_itself(self) -> bool:
         """Whether `recover_after_s` is set, and has not been turned off again with `math.inf`."""
         return self.recover_after_s not in (None, math.inf)
@@ -293,6 +300,7 @@ class GroupOptions:
             "placement": None if self.placement is None else [dict(labels) for labels in self.placement],
             "storage_options": self.archive and dict(self.archive.storage_options),
             "restore_from": self.restore_from and self.restore_from.storage_path,
+            "has_user_class": self.has_user_class,
             "state_machine": _name_of(self.machine),
             "storage": _name_of(self.open_storage),
         }

@@ -21,6 +21,8 @@ class PeerStarted:
     """The state was restored from disk. The first event of every process."""
 
     now_ms: int
+    drops_covered: bool = False
+    """Whether to drop from memory the entries that the newest snapshot covers, so that no member is sent them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -171,7 +171,13 @@ def release_covered(state: State) -> None:
 
     The disk keeps them, in case the snapshot is damaged.
     """
-    if state.snapshot is not None and releasable_bytes(state):
+    if releasable_bytes(state):
+        drop_covered(state)
+
+
+def drop_covered(state: State) -> None:
+    """Like `release_covered`, even if a member lacks those entries. That member is then offered the snapshot."""
+    if state.snapshot is not None:
         state.log.compact(state.snapshot.last.index)
         state.configurations.compacted(state.snapshot.last.index)
 

@@ -151,6 +151,8 @@ def _dispatch(state: State, event: Event, out: list[Effect]) -> None:
             roles.step_down(state, event, out)
         case PeerStarted(now_ms=now_ms):
             read_lease.note_restored_read_leases(state, now_ms)
+            if event.drops_covered:
+                snapshotting.drop_covered(state)
         case StandbysDue():
             pass  # `_run_enabled_actions` ends the delay
         case _:

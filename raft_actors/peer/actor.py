@@ -42,7 +42,7 @@ from raft_actors.preflight import require_calls
 from raft_actors.process import end_process, give_memory_back, niceness, switch_threads_often
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import listener_address
-from raft_actors.protocol.batches import as_bytes, join_batches, raw_batch
+from raft_actors.protocol.batches import as_bytes, join_batches, raw_batch, version_tag
 from raft_actors.protocol.slices import INLINE_BYTES_MAX, SLICE, SLICE_REQUEST
 from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.columns import Lines
@@ -183,7 +183,15 @@ class RayPeer(Peer):
 
         Raises `OperationError`, definite when nothing was appended, and `TypeError` unless `command` is bytes-like.
         """
-        answer = self.propose(join_batches([raw_batch([as_bytes(command, "command")])]))
+        batches = [raw_batch([as_bytes(command, "command")])]
+        if self._options.has_user_class:
+            state = None if (runtime := self.runtime) is None else runtime.engine.state
+            if runtime is None or (version := runtime.engine.replays.version) is None:
+                # Only the server knows the version of its class, and it has yet to attach.
+                leader = None if state is None or state.leading is not None else state.leader_hint
+                return application_messages.NotLeader(leader=leader)
+            batches.insert(0, version_tag(version))
+        answer = self.propose(join_batches(batches))
         match answer:
             case application_messages.Started() | application_messages.NotLeader():
                 return answer

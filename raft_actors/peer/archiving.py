@@ -79,6 +79,8 @@ class UploadOrder:
     """Whether the newest restore point must be read back before the clean shutdown is recorded."""
     change: ArchiveSettings | None = None
     """The latest committed change of the archive's settings."""
+    snapshot_index: int = 0
+    """The archive needs a snapshot that covers this index."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,6 +106,8 @@ class UploadProgress:
     """Whether a snapshot has yet to be uploaded."""
     snapshot_floor: int = 0
     """The index that the next snapshot has to cover."""
+    snapshot_index: int = 0
+    """The index of the snapshot with which a restore would begin; 0 if it is unknown."""
 
 
 class ArchiveRow(TypedDict, total=False):
@@ -165,6 +169,10 @@ class ArchiveControl:
         restore would return to an earlier generation."""
         self._snapshot_floor = 0
         """The index that the next uploaded snapshot has to cover, as of the last step."""
+        self.snapshot_index = 0
+        """The index of the snapshot with which a restore would begin, as of the last step; 0 if it is unknown."""
+        self.wanted_snapshot_index = 0
+        """A restore should replay no entry up to this index, because a user's class may have changed since."""
         self._asking: set[MemberId] = set()
         """Members that have been asked whether the generation is restorable, and have not replied yet."""
         self.superseded: Superseded | None = None
@@ -287,6 +295,12 @@ class ArchiveControl:
             self._wanted_index = max(self._wanted_index, index)
             self._step_now(now_ms)
 
+    def want_snapshot(self, index: int, now_ms: int) -> None:
+        """Upload a snapshot whenever this peer leads and the archive has none that covers `index`."""
+        if index > self.wanted_snapshot_index:
+            self.wanted_snapshot_index = index
+            self._step_now(now_ms)
+
     def reject_writes(self, until_ms: int) -> None:
         """Begin a shutdown by rejecting writes until `until_ms`. If the shutdown is interrupted, writes then resume."""
         self._writes_resume_ms = until_ms
@@ -376,6 +390,7 @@ class ArchiveControl:
             wanted_index=self._wanted_index,
             ends=self.is_ending,
             verifies=self._verifies,
+            snapshot_index=self.wanted_snapshot_index,
             change=ArchiveSettings.from_annotations(self._annotations),
         )
 
@@ -387,6 +402,7 @@ class ArchiveControl:
             return
         self._owner, self._snapshot_floor = progress.owner, progress.snapshot_floor
         self._settings = progress.settings
+        self.snapshot_index = progress.snapshot_index
         self._last_loss = progress.last_loss or self._last_loss
         if progress.retention_warning and self._retention_warning is None:
             self._retention_warning = progress.retention_warning

@@ -36,6 +36,7 @@ from raft_actors.peer.environment import Ports
 from raft_actors.peer.feed import ApplicationFeed
 from raft_actors.peer.leadership import INTERNAL_REQUEST_ID, ElectionTimer, LeaderHealth, Successor
 from raft_actors.peer.membership import Invitations, standing_in
+from raft_actors.peer.replays import ClosedLog, ReplayGuard, opened_log
 from raft_actors.peer.snapshot_files import FileOrderResult
 from raft_actors.peer.snapshots import NotSaved, SnapshotManager
 from raft_actors.peer.state_hash import HashReport, HashWatch
@@ -79,10 +80,12 @@ class PeerEngine:
         check_every_event: bool = False,
         archive_uri: str | None = None,
         is_pending: bool = False,
+        has_user_class: bool = False,
     ) -> None:
         """`node`: this member's address, for messages. `check_every_event`: check the state's invariants after every
         event, not just once a second. `archive_uri`: the path of the group's archive, if it has one. `is_pending`: this
-        member does not know yet that its generation is restorable from that archive."""
+        member does not know yet that its generation is restorable from that archive. `has_user_class`: the state
+        machine is a user's class, whose code may have changed since the log was written."""
         self.state = state
         self.genesis = genesis
         self.dropped: Counter[str] = Counter()
@@ -120,7 +123,11 @@ class PeerEngine:
         self._checked_ms, self._checked_seq = now_ms, WriteSeq(0)
         """Time of the last full state check, and the newest write then: entries change only with a write."""
         self._hashes_reported_ms = now_ms
-        step(state, events.PeerStarted(now_ms=now_ms))  # has no effects
+        self.replays = ReplayGuard(state, self.snapshots)
+        self.opened_log = opened_log(state) if has_user_class else None
+        if self.archive is not None and self.opened_log is not None:  # the last shutdown may have failed to upload it
+            self.archive.wanted_snapshot_index = self.opened_log.snapshot_index
+        step(state, events.PeerStarted(now_ms=now_ms, drops_covered=has_user_class))  # has no effects
         self.election_timer.restart(state.timer_id, now_ms)
         ports.timers_changed()
 
@@ -166,7 +173,9 @@ class PeerEngine:
     def propose(self, proposal_id: int, data: bytes, write_class: WriteClass = WriteClass.ORDINARY) -> None:
         """Propose `data` as a log entry. Calls `proposal_ended` before it returns."""
         now_ms = self._clock.now_ms()
-        if self.archive is not None and (archive_rejection := self.archive.rejection(now_ms)):
+        if self.replays.is_closed(now_ms) and data:
+            self._ports.proposal_ended(proposal_id, application_messages.ShuttingDown())
+        elif self.archive is not None and (archive_rejection := self.archive.rejection(now_ms)):
             self._ports.proposal_ended(proposal_id, archive_rejection)
         elif self.state_hashes.in_doubt:
             self._ports.proposal_ended(proposal_id, application_messages.InDoubt())
@@ -211,6 +220,31 @@ class PeerEngine:
             self.snapshots.want(number, self.state.commit_index)  # clients learn what is applied before we do
             self._ports.tick_soon()
 
+    def close_log(self, for_ms: int, archive_index: int = 0) -> ClosedLog:
+        """Handle a shutdown's poll: reject commands for `for_ms`, and as the leader append one empty entry.
+
+        `archive_index`: unless it is 0, the archive must get a snapshot that covers this index.
+        """
+        state, archive, now_ms = self.state, self.archive, self._clock.now_ms()
+        self.replays.close(now_ms, for_ms)
+        if state.role is Role.LEADER and self.replays.final_term != state.current_term:
+            last_before = state.log.last
+            self.propose(INTERNAL_REQUEST_ID, b"", WriteClass.URGENT)
+            if state.log.last != last_before:
+                self.replays.final_term = state.current_term
+        if archive is not None:
+            archive.want(state.commit_index, now_ms)  # the last commands must not wait for a slow snapshot
+            archive.want_snapshot(archive_index, now_ms)
+        self._ports.tick_soon()
+        return ClosedLog(
+            voters=frozenset(voter.member_id for voter in state.configurations.in_force.voters()),
+            others=frozenset(each.member_id for each in state.configurations.others(state.member_id)),
+            final_index=self.replays.final_index(),
+            snapshot_progress=self.snapshots.progress(),
+            archived_snapshot_index=0 if archive is None else archive.snapshot_index,
+            archive_error=None if archive is None else archive.error,
+        )
+
     def renew_unreadable_snapshot(self, index: LogIndex, asker: DirectoryId, why: str) -> bool:
         """Renew a snapshot whose file could not be read for `asker`. Returns False if that is impossible, because
         the application needs this very file. The process must then end."""
@@ -242,6 +276,9 @@ class PeerEngine:
 
         Rejects while the state hashes are in doubt. Only the attached application gets a read lease.
         """
+        if isinstance(request, application_messages.AskReadLease) and self.replays.is_closed(self._clock.now_ms()):
+            self._ports.read_ended(read_id, application_messages.Overloaded())  # a read lease is an entry
+            return
         if self.state_hashes.in_doubt:
             self._ports.read_ended(read_id, application_messages.InDoubt())
         elif isinstance(request, application_messages.Read):
@@ -254,6 +291,8 @@ class PeerEngine:
     def heartbeat_due(self) -> None:
         """Handle the end of a heartbeat interval. Earlier jobs in the inbox may have changed the leadership."""
         due_ms = self.feed.entry_due_ms(self.state.log.last.index)
+        if self.replays.is_closed(self._clock.now_ms()):
+            due_ms = None
         served_ms = None if self.state_hashes.in_doubt else self.feed.served_ms  # in doubt, renewals are rejected too
         self.handle(events.HeartbeatDue(now_ms=self._clock.now_ms(), entry_due_ms=due_ms, served_ms=served_ms))
 
@@ -298,7 +337,8 @@ class PeerEngine:
         if self.state.role is Role.LEADER and (probe := self.feed.probe(now_ms)) is not None:
             self._ports.apply(probe)
         archive_waits = self.archive is not None and self.archive.awaits_snapshot
-        if archive_waits and self._snapshot_may_block and self.snapshots.awaits_application:
+        shutdown_waits = self.replays.is_closed(now_ms)  # a new leader's entry would cost the archive another snapshot
+        if (archive_waits or shutdown_waits) and self._snapshot_may_block and self.snapshots.awaits_application:
             self._leader_health.excuse_application(self.feed.absent_ms(now_ms), now_ms)
         why_not = self._leader_health.why_not(self.state, self.feed.absent_ms(now_ms), now_ms)
         if self.state.role is Role.LEADER and why_not is not None:
@@ -324,7 +364,10 @@ class PeerEngine:
         self.snapshots.poll(
             now_ms, applied_index=self.feed.applied_index if may_take_snapshot else None, log_bytes=self.log_bytes
         )
-        if self.snapshots.needs_compaction(self.log_bytes, now_ms):
+        if (refusal := self.replays.failure(now_ms)) is not None:
+            self._ports.failed(refusal)
+        # A shutdown's snapshot has never been restored, so the disk keeps the entries before it.
+        if self.snapshots.needs_compaction(self.log_bytes, now_ms) and not self.replays.is_closed(now_ms):
             self._compact_to_newest_snapshot()
         renewal_needs_entry = self.state.role is Role.LEADER and self.snapshots.needs_entry
         if renewal_needs_entry or (self.archive is not None and self.archive.needs_entry):
@@ -410,6 +453,7 @@ class PeerEngine:
         has_our_state = request.cluster_id == self.genesis.cluster_id
         applied_index = request.applied_index if has_our_state else LogIndex(0)
         snapshot, cluster_id = self.state.snapshot, application_messages.ClusterId(self.genesis.cluster_id)
+        self.replays.version = request.machine_version
         if snapshot is not None and (applied_index == 0 or applied_index < self.state.log.base.index):
             return application_messages.Restore(
                 cluster_id=cluster_id,
@@ -453,7 +497,10 @@ class PeerEngine:
             self.feed.lost(call_id, now_ms)
             return
         outcome = self.feed.answered(call_id, answer, self.state.log.last.index, now_ms)
-        if isinstance(outcome, application_messages.Stopped):
+        if isinstance(outcome, application_messages.Stopped) and outcome.wants_snapshot:
+            self.feed.applied_index = LogIndex(outcome.index - 1)
+            self.replays.refused(outcome, now_ms)
+        elif isinstance(outcome, application_messages.Stopped):
             self._ports.failed(outcome.describe())
         else:
             self.state_hashes.computed(outcome)

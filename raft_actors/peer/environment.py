@@ -121,6 +121,8 @@ class PeerOptions:
     open_storage: OpenStorage = FileStorage.open
     archive: ArchiveOptions | None = None
     """Where the leader uploads the committed log; None: nowhere."""
+    has_user_class: bool = False
+    """Whether the state machine is a user's class, and not the store (replays.py)."""
 
 
 class Environment(Protocol):

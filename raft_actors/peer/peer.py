@@ -51,8 +51,10 @@ from raft_actors.failures import SUCCESSOR_S, Failures, describe
 from raft_actors.network.names import shell_command
 from raft_actors.peer.disk import Writer, close_storage
 from raft_actors.peer.disk_faults import FAILING, DiskFault, WriteWatch, error_number
+from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.environment import Environment, PeerOptions
 from raft_actors.peer.membership import Membership, well_formed
+from raft_actors.peer.replays import OpenedLog, has_commands_after
 from raft_actors.peer.runtime import ASK_TIMEOUT_MS, Runtime
 from raft_actors.peer.snapshots import NotSaved, Saved
 from raft_actors.peer.status import (
@@ -262,6 +264,7 @@ class Peer:
             is_pending=is_pending,
             superseded=self._superseded,
             write_watch=self._write_watch,
+            has_user_class=self._options.has_user_class,
         )
         self._writers = self.runtime.writers
         self._enter(PeerState.RUNNING)
@@ -543,6 +546,28 @@ class Peer:
         if (runtime := self.runtime) is not None:
             runtime.save_snapshot(int(timeout_s * 1000), only_for_long_replay=True)
 
+    def close_log(self, closed_s: float, archive_index: int = 0) -> object:
+        """Before a shutdown: see `PeerEngine.close_log`. Returns its `ClosedLog`, False if this peer has failed, and
+        None if it has no answer yet."""
+        if self._status.state is PeerState.FAILED:
+            return False
+        for_ms, index = int(closed_s * 1000), int(archive_index)
+        return self._ask_engine(lambda engine: engine.close_log(for_ms, index))
+
+    def save_final_snapshot(self, index: int) -> object:
+        """Before a shutdown: see `ReplayGuard.save`."""
+        covered = LogIndex(int(index))
+        return self._ask_engine(lambda engine: engine.replays.save(covered))
+
+    def has_commands_after(self, index: int) -> bool:
+        """Whether this peer runs, and its log has a command after `index`."""
+        after = int(index)
+        return self._ask_engine(lambda engine: has_commands_after(engine.state.log, after)) is True
+
+    def opened_log(self) -> OpenedLog | None:
+        """Returns what this process found on its disk; None for the store, or while this peer does not run."""
+        return None if (runtime := self.runtime) is None else runtime.engine.opened_log
+
     def await_followers(self, timeout_s: float) -> None:
         """Before a shutdown: if this peer leads, wait until the followers that keep up hold its log, or for
         `timeout_s`."""
@@ -615,6 +640,10 @@ class Peer:
         return {**self.describe(), **running}
 
     # -- inside -------------------------------------------------------------------------------------------------------
+
+    def _ask_engine(self, question: Callable[[PeerEngine], object]) -> object:
+        """Returns the result of `question`; None if this peer does not run, or its engine is late."""
+        return None if (runtime := self.runtime) is None else runtime.query(question, ASK_TIMEOUT_MS)
 
     def _write_fault(self) -> tuple[DiskFault | None, str | None]:
         """Returns the fault of a write that hangs, or of snapshots that fail, and the error for `status`."""

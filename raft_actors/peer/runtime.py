@@ -95,6 +95,7 @@ class Runtime:
         is_pending: bool = False,
         superseded: str | None = None,
         write_watch: WriteWatch | None = None,
+        has_user_class: bool = False,
     ) -> None:
         """`archive_uri`: the path of the group's archive, if any. `is_pending`: the group is not yet known to be
         restorable from there. `superseded`: why the archive is another cluster's now, if the DEPOSED file says so."""
@@ -119,6 +120,7 @@ class Runtime:
             check_every_event=check_every_event,
             archive_uri=archive_uri,
             is_pending=is_pending,
+            has_user_class=has_user_class,
         )
         if self.engine.archive is not None and superseded is not None:
             self.engine.archive.supersede(superseded)

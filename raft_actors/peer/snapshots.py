@@ -200,6 +200,10 @@ class SnapshotManager:
             self._wanted[number] = index
             self._take_backoff.shorten(0)  # a manual request suggests that the last failure's cause is fixed
 
+    def is_waiting(self, number: int) -> bool:
+        """Whether the request of this number to `want` has no answer yet."""
+        return number in self._wanted
+
     def poll(self, now_ms: int, *, applied_index: LogIndex | None, log_bytes: int) -> None:
         """Advance or start a job; called on every tick. `applied_index` is None if no application may be asked."""
         self._log_size.note_writes(now_ms)

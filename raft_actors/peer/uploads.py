@@ -179,6 +179,7 @@ class Uploads:
     async def _run_order(self, order: UploadOrder) -> UploadProgress:
         uploader = self._uploader_of(order)
         uploader.note_change(order.change)
+        uploader.want_snapshot(order.snapshot_index)
         ending = EndCheck.VERIFIED if order.verifies else EndCheck.LISTED
         wait_s = await uploader.step(order.wanted_index, ending=ending if order.ends else None)
         status = uploader.status
@@ -200,6 +201,7 @@ class Uploads:
             has_ended=status.ended,
             needs_snapshot=status.snapshot_pending,
             snapshot_floor=status.snapshot_floor,
+            snapshot_index=status.snapshot_index,
         )
 
     def _uploader_of(self, order: UploadOrder) -> Uploader:

@@ -51,6 +51,8 @@ EXCHANGE_VERSION: Final = 3
 
 MACHINE_STOPPED: Final = "the state machine stopped at index "
 """Begins the failure of a member that its state machine has stopped, also in the STOPPED files of earlier releases."""
+OTHER_VERSION: Final = "the entry's commands were accepted by version"
+"""Begins `Stopped.why` if the class has refused an entry because of its version."""
 
 
 # -- attach -----------------------------------------------------------------------------------------------------------
@@ -91,6 +93,8 @@ class Attach:
     """The checkpoints that the application still has; a restarted peer has lost its own copy."""
     provenance: Provenance | None
     """Provenance of the snapshot that the application restored; None: it has applied every entry itself."""
+    machine_version: int | None = None
+    """The `version` of a user's class; None for the store."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -173,10 +177,12 @@ class WrongEpoch:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stopped:
-    """The machine raised at this entry; this application applies nothing any more and the member must fail."""
+    """The machine raised at this entry, or refused it. It applies nothing any more, and the member must fail."""
 
     index: LogIndex
     why: str
+    wants_snapshot: bool = False
+    """Whether the state before this entry is intact, and holds commands that only this version can apply."""
 
     def describe(self) -> str:
         return f"{MACHINE_STOPPED}{self.index}: {self.why}"

@@ -79,6 +79,20 @@ def raw_batch(commands: Sequence[bytes]) -> bytes:
     return encode_batch(Batch(client_id=NO_SESSION, sequence=0, acked_below=0, opens=None, commands=list(commands)))
 
 
+def version_tag(version: int) -> bytes:
+    """The batch that begins an entry with commands for a user's class, and names the `version` that accepted them.
+
+    It has no session and no commands, so applying it changes nothing. An `acked_below` of 1 marks it as a tag.
+    """
+    return encode_batch(Batch(client_id=NO_SESSION, sequence=version, acked_below=1, opens=None, commands=[]))
+
+
+def tagged_version(batches: Sequence[Batch | None]) -> int | None:
+    """Returns the version that the batches of one entry are tagged with; None without a tag."""
+    first = batches[0] if batches else None
+    return first.sequence if first is not None and first.client_id == NO_SESSION and first.acked_below == 1 else None
+
+
 def read_head(data: bytes) -> tuple[ClientId, int, int]:
     """Returns a batch's client, sequence and command count, without decoding the commands: all that a server needs to
     pass it on. Raises `Malformed` for a wrong head or length."""

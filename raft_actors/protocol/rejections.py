@@ -72,4 +72,4 @@ class MachineStopped:
 
 @dataclass(frozen=True, slots=True)
 class ShuttingDown:
-    """Definite, nothing was appended: the group uploads its last writes, and then ends."""
+    """Definite, nothing was appended: the group saves its last writes, and then ends."""

@@ -70,6 +70,7 @@ class SnapshotUploader:
         self._context, self._timestamps, self._write, self._request_survey = context, timestamps, write, request_survey
         self._upload: _SnapshotUpload | None = None  # the upload in progress
         self.floor: LogIndex | None = None  # the index that a due snapshot must cover; None if none is awaited
+        self.wanted_index = 0  # a snapshot is due while the tail's snapshot is before this index
         self._polled_s = -inf  # when the member was last asked for a snapshot that reaches `floor`
 
     @property
@@ -85,6 +86,7 @@ class SnapshotUploader:
         share = 1 if demand.ending is None else limits.ending_log_share
         is_due = (
             tail is None
+            or tail.snapshot_index < self.wanted_index <= demand.committed.index
             or tail.segment_count >= limits.segments_after(tail.snapshot_bytes)
             or tail.log_bytes > max(tail.snapshot_bytes * share, limits.snapshot_log_bytes)
             or self._context.wall_clock_us() - tail.snapshot_us >= limits.snapshot_age_s_max * 1e6

@@ -34,4 +34,6 @@ class UploadStatus:
     """Whether a snapshot is due, or is being uploaded."""
     snapshot_floor: int = 0
     """The index that the next snapshot must cover. It is beyond the log's end if the last snapshot was unreadable."""
+    snapshot_index: int = 0
+    """The index of the snapshot with which a restore would begin; 0 if it is unknown."""
     uploaded_bytes: int = 0

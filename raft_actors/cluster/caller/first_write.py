@@ -16,8 +16,11 @@ from typing import Any, Final
 import psutil
 from ray.exceptions import RayError
 
+from raft_actors.application.versions import versions_of
 from raft_actors.client.timeouts import UseDefault
+from raft_actors.cluster.actors import peers_of, servers_of
 from raft_actors.cluster.caller.archive_settings import change_archive_settings
+from raft_actors.cluster.caller.final_snapshot import replay_warnings
 from raft_actors.cluster.caller.lifecycle import (
     KEEPER_TIMEOUT_S,
     Blocked,
@@ -146,6 +149,9 @@ def _warn(options: GroupOptions, began: Began) -> None:
     ]
     if began == "resumed" and options.placement is not None:
         sentences.append(unused_placement(options.placement, {row.id: row.node for row in rows}, live_nodes()))
+    if (versions := versions_of(options.machine)) is not None:
+        peers, servers = peers_of(options.group), servers_of(options.group)
+        sentences += replay_warnings(peers, servers, versions.own, was_running=began == "running")
     for sentence in filter(None, sentences):
         LOG.warning("store=%s %s", options.group, sentence)
 

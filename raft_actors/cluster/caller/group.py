@@ -371,11 +371,14 @@ class Group(Closing):
     ) -> None:
         """Stops every member cleanly, and closes this handle.
 
+        First the members and the archive get a snapshot of all commands, so that the next start may bring a changed
+        class. If that fails, or makes no progress for ten minutes, the shutdown logs a warning and continues.
+
         Args:
             delete_data: Whether to also delete the members' data directories. An archive at `storage_path` is kept.
             flush: Whether a group with a `storage_path` first stops accepting writes and uploads all acknowledged
                 writes.
-            flush_timeout_s: Seconds that this upload may take.
+            flush_timeout_s: Seconds that this upload may take. The upload of the snapshot may take as long again.
 
         Raises:
             FlushFailed: The last writes could not be uploaded. The members are stopped, and nothing is deleted.

@@ -289,6 +289,12 @@ def _with_running_members_options(options: GroupOptions, deadline_s: float) -> G
             )
         time.sleep(POLL_S)
     member_rows(options.group)  # raises if the members run another release
+    if options.has_user_class:
+        LOG.warning(
+            "store=%s its members are still running, and keep their class: if it has changed, shut the store down, "
+            "and repeat this start",
+            options.group,
+        )
     if options.runtime_env is not None:
         LOG.warning("store=%s runtime_env does not apply to the members that are already running", options.group)
     return replace(

@@ -2,7 +2,7 @@
 
 `stop_group` removes injected faults, tells the *keeper* (the actor that supervises the members) to stop restarting
 them, uploads the last writes if the group has an archive, stops the members, deletes their data if asked to, and
-finally kills the keeper.
+finally kills the keeper. Before the upload, a group with a user's class takes a snapshot (final_snapshot.py).
 
 Two other things can happen during a shutdown, and the code checks for both between its steps:
 
@@ -25,7 +25,8 @@ from ray.exceptions import RayActorError, RayError, RayTaskError
 from raft_actors.client.discovery import RunningOptions
 from raft_actors.client.sender import check_timeout
 from raft_actors.client.shared_client import end_clients
-from raft_actors.cluster.actors import members_with_actors, peers_of, peers_were_made_with
+from raft_actors.cluster.actors import members_with_actors, peers_of, peers_were_made_with, servers_of
+from raft_actors.cluster.caller.final_snapshot import FinalSnapshot
 from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S, end_archive
 from raft_actors.cluster.nodes import TASK, live_nodes, run_on, supply_nodes, survey
 from raft_actors.cluster.placement import directories_with_data
@@ -44,7 +45,7 @@ from raft_actors.network.actors import (
     wait_for_all,
 )
 from raft_actors.network.head import note_change
-from raft_actors.network.names import check_group, faults_name, keeper_name, server_name
+from raft_actors.network.names import check_group, faults_name, keeper_name
 from raft_actors.protocol.application_messages import MACHINE_STOPPED
 from raft_actors.storage.inspection import delete_beside, delete_directory, member_directories, member_path
 
@@ -71,6 +72,10 @@ NOT_DELETED: Final = (
     "no data was deleted, because no running actor knows the store's data_dir: delete the store's directories on "
     "each node by hand"
 )
+OVERTAKEN: Final = (
+    "another process has started the store again meanwhile, so it runs now and nothing was deleted: repeat the "
+    "shutdown to stop it"
+)
 
 Unflushed: TypeAlias = FlushFailed | Superseded
 
@@ -82,7 +87,8 @@ def stop_group(group: str, *, delete_data: bool, flush: bool = True, flush_timeo
     The keeper is told to stop first, or it would restart the members. The keeper's actor is killed last: while it holds
     the group's name, no start can succeed and adopt members that are shutting down.
 
-    `STEP_TIMEOUT_S` limits each step except the flush, which `flush_timeout_s` limits.
+    `STEP_TIMEOUT_S` limits each step except the flush, which `flush_timeout_s` limits, and the final snapshot of a
+    user's class, which may take as long as it makes progress.
 
     An actor that is already dead is not an error. Raises `UnknownStore`, `HeadUnreachable`, or `PeerFailed` with the
     failures that members recorded. Raises `FlushFailed` or `Superseded` if `flush` is set and the last writes could not
@@ -152,7 +158,7 @@ def _stop_keeper_and_members(
     If Ray restarts the keeper during the shutdown, the keeper recreates the missing members. In that case all members
     are killed a second time.
     """
-    paths = _paths_of(group, keeper) if delete_data or flush_s else None
+    paths = _paths_of(group, keeper)
     storage_path = None if paths is None else paths.get("storage_path")
 
     def delete() -> list[str]:
@@ -164,13 +170,20 @@ def _stop_keeper_and_members(
     process_id = None if keeper is None else answer_of(keeper.stop.remote(), STEP_TIMEOUT_S)
     if keeper is not None and process_id is None:
         end_keeper(group, keeper)
+    final, upload_s = None, flush_s if storage_path else None
+    if paths and paths.get("has_user_class") and (upload_s or not delete_data) and (peers := peers_of(group)):
+        # A stopped keeper exits unless it is called regularly, and that would free its name for another start.
+        final = FinalSnapshot(group, peers, servers_of(group), on_poll=lambda: begin(keeper, "stop"))
+        final.take(upload_s)
+        if find_actor(keeper_name(group)) not in (None, keeper):
+            return [OVERTAKEN], None
     unflushed = None
     if flush_s and paths and storage_path:
         unflushed = _flush(group, keeper, paths["data_dir"], flush_s, verifies=delete_data)
     if unflushed is not None and process_id is not None and not _has_its_name(group, keeper):
         return [], unflushed  # another shutdown finished first; the members may belong to a new group
     delete_data = delete_data and unflushed is None
-    failures = _end_members(group, STEP_TIMEOUT_S, with_snapshots=not delete_data)
+    failures = _end_members(group, STEP_TIMEOUT_S, with_snapshots=not delete_data and final is None, final=final)
     deletion_failures = delete()
     # `stop` returns an id of the keeper's process. Another id means a restart, and no answer leaves a restart possible.
     may_have_restarted = process_id is not None and answer_of(keeper.stop.remote(), STEP_TIMEOUT_S) != process_id
@@ -207,8 +220,7 @@ def _flush(
 
 def _stamp_log(group: str) -> list[Any]:
     """Makes the leader append an entry with the current log time. Returns the handles of all servers."""
-    found = (find_actor(server_name(group, member_id)) for member_id in members_with_actors(group))
-    servers = [server for server in found if server is not None]
+    servers = list(servers_of(group).values())
     stamped = (begin(server, "stamp_log", int(STAMP_S * 1000)) for server in servers)
     wait_for_all([ref for ref in stamped if ref is not None], STAMP_S)
     return servers
@@ -227,7 +239,9 @@ def end_keeper(group: str, keeper: Any) -> None:
         time.sleep(POLL_S)
 
 
-def _end_members(group: str, timeout_s: float, *, with_snapshots: bool) -> list[str]:
+def _end_members(
+    group: str, timeout_s: float, *, with_snapshots: bool, final: FinalSnapshot | None = None
+) -> list[str]:
     """Kills the actors of all members. Returns a message for each member that did not shut down cleanly.
 
     A last snapshot only shortens the next start, so one that fails or is late is ignored.
@@ -241,6 +255,8 @@ def _end_members(group: str, timeout_s: float, *, with_snapshots: bool) -> list[
     for server in _stamp_log(group):
         ray.kill(server, no_restart=True)
     answers_of({each: begin(peers[each], "await_followers", CATCH_UP_S) for each in answering}, CATCH_UP_S)
+    if final is not None:
+        final.warn_of_later_commands()
     return _kill_peers(peers, answering, timeout_s)
 
 
@@ -282,6 +298,7 @@ def _paths_of(group: str, keeper: Any) -> RunningOptions | None:
         return None
     return {
         "data_dir": made_with.data_dir,
+        "has_user_class": getattr(made_with, "has_user_class", False),  # an earlier release's peer lacks it
         "storage_path": made_with.archive.storage_path if made_with.archive else None,
     }
 

@@ -55,6 +55,7 @@ from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import DirectoryId, EntryId, MemberId
 from raft_actors.errors import ArchiveInUse, BucketError, BucketUnsupported, RaftActorsError
+from raft_actors.protocol.application_messages import OTHER_VERSION
 from raft_actors.storage.inspection import Holds
 from raft_actors.storage.starts import merge_starts
 
@@ -117,7 +118,8 @@ def _survivors(held: Sequence[Held], contents: Sequence[Holds | str]) -> Iterato
     for position, ((_, found), holds) in enumerate(zip(held, contents, strict=True)):
         if isinstance(holds, str) or holds.cluster is None or holds.configuration is None:
             continue
-        if holds.stopped is None and holds.configuration.find(found.member_id) is not None:
+        is_sound = holds.stopped is None or OTHER_VERSION in holds.stopped  # a refusal has changed nothing
+        if is_sound and holds.configuration.find(found.member_id) is not None:
             yield Survivor(
                 member_id=found.member_id,
                 position=position,

@@ -3,18 +3,34 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
+import sqlite3
 from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
 import ray
 
 import raft_actors
+from raft_actors import kv
+from raft_actors.cluster.caller.shutdown import end_keeper
 from raft_actors.core.types import MemberId
-from raft_actors.errors import NoQuorum, Timeout
+from raft_actors.errors import NoQuorum, StartFailed, Timeout
 from raft_actors.storage.directory import write_stopped
 from raft_actors.storage.inspection import member_path
-from tests.support.cluster.world import eventually, kill_process, row_of
+from tests.support.cluster.world import (
+    actors_of,
+    all_running,
+    eventually,
+    has_ended,
+    keeper_of,
+    kill_process,
+    leader_of,
+    query_member,
+    row_of,
+)
 
 pytestmark = pytest.mark.cluster
 
@@ -94,3 +110,179 @@ def test_callers_learn_where_apply_raised_and_a_start_retries_all_but_diverged_m
     with raft_actors.start(group_name, bank(1, validates=True), data_dir=data_dir) as group:
         assert group.submit(b"100") == b"198"
         eventually(lambda: diverged in str(row_of(group_name, 2).error))
+
+
+def crash(group: raft_actors.Group, *members: int) -> None:
+    """Ends the keeper and these members (by default all) without a shutdown."""
+    group.membership.wait_for_all()  # a start may return while the keeper still adds members
+    rows, peers, servers = eventually(lambda: all_running(group.name)), group.peers, group.servers
+    end_keeper(group.name, keeper_of(group.name))
+    for member in members or range(len(peers)):
+        ray.kill(peers[member], no_restart=True)
+        ray.kill(servers[member], no_restart=True)
+        eventually(partial(has_ended, rows[member].pid or 0))
+    if not members:
+        group.close()
+        eventually(lambda: not actors_of(group.name))
+
+
+def await_answer(name: str, answer: bytes) -> None:
+    """Waits until each of the three members has this answer in its own state."""
+    eventually(lambda: [query_member(name, member, b"") for member in range(3)] == [answer] * 3)
+
+
+def test_after_a_shutdown_new_code_changes_no_old_result_even_on_a_lagging_member(
+    group_name: str, data_dir: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    group = raft_actors.start(group_name, bank(1), data_dir=data_dir)
+    for _ in range(9):
+        group.submit(b"100")
+    await_answer(group_name, b"891")
+    crash(group, 2)
+    group.submit(b"100")
+    kv.admin.save_snapshot(group_name, str(tmp_path / "backup"))
+    group.shutdown()
+    with raft_actors.start(group_name, bank(5), data_dir=data_dir) as group:
+        assert group.submit(b"100") == b"1085"
+        await_answer(group_name, b"1085")
+    assert "final snapshot" not in caplog.text
+    assert "replays" not in caplog.text
+    raft_actors.start(group_name, bank(5, version=2)).close()
+    assert "runs version 1 of its state machine" in caplog.text
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.parametrize("source", ["disks", "archive"])
+def test_after_a_crash_another_version_is_refused_and_both_cures_work(
+    group_name: str, data_dir: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, source: str
+) -> None:
+    start = partial(raft_actors.start, group_name, data_dir=data_dir)
+    if source == "archive":
+        start = partial(start, storage_path=tmp_path / "archive", archive=kv.ArchiveConfig(take_over=True))
+
+    def crash_and_be_refused(group: raft_actors.Group, version: int) -> None:
+        if source == "archive":
+            group.flush()
+        crash(group)
+        if source == "archive":
+            shutil.rmtree(data_dir)
+        with pytest.raises(StartFailed, match=rf"class of version {version}.*replays = \({version},\)"):
+            start(bank(5, version=version + 1))
+        kv.shutdown(group_name, flush=False)
+        caplog.clear()
+
+    group = start(bank(1))
+    ray.get(group.peers[leader_of(group_name)].start.remote(b"100"))
+    await_answer(group_name, b"99")
+    crash_and_be_refused(group, 1)
+    start(bank(1)).shutdown()
+    assert "replays commands" in caplog.text
+    group = start(bank(5, version=2))
+    assert group.submit(b"100") == b"194"
+
+    crash_and_be_refused(group, 2)
+    start(bank(5, version=3, replays=(2,))).close()
+    assert "replays commands" in caplog.text
+    await_answer(group_name, b"194")
+
+
+@pytest.mark.slow_cluster
+def test_without_its_snapshots_a_log_of_two_versions_is_applied_by_one_class_after_the_other(
+    group_name: str, data_dir: str
+) -> None:
+    start = partial(raft_actors.start, group_name, data_dir=data_dir)
+    group = start(bank(1))
+    group.submit(b"100")
+    group.shutdown()
+    group = start(bank(5, version=2))
+    group.submit(b"100")
+    crash(group)
+    for snapshot in Path(data_dir).glob("*/*/*.snap"):
+        snapshot.unlink()
+    with pytest.raises(StartFailed, match="accepted by version 2"):
+        start(bank(1))
+    kv.shutdown(group_name, flush=False)
+    start(bank(5, version=2)).close()
+    await_answer(group_name, b"194")
+
+
+@pytest.mark.slow_cluster
+def test_a_single_member_that_refuses_old_commands_is_replaced(group_name: str, data_dir: str) -> None:
+    group = raft_actors.start(group_name, bank(1), data_dir=data_dir)
+    group.submit(b"100")
+    group.shutdown()
+    for snapshot in Path(data_dir).glob("*/2/*.snap"):
+        snapshot.unlink()
+    with raft_actors.start(group_name, bank(5, version=2), data_dir=data_dir) as group:
+        eventually(lambda: "just replace this member" in str(row_of(group_name, 2).error))
+        group.membership.replace(2)
+        await_answer(group_name, b"99")
+
+
+class Ledger:
+    """Keeps deposits in an in-memory SQLite database."""
+
+    fee = 1
+
+    def __init__(self) -> None:
+        self.database = sqlite3.connect(":memory:", check_same_thread=False, isolation_level=None)
+        self.database.execute("create table deposits (id integer primary key, amount)")
+
+    def apply(self, index: int, command: bytes) -> bytes:
+        self.database.execute("insert into deposits (amount) values (?)", [int(command) - self.fee])
+        return b"%d" % self.database.execute("select sum(amount) from deposits").fetchone()
+
+    def query(self, request: bytes) -> bytes:
+        return repr(self.database.execute("select * from deposits order by id").fetchall()).encode()
+
+    def snapshot(self) -> Iterator[bytes]:
+        yield self.database.serialize()
+
+    def restore(self, chunks: Iterator[memoryview]) -> None:
+        self.database.deserialize(b"".join(chunks))
+
+
+class DearerLedger(Ledger):
+    version, fee = 2, 5
+
+
+@pytest.mark.slow_cluster
+def test_a_machine_on_sqlite_equals_a_plain_instance_after_everything_that_happens_to_a_group(
+    group_name: str, data_dir: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, request: pytest.FixtureRequest
+) -> None:
+    start = partial(raft_actors.start, group_name, data_dir=data_dir, storage_path=tmp_path / "archive")
+    plain, group = Ledger(), start(Ledger)
+    request.addfinalizer(plain.database.close)
+
+    def deposit() -> None:
+        for amount in (b"100", b"20", b"7"):
+            assert group.submit(amount, timeout_s=30) == plain.apply(0, amount)
+        await_answer(group_name, plain.query(b""))
+
+    deposit()
+    for process in ("pid", "server_pid"):
+        kill_process(getattr(row_of(group_name, leader_of(group_name)), process))
+        deposit()
+    kv.admin.save_snapshot(group_name, str(tmp_path / "backup"))
+    deposit()
+
+    group.flush()
+    crash(group)
+    shutil.rmtree(data_dir)
+    group = start(Ledger, archive=kv.ArchiveConfig(take_over=True))
+    assert group.began == "restored"
+    deposit()
+
+    caplog.clear()
+    group.shutdown()
+    plain.fee, group = DearerLedger.fee, start(DearerLedger)
+    deposit()
+    group.membership.replace((leader_of(group_name) + 1) % 3)
+    deposit()
+
+    group.shutdown(delete_data=True)  # the archive's snapshot alone lets another version continue
+    plain.fee, group = Ledger.fee, start(Ledger)
+    deposit()
+    group.close()
+    assert "final snapshot" not in caplog.text
+    assert "replays" not in caplog.text

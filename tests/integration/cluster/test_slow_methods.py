@@ -65,13 +65,17 @@ def test_a_snapshot_of_40_s_finishes_once_and_slow_methods_are_logged(
     group.shutdown(delete_data=True)
 
 
-def test_a_slow_snapshot_reaches_the_archive(data_dir: str, group_name: str, tmp_path: Path) -> None:
+def test_a_slow_snapshot_reaches_the_archive(
+    data_dir: str, group_name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     """A start returns only once the archive has a snapshot, and each new leader would need a newer snapshot."""
     journal = tmp_path / "journal"
     machine, archive = slow_machine(journal, 12.0), tmp_path / "archive"
     raft_actors.start(group_name, machine, members=3, data_dir=data_dir, storage_path=archive, start_timeout_s=90.0)
     assert journal.read_text().count("copying") == 1
-    kv.shutdown(group_name, delete_data=True, flush=False)
+    kv.shutdown(group_name)
+    assert journal.read_text().count("copying") == 1 + 3
+    assert "final snapshot" not in caplog.text
 
 
 def test_a_shutdown_waits_for_one_slow_snapshot_of_each_member(

@@ -30,7 +30,7 @@ from raft_actors.protocol.application_messages import (
     TermLost,
     WrongEpoch,
 )
-from raft_actors.protocol.batches import Unreadable, encode_batch, join_batches
+from raft_actors.protocol.batches import Unreadable, encode_batch, join_batches, version_tag
 from raft_actors.protocol.client_messages import (
     ANSWER,
     QUERY_ANSWER,
@@ -355,7 +355,7 @@ class TestCommands:
             assert ANSWER.decode(await pair.actor.submit(first)) == DUPLICATE
             tried = asyncio.create_task(pair.actor.submit(second))
             payload = (await peer.take(IpcKind.PROPOSE)).payload
-            assert payload == join_batches([given])
+            assert payload == join_batches([version_tag(1), given])
             peer.close()
             assert isinstance(ANSWER.decode(await tried), Unknown)
 
@@ -535,7 +535,7 @@ class TestRelayedCalls:
         async def scenario(pair: Pair) -> None:
             peer, _ = await pair.attached()
             reply = self.relayed(pair, IpcKind.SUBMIT, [first, first[:-1], second])
-            assert (await peer.take(IpcKind.PROPOSE)).payload == join_batches(batches)
+            assert (await peer.take(IpcKind.PROPOSE)).payload == join_batches([version_tag(1), *batches])
             assert decode_frames(await reply) == [(IpcKind.ANSWER, 1, ANSWER.encode(Unreadable()))]
 
         run_with_actor(scenario)

@@ -34,6 +34,7 @@ from raft_actors.protocol.application_messages import (
     ProposeAnswer,
     Provenance,
     Restore,
+    ShuttingDown,
     Started,
 )
 from raft_actors.protocol.slices import SLICE, describe
@@ -113,7 +114,14 @@ class Ports(snapshot_bench.Ports):
 class Bench:
     """An engine on the state of a peer that has just started, and its clock."""
 
-    def __init__(self, peer: Peer | None = None, *, log_bytes: int = 0, check_every_event: bool = False) -> None:
+    def __init__(
+        self,
+        peer: Peer | None = None,
+        *,
+        log_bytes: int = 0,
+        check_every_event: bool = False,
+        has_user_class: bool = False,
+    ) -> None:
         self.at_ms = 1_000
         self.ports = Ports()
         self.engine = PeerEngine(
@@ -127,6 +135,7 @@ class Bench:
             ports=self.ports,
             log_bytes=log_bytes,
             check_every_event=check_every_event,
+            has_user_class=has_user_class,
         )
 
     def now_ms(self) -> int:
@@ -531,3 +540,24 @@ class TestProvenance:
         bench = self.follower(COPIED)
         bench.attach(8)
         assert bench.engine.state_hashes.provenance().computed_by == directory(0)
+
+
+class TestAUsersClass:
+    def test_a_start_drops_the_covered_entries_from_memory_but_not_from_the_disk(self) -> None:
+        bench = Bench(has_user_class=True)
+        bench.engine.tick()
+        assert (bench.engine.state.log.base.index, bench.ports.compactions) == (8, [])
+        assert Bench().engine.state.log.base.index == 4
+
+    def test_a_closed_log_gets_one_empty_entry_and_no_command_until_its_time_is_over(self) -> None:
+        bench = Bench(leader := steady_state_leader())
+        bench.at_ms, log = leader.now_ms, leader.state.log
+        last_index = log.last.index
+        for _ in range(2):
+            assert bench.engine.close_log(100).final_index == 0  # no follower has acknowledged the entry
+        bench.engine.propose(1, b"command")
+        assert bench.ports.proposed[1] == ShuttingDown()
+        assert (log.last.index, log.entry_at(log.last.index).payload) == (last_index + 1, Command(data=b""))
+        bench.at_ms += 100
+        bench.engine.propose(2, b"command")
+        assert isinstance(bench.ports.proposed[2], Started)

@@ -1,0 +1,126 @@
+"""A peer's part in keeping new code of a user's state machine from applying old commands again (*replaying* them).
+
+- At a start, the peer notes whether its log has commands after its snapshot, so that the start can warn.
+- At a shutdown, the peer *closes* its log, so that a snapshot can cover every command. The caller's side is
+  cluster/caller/final_snapshot.py.
+- If the class refuses an entry of another version, the peer saves what the class has computed so far, and then fails.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from raft_actors.core.entries import Command
+from raft_actors.core.log import Log
+from raft_actors.core.state import State
+from raft_actors.core.types import LogIndex, MemberId, Term
+from raft_actors.peer.snapshots import NotSaved, SaveAnswer, Saved, SnapshotManager
+from raft_actors.protocol.application_messages import Stopped
+from raft_actors.protocol.batches import split_batches
+
+SHUTDOWN_REQUEST_ID: Final = -2
+REFUSAL_REQUEST_ID: Final = -3
+"""The numbers of this file's two requests for a snapshot. No caller waits under these numbers."""
+REFUSAL_MS_MIN: Final = 1000
+"""How long a peer runs on after a refusal, so that its followers learn what is committed, and get as far."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OpenedLog:
+    """What a peer found on its disk when its process began."""
+
+    snapshot_index: int
+    last_index: int
+    has_commands: bool
+    """Whether any entry after the snapshot has a command."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClosedLog:
+    """A peer's answer to each poll of a shutdown."""
+
+    voters: frozenset[MemberId]
+    others: frozenset[MemberId]
+    """The other voters and learners."""
+    final_index: int
+    """The log's last index, if this peer leads and has committed its empty entry and all others. Otherwise 0."""
+    snapshot_progress: str | None
+    """Describes the snapshot that this peer is taking or fetching, if any."""
+    archived_snapshot_index: int
+    archive_error: str | None
+
+
+class ReplayGuard:
+    """Used on the engine thread. Only reads the Raft state."""
+
+    def __init__(self, state: State, snapshots: SnapshotManager) -> None:
+        self._state, self._snapshots = state, snapshots
+        self.version: int | None = None
+        """The version of the class in the application that attached last; None before that, and for the store."""
+        self.closed_until_ms: int | None = None
+        """Until when a shutdown has closed the log. The log opens by itself, because the shutdown may be killed."""
+        self.final_term: Term | None = None
+        """The term in which this peer has appended the empty entry of the current shutdown."""
+        self._saving_index: LogIndex | None = None
+        """The index of the snapshot that the current shutdown has requested."""
+        self._refusal: tuple[Stopped, int] | None = None
+        """The application's refusal, and its time."""
+
+    def is_closed(self, now_ms: int) -> bool:
+        return self.closed_until_ms is not None and now_ms < self.closed_until_ms
+
+    def close(self, now_ms: int, for_ms: int) -> None:
+        if not self.is_closed(now_ms):
+            self.final_term = self._saving_index = None
+        self.closed_until_ms = now_ms + for_ms
+
+    def final_index(self) -> int:
+        """See `ClosedLog.final_index`."""
+        state = self._state
+        is_final = self.final_term == state.current_term and state.commit_index == state.log.last.index
+        return state.commit_index if is_final else 0
+
+    def save(self, index: LogIndex) -> SaveAnswer | None:
+        """Requests a snapshot that covers `index`, once. Returns the outcome, or None while there is none."""
+        snapshots = self._snapshots
+        if self._saving_index != index:
+            self._saving_index = index
+            snapshots.want(SHUTDOWN_REQUEST_ID, index)
+        if snapshots.stored is not None and snapshots.stored.last.index >= index:
+            return Saved(index=snapshots.stored.last.index)
+        if snapshots.is_waiting(SHUTDOWN_REQUEST_ID):
+            return None
+        return NotSaved(why=snapshots.error or "its server is away, or the members' results differ")
+
+    def refused(self, stopped: Stopped, now_ms: int) -> None:
+        """Requests a snapshot of the state before the refused entry, from which that entry's version can continue."""
+        if self._refusal is None:
+            self._refusal = stopped, now_ms
+            self._snapshots.want(REFUSAL_REQUEST_ID, LogIndex(stopped.index - 1))
+
+    def failure(self, now_ms: int) -> str | None:
+        """Returns why the peer must fail, once the snapshot of `refused` is saved or has failed."""
+        if self._refusal is None or self._snapshots.is_waiting(REFUSAL_REQUEST_ID):
+            return None
+        stopped, since_ms = self._refusal
+        return stopped.describe() if now_ms - since_ms >= REFUSAL_MS_MIN else None
+
+
+def opened_log(state: State) -> OpenedLog:
+    """Describes a state that has just been restored from the disk."""
+    snapshot_index = 0 if state.snapshot is None else state.snapshot.last.index
+    return OpenedLog(
+        snapshot_index=snapshot_index,
+        last_index=state.log.last.index,
+        has_commands=has_commands_after(state.log, snapshot_index),
+    )
+
+
+def has_commands_after(log: Log, index: int) -> bool:
+    """Whether an entry in memory after `index` has a command for the state machine."""
+    for each in range(log.last.index, max(index, log.base.index), -1):
+        payload = log.entry_at(LogIndex(each)).payload
+        if isinstance(payload, Command) and any(batch and batch.commands for batch in split_batches(payload.data)):
+            return True
+    return False

@@ -1,0 +1,116 @@
+"""`FinalSnapshot` with three fake members and a manual clock: when a shutdown waits, and when it warns and goes on."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import pytest
+
+from raft_actors.cluster.caller import final_snapshot
+from raft_actors.cluster.caller.final_snapshot import STALL_S, FinalSnapshot
+from raft_actors.core.types import LogIndex, MemberId
+from raft_actors.peer.replays import ClosedLog
+from raft_actors.peer.snapshots import NotSaved, Saved
+
+MEMBERS = dict.fromkeys(map(MemberId, range(3)))
+
+
+class Members:
+    """By default every step succeeds at once. The final entry has the index 9."""
+
+    def __init__(self) -> None:
+        self.now_s = self.snapshot_s = self.starting_s = self.closed_s = 0.0
+        self.hashes, self.applied, self.fails_at_s = "aaa", [9, 9, 9], [math.inf] * 3
+        self.outcome: Saved | NotSaved = Saved(index=LogIndex(9))
+        self.archive_error: str | None = None
+        self.has_later_commands = False
+        self.saving: set[int] = set()
+
+    def monotonic(self) -> float:
+        return self.now_s
+
+    def sleep(self, seconds: float) -> None:
+        self.now_s += 0.5
+
+    def ask(self, actors: Mapping[MemberId, Any], method: str, *arguments: object) -> dict[MemberId, Any]:
+        return {each: getattr(self, method)(each, *arguments) for each in actors}
+
+    def close_log(self, member: int, closed_s: float, archive_index: int = 0) -> object:
+        self.closed_s = closed_s
+        if member == 2 and self.now_s < self.starting_s:
+            return None
+        return self.now_s < self.fails_at_s[member] and ClosedLog(
+            voters=frozenset(MEMBERS),
+            others=frozenset(MEMBERS.keys() - {member}),
+            final_index=9 if member == 0 else 0,
+            snapshot_progress="taking one" if member in self.saving else None,
+            archived_snapshot_index=0 if self.archive_error else archive_index,
+            archive_error=self.archive_error,
+        )
+
+    def status(self, member: int) -> object:
+        return {"applied_index": self.applied[member], "state_hash": self.hashes[member], "restoring": False}
+
+    def save_final_snapshot(self, member: int, index: int) -> object:
+        self.saving.add(member)
+        return self.outcome if self.now_s >= self.snapshot_s else None
+
+    def has_commands_after(self, member: int, index: int) -> bool:
+        return self.has_later_commands
+
+
+@pytest.fixture
+def members(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Members:
+    fake = Members()
+    monkeypatch.setattr(final_snapshot, "time", fake)
+    monkeypatch.setattr(final_snapshot, "_ask", fake.ask)
+    monkeypatch.setattr(final_snapshot.LOG, "handlers", [caplog.handler])
+    return fake
+
+
+@pytest.mark.parametrize(
+    ("case", "saving", "took_s", "warning"),
+    [
+        ({}, {0, 1, 2}, 0, None),
+        ({"starting_s": 5}, {0, 1, 2}, 5, None),
+        ({"snapshot_s": 500}, {0, 1, 2}, 500, None),
+        ({"snapshot_s": math.inf}, {0, 1, 2}, 600, "no progress for 600 s"),
+        ({"snapshot_s": 40, "fails_at_s": [99, 99, 1]}, {0, 1, 2}, 40, "member 2 stopped answering"),
+        ({"outcome": NotSaved(why="disk full")}, {0, 1, 2}, 0, "took no snapshot: disk full"),
+        ({"hashes": "abc"}, set(), STALL_S, "not deterministic"),
+        ({"hashes": "abc", "applied": [8, 8, 8]}, set(), STALL_S, "not deterministic"),
+        ({"hashes": "aab", "fails_at_s": [99, 99, 5]}, {0, 1}, 5, "member 2 did not apply"),
+        ({"applied": [9, 9, 3]}, {0, 1}, STALL_S, "member 2 did not apply"),
+        ({"applied": [9, 3, 3]}, set(), STALL_S, "no majority"),
+        ({"fails_at_s": [99, 0, 0]}, set(), 0, "no majority"),
+        ({"archive_error": "403"}, {0, 1, 2}, 30, "did not get the snapshot: 403"),
+        ({"has_later_commands": True}, {0, 1, 2}, 0, "commands after the snapshot"),
+    ],
+)
+def test_only_members_that_agree_take_the_snapshot_and_each_failure_is_a_warning(
+    members: Members,
+    caplog: pytest.LogCaptureFixture,
+    case: dict[str, object],
+    saving: set[int],
+    took_s: float,
+    warning: str | None,
+) -> None:
+    vars(members).update(case)
+    final = FinalSnapshot("bank", MEMBERS, MEMBERS, on_poll=lambda: None)
+    final.take(upload_s=30)
+    final.warn_of_later_commands()
+    assert members.saving == saving
+    assert took_s <= members.now_s <= took_s + 2
+    assert warning in caplog.text if warning else not caplog.text
+
+
+def test_an_interrupted_shutdown_opens_the_logs_again(members: Members) -> None:
+    def interrupt() -> None:
+        if members.closed_s:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        FinalSnapshot("bank", MEMBERS, MEMBERS, on_poll=interrupt).take(None)
+    assert members.closed_s == 0
