@@ -417,7 +417,6 @@ class Actors:
                 member_id=member_id,
                 config=options.config,
                 faults=options.faults,
-                snapshot_may_block=isinstance(options.machine, type),
                 data_dir=options.data_dir,
                 allow_unsafe_data_dir=options.allow_unsafe_data_dir,
                 open_storage=options.open_storage,

@@ -76,7 +76,6 @@ class PeerEngine:
         ports: Ports,
         log_bytes: int = 0,
         node: str = "localhost",
-        snapshot_may_block: bool = False,
         check_every_event: bool = False,
         archive_uri: str | None = None,
         is_pending: bool = False,
@@ -98,7 +97,7 @@ class PeerEngine:
         self._clock = clock
         self._ports = ports
         self._check_every_event = check_every_event
-        self._snapshot_may_block = snapshot_may_block
+        self._has_user_class = has_user_class
         self._outbox = Outbox()
         self.window = CallWindow(
             open_max=config.calls_in_flight_max, pending_max=PENDING_CALLS_MAX, deadline_ms=config.rpc_deadline_ms
@@ -338,7 +337,7 @@ class PeerEngine:
             self._ports.apply(probe)
         archive_waits = self.archive is not None and self.archive.awaits_snapshot
         shutdown_waits = self.replays.is_closed(now_ms)  # a new leader's entry would cost the archive another snapshot
-        if (archive_waits or shutdown_waits) and self._snapshot_may_block and self.snapshots.awaits_application:
+        if (archive_waits or shutdown_waits) and self._has_user_class and self.snapshots.awaits_application:
             self._leader_health.excuse_application(self.feed.absent_ms(now_ms), now_ms)
         why_not = self._leader_health.why_not(self.state, self.feed.absent_ms(now_ms), now_ms)
         if self.state.role is Role.LEADER and why_not is not None:

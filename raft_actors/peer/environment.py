@@ -113,8 +113,6 @@ class PeerOptions:
     config: RaftConfig
     faults: bool = False
     """Whether a fault injector may come between this peer and the others."""
-    snapshot_may_block: bool = False
-    """Whether the state machine is a user's class, whose `snapshot()` may block the server for long."""
     data_dir: str | None = None
     """Root of the data directories, expanded on the node; None: the default."""
     allow_unsafe_data_dir: bool = False

@@ -258,7 +258,6 @@ class Peer:
             failed=self._fail,
             trace=self.journal.trace if self.journal.is_tracing else None,
             node=self._node,
-            snapshot_may_block=self._options.snapshot_may_block,
             check_every_event=self._options.faults,
             archive_uri=None if archive is None else archive.uri(self._options.group),
             is_pending=is_pending,

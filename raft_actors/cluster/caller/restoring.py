@@ -40,7 +40,7 @@ def restorer_of(options: GroupOptions, where: dict[str, Any], *, rejection: str)
     cannot be started during the block.
     """
     supply_nodes()
-    if isinstance(options.machine, type):
+    if options.has_user_class:
         # The restorer only reports the name of a user's class, and its node may lack the class's module.
         options = replace(options, machine=type(options.machine.__name__, (), {}))
     deadline_s = time.monotonic() + NAME_WAIT_S
