@@ -32,11 +32,13 @@ from raft_actors.kv.cli import demo_steps
 from raft_actors.kv.cli.bench_load import OUTSTANDING_MAX, WORKLOADS, PlannedCall, keys_for, load, play
 from raft_actors.kv.cli.demo import VERDICTS
 from raft_actors.kv.cli.demo_drops import connect_injector
+from raft_actors.kv.cli.demo_kills import DEATH_REPORT
 from raft_actors.kv.cli.demo_setup import ended_afterwards, fresh_directory, fresh_name, ray_running
 from raft_actors.kv.cli.demo_steps import STALL_S, NotInTime, results_of
 from raft_actors.kv.cli.options import Common, say
 from raft_actors.network.actors import find_actor
 from raft_actors.network.names import recorder_name
+from raft_actors.network.ray_internals import reports_hidden
 from raft_actors.system import require_supported_system
 
 LOST_CALLS_S: Final = UNTOLD_MS[1] / 1000 + 0.5
@@ -210,6 +212,8 @@ def _record(setup: Setup, experiment: DropSweep | LeaderKills, timeout_s: float)
             data_dir = setup.data_dir or str(fresh_directory("bench"))
             if setup.data_dir is None:
                 stack.callback(shutil.rmtree, data_dir, ignore_errors=True)
+            if isinstance(experiment, LeaderKills):  # Ray would explain each of these deaths in a long paragraph
+                stack.enter_context(reports_hidden(lambda report: DEATH_REPORT.search(report) is not None))
             stack.enter_context(ray_running(setup.address))
             stack.enter_context(ended_afterwards(name))
         with step("starting the store", shows_progress=True):

@@ -407,7 +407,7 @@ def _since(began_s: float) -> str:
 )
 @click.option(
     "--seconds",
-    default=20.0,
+    default=16.0,
     show_default=True,
     type=click.FloatRange(2),
     help="Seconds for which the clients read and write. The leader is killed halfway through.",

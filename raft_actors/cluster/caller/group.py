@@ -46,7 +46,7 @@ from raft_actors.cluster.caller.status import (
 from raft_actors.cluster.deadline import start_limit_s
 from raft_actors.cluster.options import Began
 from raft_actors.config import RaftConfig
-from raft_actors.errors import ConfigError
+from raft_actors.errors import ConfigError, WrongArgumentType
 from raft_actors.network.actors import (
     connection,
     find_actor,
@@ -163,6 +163,11 @@ def start(
     check_group(name)
     if is_ray_client():
         return start_as_task(start, state_machine, storage, **locals())
+    if not isinstance(state_machine, type):  # a function would get neither a version nor the shutdown's snapshot
+        raise WrongArgumentType(
+            f"state_machine={state_machine!r:.80} is not a class: pass the class itself, which each member calls "
+            "without arguments"
+        )
     arguments = shared_arguments(locals())
     options = build_options(
         **arguments,
