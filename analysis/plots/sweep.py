@@ -22,7 +22,7 @@ from raft_actors.errors import ConfigError
 DRAWN: Final = ("p50_ms", "p90_ms", "p99_ms")
 HALO: Final = withStroke(linewidth=2.5, foreground="white")
 """Keeps a number legible where a line crosses it."""
-LABEL_PLACES: Final = (((0, -13), "center"), ((7, -3), "left"), ((0, 7), "center"))
+LABEL_PLACES: Final = (((0, -13), "center"), ((-2, 6), "right"), ((2, 9), "left"))
 LINEAR_RANGE_MAX: Final = 50
 """Steps that span a larger factor get a logarithmic axis."""
 DROPPED: Final = {"drop_request": "requests", "drop_reply": "replies"}
@@ -132,7 +132,7 @@ def _draw_latencies(axes: Axes, steps: pd.DataFrame, parameter: str) -> None:
             offset_pt, alignment = LABEL_PLACES[position]
             for value, ms in steps[[parameter, column]].dropna().to_numpy():
                 style: dict[str, Any] = {"textcoords": "offset points", "ha": alignment, "fontsize": 8, "color": colour}
-                axes.annotate(number(ms), (value, ms), offset_pt, path_effects=[HALO], **style)
+                axes.annotate(number(ms), (value, ms), offset_pt, path_effects=[HALO], zorder=5, **style)
         among_failures = values[steps[column].isna() & (steps["failed_share"] > 1 - QUANTILES[column])]
         if len(among_failures):
             heights = [0.9 + 0.04 * position] * len(among_failures)

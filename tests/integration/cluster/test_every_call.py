@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import time
 from collections.abc import Iterator
 from concurrent.futures import Future
 from pathlib import Path
@@ -246,7 +247,8 @@ def test_every_management_call_works(group_name: str, data_dir: str, tmp_path: P
 
     async def tour() -> None:
         store = await package.start(group_name, members=2, data_dir=data_dir, config=kv.Config(raft=STEADY))
-        await store.put("k", {1, 2})
+        with await package.due_at(time.monotonic()):
+            await store.put("k", {1, 2})
         assert await package.decode(ray.get(store.real.servers[kv.status(group_name).leader].get.remote("k"))) == {1, 2}
         members = await package.membership(group_name)
         assert await members.add() == 2

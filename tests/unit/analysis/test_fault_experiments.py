@@ -48,6 +48,7 @@ def verdicts_on_the_page(one: Run, other: Run, tmp_path: Path) -> list[tuple[str
     return re.findall('<p class="verdict (.*?)">(.*?)</p>', (tmp_path / "page.html").read_text())
 
 
+@pytest.mark.long
 class TestFailures:
     @pytest.mark.parametrize("failures_from_s", [0, 10], ids=["throughout", "in one outage"])
     def test_a_run_that_adds_timeouts_is_worse(self, failures_from_s: int) -> None:
@@ -91,7 +92,6 @@ class TestFailures:
         headline, *_ = was_anything_slow(run_of([*steady(0, 10), *failed]))
         assert headline == ("open", "Yes. 62 of 262 operations of your program failed (23.7 %): 62 Overloaded.")
 
-    @pytest.mark.long
     def test_the_plots_rank_failures_and_state_their_share(self) -> None:
         run = run_of([*steady(0, 3), *steady(0, 1, 1, "unknown")])
         tail, over_time = analysis.plot_tail(run), analysis.plot_percentiles(run, "5s")
@@ -100,6 +100,7 @@ class TestFailures:
         assert all("25 % failed" in axes.get_title("left") for axes in (over_time, analysis.plot_latency(run)))
 
 
+@pytest.mark.long
 class TestNoChangeNeedsEvidence:
     def scattered(self, *ms_by_second: float) -> Run:
         return run_of([each for second, ms in enumerate(ms_by_second) for each in steady(second, second + 1, ms)])
@@ -110,7 +111,6 @@ class TestNoChangeNeedsEvidence:
         assert found["high"].between(1.25, 2).all()
         assert found["verdict"].tolist() == ["cannot tell", "no change"]
 
-    @pytest.mark.long
     @pytest.mark.parametrize(
         ("other", "said"),
         [((20, 40, 314, 900, 2000), "put: cannot tell. The median went from 58 to 314 ms"), ((58,), "put: too short")],
@@ -121,6 +121,7 @@ class TestNoChangeNeedsEvidence:
         assert verdicts[0][1].startswith(said)
 
 
+@pytest.mark.long
 class TestTheEndOfAGap:
     def gap_ms(self, *ops: dict[str, Any]) -> float:
         run = run_of(list(ops), 100, faults=[fault(0.5, 99, "isolate")])
@@ -140,6 +141,7 @@ class TestTheEndOfAGap:
         assert self.gap_ms(*failures, op(34.5, 5)) == 33_505
 
 
+@pytest.mark.long
 class TestThePeriodOfAFault:
     def run(self, *faults: dict[str, Any]) -> Run:
         """Member 1 leads, and is silent from 2 s on. Member 0 is elected at 3 s."""
@@ -171,7 +173,6 @@ class TestThePeriodOfAFault:
         assert analysis.unavailability(run)["in_force"].tolist() == [True]
         assert analysis.summary(run, "fault")["count"].tolist() == [40, 139]
 
-    @pytest.mark.long
     def test_a_trimmed_run_labels_each_fault_with_its_own_gap(self) -> None:
         run = self.run(fault(0.5, 1, "delay"), fault(2))
         run = replace(run, meta=run.meta | {"trimmed": {"ops": {"until_ns": S, "rows": 1}}})

@@ -98,3 +98,9 @@ def test_a_timeout_names_an_overloaded_machine(
     error = pickle.loads(pickle.dumps(timeout.value))
     assert ("This machine is overloaded (load average 9 on 4 cores)" in str(error)) is is_named
     assert (error.waiting_for, error.retryable) == ({2: "late"}, True)
+
+
+def test_a_start_rejects_a_state_machine_that_is_no_class() -> None:
+    factory: Any = Mock()
+    with pytest.raises(TypeError, match="pass the class itself"):
+        raft_actors.start("s", factory)

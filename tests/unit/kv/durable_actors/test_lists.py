@@ -104,6 +104,7 @@ def test_a_cleared_list_is_saved_empty() -> None:
 
 
 @pytest.mark.parametrize(("plain", "maxlen"), [([], None), *((deque(maxlen=x), x) for x in (None, 0, 5))])
+@pytest.mark.long
 def test_random_changes_give_the_plain_results_across_restarts(plain: Any, maxlen: int | None) -> None:
     rng, plain, start = random.Random(1), plain.copy(), partial(release, partial(kv.List, maxlen=maxlen))
     actor = start()
