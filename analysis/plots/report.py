@@ -41,6 +41,7 @@ from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.actors import actor_crashes, attribute_writes, call_times, host_deaths
 from raft_actors.analysis.stats.comparison import compare
 from raft_actors.analysis.stats.failures import is_answered
+from raft_actors.analysis.stats.faults import NO_FAULT, fault_sets
 from raft_actors.analysis.stats.outages import distributions, leader_gaps, unavailability
 from raft_actors.analysis.stats.replication import elections, rpc_latency
 from raft_actors.analysis.stats.summary import QUANTILES, summary
@@ -171,7 +172,7 @@ def _store(run: Run) -> Iterator[str]:
     if of_actors.any():
         yield "<p>The figures include the operations with which durable actors load and save their state.</p>"
     yield picture("", overview(run), alt="What happened")
-    if len(faults) and len(run.ops):
+    if fault_sets(run).by_name.keys() - {NO_FAULT}:
         yield picture("", plot_sweep(run).figure, alt="Latency by strength of fault") if swept_parameter(run) else ""
         by_fault = summary(run, "fault", include_failed="as_slowest")
         columns = ["fault", "count", "failed_share", "rate", *QUANTILES]

@@ -396,7 +396,7 @@ class Faults(Words[str | None], Closing):
     def _do_all(self, action: str, nodes: Sequence[Node], *arguments: Any) -> None:
         """Runs the action on all nodes at once. Raises the first failure after all have finished."""
         reject_in_a_fork()
-        begun = [self._injector.do.remote(action, plain(node), *plain(arguments)) for node in nodes]
+        begun = [self._injector.do.remote(action, plain(node), *map(plain, arguments)) for node in nodes]
         failures = []
         for ref in begun:
             try:
@@ -409,7 +409,7 @@ class Faults(Words[str | None], Closing):
     def _do(self, action: str, node: Node, *arguments: Any) -> Any:
         """Runs the method `action` of `ProcessFaults` in the injector. "last" begins a fault that has a duration."""
         target = self._pick_now([node])[node] if node in ROLES else node
-        return self._ask("do", action, plain(target), *plain(arguments))
+        return self._ask("do", action, plain(target), *map(plain, arguments))
 
     def _ask(self, method: str, *arguments: Any) -> Any:
         reject_in_a_fork()

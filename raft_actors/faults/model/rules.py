@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 from enum import StrEnum
-from typing import Any, ClassVar, Final, NamedTuple, TypeAlias, TypedDict
+from typing import ClassVar, Final, NamedTuple, TypeAlias, TypedDict
 
 Node: TypeAlias = int | str
 """A member's number, `"s0"` for the server of member 0, or a client's label. `Faults` also takes "leader" and
@@ -70,7 +70,7 @@ class FaultEffect:
 # -- rules -----------------------------------------------------------------------------------------------------------
 
 
-def plain(value: Any) -> Any:
+def plain(value: object) -> object:
     """Returns an argument in Python's own types. A sweep often takes its numbers from NumPy, and JSON lacks those."""
     value = value.tolist() if hasattr(value, "tolist") else value
     return tuple(map(plain, value)) if isinstance(value, list | tuple) else value
