@@ -112,11 +112,11 @@ def summary_command(run: Path, output: str, by: tuple[str, ...], include_failed:
     headline = {name: loaded.meta.get(name) for name in HEADLINE}
     # The tables on durable actors that have rows, by the name of the function that computes each.
     actors = {name: rows for name in ACTOR_TABLES if len(rows := getattr(analysis, name)(loaded))}
-    click.echo(_render_summary(output, headline, table, gaps, actors))
     if output == "table" and table["failed_share"].any() and not (include_failed or failed_as_slowest):
-        click.echo("\nThe latencies leave out the failures. --failed-as-slowest includes them.")
+        click.echo("The latencies leave out the failures. --failed-as-slowest includes them.")
     if output == "table" and len(loaded.faults) and "fault" not in by:
-        click.echo(f"\nThe run has {wording.counted(len(loaded.faults), 'fault')}. --by fault shows the cost.")
+        click.echo(f"The run has {wording.counted(len(loaded.faults), 'fault')}. --by fault shows the cost.")
+    click.echo(_render_summary(output, headline, table, gaps, actors))
 
 
 @main.command("check", cls=Question)

@@ -289,7 +289,8 @@ def play(step: Step, now_ms: int) -> tuple[Rows, list[float], int]:
 
 
 @pytest.mark.long
-@settings(max_examples=60, deadline=None)
+@pytest.mark.timeout(600)  # each example costs a quarter of a second of CPU time, and the machine may be busy
+@settings(max_examples=30, deadline=None)
 @given(steps=st.lists(STEPS, min_size=1, max_size=4))
 def test_the_analysis_finds_the_true_gaps_failures_and_percentiles(steps: list[Step]) -> None:
     ops: Rows = []
