@@ -1,7 +1,7 @@
 """`assert_deterministic` tests a user's state machine without Ray.
 
 Each run (machine_runs.py) has a new process, so that no global survives from another run, and a hang can be ended.
-Every run is compared with the first run. The runs add one possible cause at a time, so a difference names its cause.
+Answers are compared with the first run's. The runs add one possible cause at a time, so a difference names its cause.
 """
 
 from __future__ import annotations
@@ -59,7 +59,10 @@ def assert_deterministic(
     The commands are applied in order, and all queries are asked before and after each command. This is repeated in
     eight processes, with different hash seeds, process ids, clocks and time zones. Snapshots are taken at up to 30
     positions, and restored in another process. Only answers are compared, never the bytes of snapshots. Ray is not
-    needed.
+    needed. In a ninth process all commands share one index, and only have to be applied without an exception.
+
+    The clock is shifted by years for `time.time`, `time_ns`, `gmtime` and `localtime`. Other clocks differ only by
+    about a second and by the time zone, so a use of `datetime.now(UTC).date()` is not found.
 
     Args:
         state_machine: The class, which may be defined in a module, a script, a test file or a function. The other
@@ -99,6 +102,8 @@ def assert_deterministic(
     restored = runs.run(replace(plan, restore_from=saved.snapshots), OTHER_MEMBERS[0])
     for position, answers in restored.answers.items():
         runs.compare(expected, answers, f"after a restore of the snapshot of {position} commands", RESTORE)
+
+    runs.run(replace(plan, in_one_entry=True, queries_between=False))  # not compared: an answer may contain the index
 
 
 def _plan(state_machine: object, commands: Iterable[bytes], queries: Iterable[bytes]) -> MachinePlan:

@@ -41,6 +41,8 @@ class MachinePlan:
     restore_from: dict[int, bytes] = field(default_factory=dict)
     """By position: a snapshot from which a new instance continues. If empty, one instance applies all commands."""
     clock_offset_s: int = 0
+    in_one_entry: bool = False
+    """Whether all commands share one log entry, and so one index."""
 
 
 @dataclass(slots=True)
@@ -77,6 +79,7 @@ class _Run:
     def _continue(self, machine: Any, first: int) -> None:
         plan = self._plan
         answers = self.outcome.answers[first] = {}
+        batches = BatchMachine(machine)
         for position in range(first, len(plan.commands) + 1):
             is_end = position == len(plan.commands)
             if plan.queries_between or is_end:
@@ -88,7 +91,11 @@ class _Run:
             head = self._call(snapshot_step, b"".join, islice(fragments, 1))
             if not is_end:
                 step = f"commands[{position}] = {plan.commands[position]!r:.80}"
-                answers[step] = self._call(step, _apply, machine, position + 1, plan.commands[position])
+                if plan.in_one_entry and position > first:
+                    step += " (commands can share an index, as here: for a unique id, keep a counter in the state)"
+                else:
+                    self._call(step, batches.begin_entry, position + 1, (position + 1) * ENTRY_MS)
+                answers[step] = self._call(step, _apply, batches, plan.commands[position])
             if position in plan.snapshot_at:
                 self.outcome.snapshots[position] = head + self._call(snapshot_step, b"".join, fragments)
 
@@ -105,9 +112,7 @@ class _Run:
         return function(*arguments)
 
 
-def _apply(machine: Any, index: int, command: bytes) -> bytes:
-    batches = BatchMachine(machine)
-    batches.begin_entry(index, index * ENTRY_MS)
+def _apply(batches: BatchMachine, command: bytes) -> bytes:
     [result] = batches.apply_batch([command])
     return _bytes(result)
 
@@ -148,13 +153,24 @@ class _ModuleFinder:
         return ModuleSpec(name, None, is_package=True) if name in self.files else None
 
 
+def _shift_clock(offset_s: int) -> None:
+    """Leaves `datetime.now` alone: a substitute for its class would break type checks and pickles in correct code."""
+    time_ns, gmtime, localtime = time.time_ns, time.gmtime, time.localtime
+    shifted: dict[str, Callable[..., object]] = {
+        "time_ns": lambda: time_ns() + offset_s * 10**9,
+        "time": lambda: time.time_ns() / 10**9,
+        "gmtime": lambda seconds=None: gmtime(time.time() if seconds is None else seconds),
+        "localtime": lambda seconds=None: localtime(time.time() if seconds is None else seconds),
+    }
+    for name, function in shifted.items():
+        setattr(time, name, staticmethod(function))  # like a built-in, it must get no `self` as a class attribute
+
+
 def main(plan_file: str, outcome_file: str) -> None:
     """Runs a pickled `MachinePlan`, writes the pickled `MachineOutcome`, and ends the process."""
     plan: MachinePlan = pickle.loads(Path(plan_file).read_bytes())
     sys.meta_path.append(_ModuleFinder(plan.module_files))
-    real_ns = time.time_ns
-    time.time_ns = lambda: real_ns() + plan.clock_offset_s * 10**9
-    time.time = lambda: time.time_ns() / 10**9
+    _shift_clock(plan.clock_offset_s)
     run = _Run(plan)
     try:
         run.execute()

@@ -49,11 +49,30 @@ def test_a_correct_class_passes_although_its_snapshots_differ_and_a_query_raises
     assert_deterministic(Names, iter(COMMANDS), [b"", b"unknown"])
 
 
+def test_a_class_may_return_its_index_and_convert_a_given_time():
+    class Converts(Names):
+        converter = time.gmtime  # as in a logging.Formatter
+        clock = time.time
+        entry = 0
+
+        def begin_entry(self, index, stamp_ms):
+            assert index > self.entry  # an entry begins only once, even if commands share it
+            self.entry = index
+
+        def apply(self, index, command):
+            self.clock()
+            return b"%d %d" % (index, self.converter(0).tm_year)
+
+    assert_deterministic(Converts, COMMANDS)
+
+
 SOURCES = {
     "set": list,
     "pid": lambda _: os.getpid(),
     "day": lambda _: time.time() // 86_400,
     "date": lambda _: datetime.now().date(),
+    "gmtime": lambda _: time.gmtime().tm_year,
+    "localtime": lambda _: time.mktime(time.localtime()) // 86_400,  # the same in all time zones
     "second": lambda _: datetime.now(UTC).replace(microsecond=0),
     "import": drawn_at_import,
 }
@@ -121,6 +140,15 @@ class Exits(Names):
         os._exit(0)
 
 
+class NeedsUniqueIndexes(Names):
+    last_index = 0
+
+    def apply(self, index, command):
+        assert index > self.last_index
+        self.last_index = index
+        return super().apply(index, command)
+
+
 class OnSqlite(Names):
     check_same_thread = True
 
@@ -144,6 +172,7 @@ class OnSqlite(Names):
         (TrustsBoundaries, r"restore\(\) after 3 commands raised"),
         (ReturnsText, "must return bytes, not str"),
         (Exits, "exited early"),
+        (NeedsUniqueIndexes, r"commands\[1\] = b'bob' \(commands can share an index.* raised"),
         (OnSqlite, "same thread"),
     ],
 )
