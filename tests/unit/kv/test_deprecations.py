@@ -102,7 +102,7 @@ def requested(call: str, arguments: str) -> dict[str, Any]:
             patch.setattr(backup, name, intercept)
         patch.setattr(backup, "_running", lambda _: {})
         patch.setattr(backup, "open_backup", MagicMock())
-        patch.setattr(backup, "_config_with_saved_limits", lambda *_: kv.Config())
+        patch.setattr(backup, "_config_with_saved_limits", lambda *_, **__: kv.Config())
         patch.setattr(on_ray, "connected_ray", MagicMock())
         patch.setattr(on_ray, "_remove", MagicMock())
         code = compile("\n" + call.format(f"storage_path='s3://bucket/stores', {arguments}"), "caller.py", "exec")
