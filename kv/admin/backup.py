@@ -235,7 +235,8 @@ def restore_snapshot(
             take_over=given["take_over"],
             archive=own_archive,
         )
-        options = replace(options, **code, settings=reader.snapshot_header.genesis.settings)
+        if state_machine is not None:
+            options = replace(options, **code, settings=reader.snapshot_header.genesis.settings)
         restore_group(reader, options, on_bytes=progress)
     client = _start_restored(options, allow_pickle, start_timeout_s, "restored", on_progress)
     if config is not None and isinstance(client, Client):

@@ -286,3 +286,23 @@ def test_a_machine_on_sqlite_equals_a_plain_instance_after_everything_that_happe
     group.close()
     assert "final snapshot" not in caplog.text
     assert "replays" not in caplog.text
+
+
+@pytest.mark.slow_cluster
+def test_the_guides_steps_undo_a_wrong_snapshot(group_name: str, data_dir: str, tmp_path: Path) -> None:
+    forgetful = bank(1, snapshot=lambda self: iter([b"0"]))
+    group = raft_actors.start(group_name, forgetful, data_dir=data_dir)
+    group.submit(b"100")
+    group.shutdown()
+    group = raft_actors.start(group_name, forgetful, data_dir=data_dir)
+    await_answer(group_name, b"0")
+    copies = {member_path(data_dir, group_name, MemberId(each)): tmp_path / f"copy-{each}" for each in range(3)}
+    for directory, copy in copies.items():
+        shutil.copytree(directory, copy)
+    group.shutdown()
+    for directory, copy in copies.items():
+        max(copy.glob("snap-*.snap")).unlink()
+        shutil.rmtree(directory)
+        shutil.copytree(copy, directory)
+    with raft_actors.start(group_name, bank(1), data_dir=data_dir):
+        await_answer(group_name, b"99")
