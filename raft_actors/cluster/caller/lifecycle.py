@@ -38,6 +38,7 @@ from raft_actors.cluster.caller.shutdown import end_keeper
 from raft_actors.cluster.caller.unused_arguments import unused_code, unused_requests
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.keeper.admission import nothing_to_recover_from
+from raft_actors.cluster.keeper.advice import machine_stopped_advice
 from raft_actors.cluster.options import DYNAMIC_SETTINGS, IN_THE_LOG, Began, GroupOptions, StartProgress, differences
 from raft_actors.cluster.phases import (
     AWAITING_NODES,
@@ -64,6 +65,7 @@ from raft_actors.network.actors import (
 )
 from raft_actors.network.head import check_head
 from raft_actors.network.names import check_group, keeper_name, shell_command
+from raft_actors.protocol.application_messages import MACHINE_STOPPED
 
 LOG: Final = logging.getLogger("raft_actors.cluster")
 
@@ -402,10 +404,15 @@ def members_failed(group: str, reasons: Mapping[int, str], stopped: Collection[i
     """Returns the error for a start that these failed members block. Members in `stopped` need a manual restart."""
     by_hand = " ".join(str(member_id) for member_id in sorted(reasons) if member_id in stopped)
     then = f"run {shell_command(group, f'restart-member {by_hand}')}" if by_hand else "start it again"
+    shutdown = shell_command(group, "shutdown")
+    if any(MACHINE_STOPPED in why for why in reasons.values()):
+        # A restarted member would run the same code. The keeper's advice may date from before the members stopped.
+        cure = machine_stopped_advice(group, [each for each, why in reasons.items() if MACHINE_STOPPED in why])
+    else:
+        cure = f"fix the cause, then {then}; to start it with other options or code, run {shutdown} first"
+        cure += f"; {advice}" if advice else ""
     return StartFailed(
-        f"store {group!r} cannot start without members that fail ({each_reason_once(reasons)}): fix the cause, then "
-        f"{then}; to start it with other options or code, run {shell_command(group, 'shutdown')} first"
-        + (f"; {advice}" if advice else ""),
+        f"store {group!r} cannot start without members that fail ({each_reason_once(reasons)}): {cure}",
         waiting_for=dict(reasons),
     )
 

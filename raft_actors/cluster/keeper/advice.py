@@ -10,6 +10,7 @@ configuration names. If any voter is lost or reports a bad disk, the first row t
     situation                                    advice
     a majority runs, but not on working disks    check those disks
     a majority of the voters runs                `member replace`, unless the keeper will do that by itself
+    a state machine has stopped a voter          keep the data, shut down, and start with other code
     the other voters would be a majority         first find out why some of them do not run
     no majority; the group has an archive        bring the data back, or `recover --from-archive`
     no majority; at least one voter is not lost  bring the data back, or `recover --from` such a voter
@@ -30,6 +31,7 @@ from raft_actors.core.configuration import majority
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.network.names import shell_command
 from raft_actors.peer.status import PeerState
+from raft_actors.protocol.application_messages import MACHINE_STOPPED
 
 
 def advise(state: KeeperState, answers: Answers) -> str | None:
@@ -65,9 +67,21 @@ def advise(state: KeeperState, answers: Answers) -> str | None:
             else _replacement(state, answers, each)
             for each in sorted({*lost, *bad})
         )
+    errors = {each: found["error"] or "" for each in lost if (found := answers.descriptions.get(each))}
+    if halted := [each for each, error in errors.items() if MACHINE_STOPPED in error]:
+        return machine_stopped_advice(state.options.group, halted)
     if len(others) >= majority(len(voters)):
         return f"no member can be replaced until a majority runs: check {members_named(others)} first"
     return _without_majority(state, answers, lost, others)
+
+
+def machine_stopped_advice(group: str, members: Sequence[int]) -> str:
+    """Returns the advice for members whose state machine has raised, or has refused an entry of another version."""
+    named = members_named(sorted(map(MemberId, members)))
+    return (
+        f"keep the data of {named}, because only the state machine has stopped: run "
+        f"{shell_command(group, 'shutdown --no-flush')}, and start the store with code that can apply the entry"
+    )
 
 
 def _replacement(state: KeeperState, answers: Answers, member_id: MemberId) -> str:

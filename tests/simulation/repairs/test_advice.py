@@ -11,9 +11,11 @@ from typing import Any
 
 import pytest
 
-from raft_actors.cluster.caller.lifecycle import how_far
+from raft_actors.cluster.caller.lifecycle import how_far, members_failed
 from raft_actors.core.events import RemoveMember
+from raft_actors.protocol.application_messages import MACHINE_STOPPED
 from tests.simulation.cluster.model.world import WITH_ARCHIVE
+from tests.simulation.repairs.bad_disks import fail_member
 from tests.simulation.repairs.scenario import BY_ZONE, Scenario
 
 
@@ -92,3 +94,17 @@ def test_no_recovery_is_advised_for_a_member_that_is_only_silent() -> None:
         world.ray.actors[1].is_paused = False
         world.ray.add()
         world.heal()
+
+
+@pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.parametrize("options", [{}, WITH_ARCHIVE], ids=["no archive", "archive"])
+def test_the_data_of_members_that_their_state_machine_stopped_is_kept(options: dict[str, Any], count: int) -> None:
+    @Scenario(**options).play
+    def _(world: Scenario) -> None:
+        reasons = dict.fromkeys(range(count), f"{MACHINE_STOPPED}7: KeyError in apply")
+        for member, why in reasons.items():
+            fail_member(world.ray, world.ray.actors[member].peer.directory, why)
+        world.wait(15)
+        advice = world.progress["advice"]
+        for text in (advice, members_failed("g", reasons, reasons, advice)):
+            assert re.findall(r"`raft-kv --name g (.*?)`", str(text)) == ["shutdown --no-flush"]
