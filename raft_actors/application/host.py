@@ -133,6 +133,10 @@ class ApplicationStopped(RaftActorsError):
     """
 
 
+class _WrongResult(TypeError):
+    """A method of the machine returned something unusable. The message has no value of a user."""
+
+
 class ApplicationHost:
     """One state machine, its sessions and its callers. Used by one thread at a time."""
 
@@ -382,7 +386,7 @@ class ApplicationHost:
 
     def _machine_snapshot(self) -> Iterator[bytes]:
         with contained():
-            yield from map(_bytes, self._machine.snapshot())
+            yield from map(partial(_bytes, "snapshot"), self._machine.snapshot())
 
     def _query(self, requests: Sequence[bytes]) -> QueryDone:
         """Answer the first requests: as many as `ANSWER_BYTES_MAX` allows, and at least one."""
@@ -392,7 +396,7 @@ class ApplicationHost:
         self.slow_calls.begin()
         for request in requests:
             try:
-                result = _bytes(self._machine.query(request))
+                result = _bytes("query", self._machine.query(request))
             except BaseException as failure:  # sys.exit() as well (machine.contained)
                 failed.append(QueryFailed(position=len(results), why=_describe_failure(failure)))
                 result = b""
@@ -413,12 +417,13 @@ class ApplicationHost:
         try:
             results = self._batch_machine.apply_batch(commands)
             if len(results) != len(commands):
-                raise ValueError(
+                raise _WrongResult(
                     f"the state machine's apply_batch returned {len(results)} results for {len(commands)} commands: "
                     "return one result for each command"
                 )
             if not _ONLY_BYTES.issuperset(map(type, results)):
-                raise TypeError("a state machine must return bytes from apply and apply_batch: encode each result")
+                for result in results:
+                    _bytes("apply_batch" if hasattr(self._machine, "apply_batch") else "apply", result)
             return join_fragments(results)
         except BaseException as failure:
             raise self._stop(index, failure) from failure
@@ -462,10 +467,10 @@ def _read_provenance(reader: FieldReader, applied_index: int) -> Provenance:
     )
 
 
-def _bytes(result: object) -> bytes:
+def _bytes(method: str, result: object) -> bytes:
     """Check that the machine returned `bytes`; a mutable buffer could change after hashing."""
     if type(result) is not bytes:
-        raise TypeError(f"a state machine must return bytes, not {type(result).__name__}: encode the result")
+        raise _WrongResult(f"{method} returned {type(result).__name__}, not bytes: encode the result")
     return result
 
 
@@ -474,6 +479,8 @@ def _describe_failure(failure: BaseException) -> str:
 
     The location is the last line in the state machine's own file, and not a line of a library that the machine called.
     """
+    if isinstance(failure, _WrongResult):  # the method has returned, so no line of it is in the traceback
+        return f"TypeError: {failure}"
     frames = traceback.extract_tb(failure.__traceback__)
     files = (frame.filename for frame in frames if os.path.dirname(frame.filename) != os.path.dirname(__file__))
     machine_file = next(files, frames[-1].filename)

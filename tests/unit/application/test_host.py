@@ -285,7 +285,7 @@ class TestAMachineThatRaises:
             def apply(self, index: int, command: bytes) -> bytes:
                 return "text"  # type: ignore[return-value]
 
-        with pytest.raises(ApplicationStopped, match="TypeError"):
+        with pytest.raises(ApplicationStopped, match="TypeError: apply returned str, not bytes"):
             attached_host(Wordy()).apply(apply_request(1, entry(b"a")))
 
     @pytest.mark.parametrize("results", [[], [b"a", b"b", b"c"], [b"a", "b"], None])
