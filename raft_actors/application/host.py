@@ -133,6 +133,10 @@ class ApplicationStopped(RaftActorsError):
     """
 
 
+class MachineFailed(RuntimeError):
+    """`snapshot` or `restore` of a user's class raised `__cause__`. The message says where, without a user's value."""
+
+
 class _WrongResult(TypeError):
     """A method of the machine returned something unusable. The message has no value of a user."""
 
@@ -294,7 +298,7 @@ class ApplicationHost:
     def restore(self, chunks: Iterable[memoryview]) -> None:
         """Restore a snapshot into a host that has applied nothing yet.
 
-        Raises `Malformed`, or any exception from the machine's `restore`; the host is then unusable.
+        Raises `Malformed`, `MachineFailed`, or any exception from the store's `restore`; the host is then unusable.
         """
         assert self.applied_index == 0, "a host that has applied something is not restored, another one is made"
         assert self.epoch is None, "a host is restored before it is attached"
@@ -314,7 +318,13 @@ class ApplicationHost:
         provenance = _read_provenance(reader, applied_index)
         sessions = Sessions.read(self._sessions.limits, reader, applied_index)
         with contained():
-            self._machine.restore(reader.rest())
+            try:
+                self._machine.restore(reader.rest())
+            except (Exception, SystemExit) as failure:
+                # Our own errors come from reading the chunks, and only pass through the machine.
+                if self._versions is None or isinstance(failure, RaftActorsError | Malformed):
+                    raise
+                raise MachineFailed(_describe_failure(failure)) from failure
         self._sessions = sessions
         self._state_hash.restore(state_hash)
         self.applied_index, self._applied_term = LogIndex(applied_index), Term(applied_term)
@@ -386,7 +396,12 @@ class ApplicationHost:
 
     def _machine_snapshot(self) -> Iterator[bytes]:
         with contained():
-            yield from map(partial(_bytes, "snapshot"), self._machine.snapshot())
+            try:
+                yield from map(partial(_bytes, "snapshot"), self._machine.snapshot())
+            except (Exception, SystemExit) as failure:
+                if self._versions is None:
+                    raise
+                raise MachineFailed(_describe_failure(failure)) from failure
 
     def _query(self, requests: Sequence[bytes]) -> QueryDone:
         """Answer the first requests: as many as `ANSWER_BYTES_MAX` allows, and at least one."""

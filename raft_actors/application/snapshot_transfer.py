@@ -12,6 +12,7 @@ same way, but returns each slice to its caller.
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -22,14 +23,14 @@ from typing import Any, Final, Protocol
 import ray
 from ray.exceptions import RayError
 
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.host import ApplicationHost, MachineFailed
 from raft_actors.application.slow_calls import SlowCalls
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import SnapshotFailed, SnapshotGone
 from raft_actors.network.head import check_head
 from raft_actors.network.names import NAMESPACE, peer_name
 from raft_actors.network.object_store import GET_TIMEOUT_S, share, shared
-from raft_actors.protocol.application_messages import AskSlice, Restore, SliceRejected
+from raft_actors.protocol.application_messages import SNAPSHOT_RAISED, AskSlice, Restore, SliceRejected
 from raft_actors.protocol.slices import (
     INLINE_BYTES_MAX,
     SLICE,
@@ -40,6 +41,8 @@ from raft_actors.protocol.slices import (
     StateSlicer,
     checked,
 )
+
+LOG: Final = logging.getLogger("raft_actors.application")
 
 STALL_TIMEOUT_S: Final = 20.0
 """A restore fails after this long without progress."""
@@ -156,7 +159,10 @@ class SnapshotTransfer:
         """The snapshot that is being sent, if any. It may be replaced or dropped during any `await`."""
         self._asked_s = 0.0
         """When a slice was last requested or gathered."""
-        self._slow_calls = SlowCalls(f"store={group} member={member_id}", perf_counter)
+        self._subject = f"store={group} member={member_id}"
+        self._slow_calls = SlowCalls(self._subject, perf_counter)
+        self._logged: str | None = None
+        """The last failure whose traceback was logged. Retries do not log it again."""
 
     def peer_gone(self) -> None:
         """Drop the transfer and the handle: the next peer is a new process, and starts over."""
@@ -228,7 +234,13 @@ class SnapshotTransfer:
         return reply.found
 
     def _reject(self, job: int, failure: Exception, link: SliceReceiver) -> None:
-        link.reject_slice(SliceRejected(job=job, why=f"the state cannot be read: {type(failure).__name__}"))
+        why = type(failure).__name__  # in the store, the exception's text could show keys and values
+        if isinstance(failure, MachineFailed):
+            why = f"{SNAPSHOT_RAISED} with {failure}"
+            if why != self._logged:
+                self._logged = why
+                LOG.error("%s %s", self._subject, why, exc_info=failure.__cause__)
+        link.reject_slice(SliceRejected(job=job, why=f"the state cannot be read: {why}"))
 
     async def _slice(self, giving: _OutgoingSnapshot) -> tuple[Slice, bytes] | None:
         """Returns the requested slice, shortened if gathering is slow so that the peer does not time out.

@@ -51,6 +51,8 @@ EXCHANGE_VERSION: Final = 3
 
 MACHINE_STOPPED: Final = "the state machine stopped at index "
 """Begins the failure of a member that its state machine has stopped, also in the STOPPED files of earlier releases."""
+SNAPSHOT_RAISED: Final = "the class's `snapshot` failed"
+"""Part of `SliceRejected.why` if a user's class is at fault, so that a retry would fail again."""
 OTHER_VERSION: Final = "the entry's commands were accepted by version"
 """Begins `Stopped.why` if the class has refused an entry because of its version."""
 

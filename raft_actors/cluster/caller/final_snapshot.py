@@ -27,6 +27,7 @@ from raft_actors.core.types import MemberId
 from raft_actors.network.actors import answers_of, begin
 from raft_actors.peer.replays import ClosedLog, OpenedLog
 from raft_actors.peer.snapshots import NotSaved, Saved
+from raft_actors.protocol.application_messages import SNAPSHOT_RAISED
 
 LOG: Final = logging.getLogger("raft_actors.cluster")
 
@@ -171,11 +172,15 @@ class FinalSnapshot:
         return {each: answer for each, answer in answers.items() if isinstance(answer, ClosedLog)}
 
     def _warn(self, why: str) -> None:
+        cure = "before you change the class, start and shut down the store with the class that accepted the commands"
+        if SNAPSHOT_RAISED in why:
+            cure = "fix `snapshot`, keep `apply` and `version` as they are, and start the store again"
         LOG.warning(
             "store=%s shuts down without a complete final snapshot (%s), so the next start may apply commands again: "
-            "before you change the class, start and shut down the store with the class that accepted the commands",
+            "%s",
             self._group,
             why,
+            cure,
         )
 
 

@@ -11,12 +11,14 @@ import itertools
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from raft_actors.application import snapshot_transfer
 from raft_actors.application.host import ApplicationHost
 from raft_actors.application.settings import SessionLimits
+from raft_actors.application.versions import versions_of
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.errors import SnapshotFailed, SnapshotGone
 from raft_actors.protocol import application_messages
@@ -465,3 +467,31 @@ def test_concurrent_lookups_of_the_peer_share_one_result(ray: SimpleNamespace) -
 
     asyncio.run(look_up())
     assert ray.looked_up == 1
+
+
+class Raising(Journal):
+    def snapshot(self) -> Iterator[bytes]:
+        raise KeyError("secret")
+
+    def restore(self, chunks: Iterator[memoryview]) -> None:
+        raise KeyError("secret")
+
+
+@pytest.mark.parametrize("is_users", [True, False])
+def test_only_a_users_failing_snapshot_is_located_and_logged_once(
+    is_users: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    host = ApplicationHost(Raising(), SessionLimits(), versions=versions_of(Raising) if is_users else None)
+    transfer, link = snapshot_transfer.SnapshotTransfer("g", MemberId(0)), Mock()
+    for job in (1, 2):
+        asked = AskSlice(job=job, offset=0, bytes_max=1_500, by_reference=False, provenance=BY)
+        asyncio.run(transfer.give(host, asked, link))
+    why = link.reject_slice.call_args.args[0].why
+    assert (f"`snapshot` failed with KeyError in snapshot ({__file__}:" in why, "secret" in why) == (is_users, False)
+    assert caplog.text.count("KeyError: 'secret'") == is_users
+
+
+def test_a_users_failing_restore_is_located_without_its_text() -> None:
+    host = ApplicationHost(Raising(), SessionLimits(), versions=versions_of(Raising))
+    with pytest.raises(RuntimeError, match=r"^KeyError in restore \(.*test_snapshot_transfer.py:\d+\)$"):
+        host.restore([memoryview(state_after(b"x"))])

@@ -79,6 +79,7 @@ def members(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -
         ({"snapshot_s": math.inf}, {0, 1, 2}, 600, "no progress for 600 s"),
         ({"snapshot_s": 40, "fails_at_s": [99, 99, 1]}, {0, 1, 2}, 40, "member 2 stopped answering"),
         ({"outcome": NotSaved(why="disk full")}, {0, 1, 2}, 0, "took no snapshot: disk full"),
+        ({"outcome": NotSaved(why="the class's `snapshot` failed")}, {0, 1, 2}, 0, "fix `snapshot`, keep"),
         ({"hashes": "abc"}, set(), STALL_S, "not deterministic"),
         ({"hashes": "abc", "applied": [8, 8, 8]}, set(), STALL_S, "not deterministic"),
         ({"hashes": "aab", "fails_at_s": [99, 99, 5]}, {0, 1}, 5, "member 2 did not apply"),
