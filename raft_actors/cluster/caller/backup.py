@@ -42,9 +42,10 @@ from raft_actors.errors import (
     SnapshotFailed,
     SnapshotGone,
 )
+from raft_actors.failures import last_line
 from raft_actors.network.actors import answer_of, answers_of, begin, find_actor, get, require_ray, unknown_store
 from raft_actors.network.names import check_group, keeper_name, peer_name, server_name
-from raft_actors.protocol.application_messages import AskSlice, ClusterId, Restore
+from raft_actors.protocol.application_messages import SNAPSHOT_RAISED, AskSlice, ClusterId, Restore
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.entries import CHUNK_BYTES_MAX
 from raft_actors.protocol.slices import Slice, checked
@@ -130,6 +131,7 @@ def _state_covering(group: str, index: LogIndex, deadline_s: float) -> _Source:
     """Returns a member's state that covers `index`. The member takes a snapshot if needed."""
     ask_leader_at_s = time.monotonic() + FOLLOWERS_S
     reason: object = "no member has applied all committed entries"
+    raised: dict[MemberId, str] = {}
     while time.monotonic() < deadline_s:
         for row in _members_that_applied(group, index, leader_too=time.monotonic() >= ask_leader_at_s):
             try:
@@ -138,6 +140,9 @@ def _state_covering(group: str, index: LogIndex, deadline_s: float) -> _Source:
                 raise
             except (OperationError, RayError, ValueError) as failure:
                 reason = failure
+                if SNAPSHOT_RAISED in (why := last_line(failure)):
+                    raised[row.member_id] = why[why.index(SNAPSHOT_RAISED) :]
+                    continue
                 # "not_done": the member has given up on the snapshot, for example because its disk is full.
                 is_rejected = isinstance(failure, OperationError) and failure.outcome == "not_done"
                 if is_rejected and (source := _state_in_memory(group, row.member_id, index, deadline_s)) is not None:
@@ -145,11 +150,20 @@ def _state_covering(group: str, index: LogIndex, deadline_s: float) -> _Source:
                 continue
             if header is not None and header.meta.last.index >= index:
                 return row.member_id, header, _state_of(group, row.member_id, header)
+        if raised and raised.keys() >= _running_members(group):
+            raise BackupError(
+                f"no running member of store {group!r} can take a snapshot ({raised[min(raised)]}), so nothing was "
+                "saved: fix `snapshot`, keep `apply` and `version` as they are, shut the store down, and start it again"
+            )
         time.sleep(POLL_S)
     raise BackupError(
         f"no snapshot of store {group!r} was taken in time ({reason}), so nothing was saved: check the members with "
         "`raft-kv status`, then try again"
     )
+
+
+def _running_members(group: str) -> set[MemberId]:
+    return {row.member_id for row in member_rows(group) if row.peer and row.peer.get("state") == "running"}
 
 
 def _members_that_applied(group: str, index: LogIndex, *, leader_too: bool) -> list[MemberAnswers]:

@@ -17,7 +17,7 @@ import raft_actors
 from raft_actors import kv
 from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.core.types import MemberId
-from raft_actors.errors import OperationError
+from raft_actors.errors import BackupError, OperationError
 from raft_actors.network.names import NAMESPACE, peer_name
 from tests.support.cluster.world import (
     FAST,
@@ -198,6 +198,8 @@ def test_a_machine_that_cannot_be_snapshotted_continues_until_its_log_is_full(
     eventually(lambda: kv.status(group_name).members[0].last_applied)
     with pytest.raises(OperationError, match="RuntimeError"):
         ray.get(group.peers[0].save_snapshot.remote())
+    with pytest.raises(BackupError, match=r"RuntimeError in snapshot.*fix `snapshot`"):
+        kv.admin.save_snapshot(group_name, f"{data_dir}/backup", timeout_s=30)
     rejections = []
     for number in range(60):
         try:

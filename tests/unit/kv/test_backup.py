@@ -5,6 +5,7 @@ Ray is not running here, so the error "Ray is not initialised" means that the va
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -15,8 +16,10 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.application.settings import SessionLimits
+from raft_actors.cluster.caller import backup as saving
 from raft_actors.cluster.options import GroupOptions
-from raft_actors.errors import BackupError, ConfigError, RecoveryRejected
+from raft_actors.core.types import LogIndex
+from raft_actors.errors import BackupError, ConfigError, OperationError, RecoveryRejected
 from raft_actors.kv.admin import backup
 from raft_actors.kv.config import Limits, encode_settings
 from raft_actors.protocol.codec import pack_fields
@@ -137,3 +140,15 @@ def test_a_recovery_with_the_wrong_code_is_rejected_before_it_uses_ray(
         kv.admin.recover(Mock(group="jobs"), force_new_cluster=True, **given)
     with pytest.raises(RecoveryRejected, match=advice):
         kv.admin.recover_from_archive("jobs", **given)
+
+
+def test_a_backup_fails_once_snapshot_has_raised_on_each_running_member(monkeypatch: pytest.MonkeyPatch) -> None:
+    peers = [None, *({"state": "running", "last_applied": 9, "role": role} for role in ("follower", "leader"))]
+    snapshot_of = Mock(side_effect=OperationError("the class's `snapshot` failed with KeyError"))
+    monkeypatch.setattr(saving, "member_rows", lambda _: [Mock(member_id=at, peer=x) for at, x in enumerate(peers)])
+    monkeypatch.setattr(saving, "_snapshot_of", snapshot_of)
+    monkeypatch.setattr(saving, "_state_in_memory", lambda *_: None)
+    monkeypatch.setattr(saving, "FOLLOWERS_S", 0.02)
+    with pytest.raises(BackupError, match=r"KeyError.*fix `snapshot`"):
+        saving._state_covering("g", LogIndex(9), time.monotonic() + 5)
+    assert {call.args[1] for call in snapshot_of.call_args_list} == {1, 2}
