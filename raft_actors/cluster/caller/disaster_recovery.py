@@ -166,7 +166,7 @@ def stop_without_quorum(group: str) -> None:
     """
     _reject_quorum(group, QUORUM_TIMEOUT_S)
     with suppress(UnknownStore, PeerFailed):  # failures recorded by the old cluster no longer matter
-        stop_group(group, delete_data=False, flush=False)
+        stop_group(group, delete_data=False, flush=False, has_quorum=False)
 
 
 def _reject_quorum(group: str, quorum_timeout_s: float) -> None:

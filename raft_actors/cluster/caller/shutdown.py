@@ -81,14 +81,21 @@ Unflushed: TypeAlias = FlushFailed | Superseded
 
 
 @head_timeout()
-def stop_group(group: str, *, delete_data: bool, flush: bool = True, flush_timeout_s: float = FLUSH_TIMEOUT_S) -> None:
+def stop_group(
+    group: str,
+    *,
+    delete_data: bool,
+    flush: bool = True,
+    flush_timeout_s: float = FLUSH_TIMEOUT_S,
+    has_quorum: bool = True,
+) -> None:
     """Shuts every member down by calling its peer's `kill()`.
 
     The keeper is told to stop first, or it would restart the members. The keeper's actor is killed last: while it holds
     the group's name, no start can succeed and adopt members that are shutting down.
 
     `STEP_TIMEOUT_S` limits each step except the flush, which `flush_timeout_s` limits, and the final snapshot of a
-    user's class, which may take as long as it makes progress.
+    user's class, which may take as long as it makes progress. `has_quorum=False` skips that snapshot, which needs one.
 
     An actor that is already dead is not an error. Raises `UnknownStore`, `HeadUnreachable`, or `PeerFailed` with the
     failures that members recorded. Raises `FlushFailed` or `Superseded` if `flush` is set and the last writes could not
@@ -105,7 +112,7 @@ def stop_group(group: str, *, delete_data: bool, flush: bool = True, flush_timeo
     note_change()
     try:
         member_failures, unflushed = _stop_keeper_and_members(
-            group, keeper, delete_data=delete_data, flush_s=flush_timeout_s if flush else None
+            group, keeper, delete_data=delete_data, flush_s=flush_timeout_s if flush else None, has_quorum=has_quorum
         )
         failures += member_failures
         if find_actor(keeper_name(group)) in (None, keeper):  # no new group has taken the name
@@ -148,7 +155,7 @@ def _stopped_without_flush(group: str, cause: Unflushed) -> Unflushed:
 
 
 def _stop_keeper_and_members(
-    group: str, keeper: Any, *, delete_data: bool, flush_s: float | None
+    group: str, keeper: Any, *, delete_data: bool, flush_s: float | None, has_quorum: bool = True
 ) -> tuple[list[str], Unflushed | None]:
     """Stops the keeper (if any), flushes to the archive, kills the members, and deletes their data if requested.
 
@@ -171,7 +178,8 @@ def _stop_keeper_and_members(
     if keeper is not None and process_id is None:
         end_keeper(group, keeper)
     final, upload_s = None, flush_s if storage_path else None
-    if paths and paths.get("has_user_class") and (upload_s or not delete_data) and (peers := peers_of(group)):
+    has_user_class = bool(paths and paths.get("has_user_class"))
+    if has_user_class and has_quorum and (upload_s or not delete_data) and (peers := peers_of(group)):
         # A stopped keeper exits unless it is called regularly, and that would free its name for another start.
         final = FinalSnapshot(group, peers, servers_of(group), on_poll=lambda: begin(keeper, "stop"))
         final.take(upload_s)
@@ -183,7 +191,8 @@ def _stop_keeper_and_members(
     if unflushed is not None and process_id is not None and not _has_its_name(group, keeper):
         return [], unflushed  # another shutdown finished first; the members may belong to a new group
     delete_data = delete_data and unflushed is None
-    failures = _end_members(group, STEP_TIMEOUT_S, with_snapshots=not delete_data and final is None, final=final)
+    # A user's state gets no snapshot but the final one, because the members may not agree on that state.
+    failures = _end_members(group, STEP_TIMEOUT_S, with_snapshots=not (delete_data or has_user_class), final=final)
     deletion_failures = delete()
     # `stop` returns an id of the keeper's process. Another id means a restart, and no answer leaves a restart possible.
     may_have_restarted = process_id is not None and answer_of(keeper.stop.remote(), STEP_TIMEOUT_S) != process_id

@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
-from raft_actors.cluster.caller import final_snapshot
+from raft_actors.cluster.caller import disaster_recovery, final_snapshot, shutdown
 from raft_actors.cluster.caller.final_snapshot import STALL_S, FinalSnapshot
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.peer.replays import ClosedLog
@@ -115,3 +116,28 @@ def test_an_interrupted_shutdown_opens_the_logs_again(members: Members) -> None:
     with pytest.raises(KeyboardInterrupt):
         FinalSnapshot("bank", MEMBERS, MEMBERS, on_poll=interrupt).take(None)
     assert members.closed_s == 0
+
+
+@pytest.fixture
+def steps(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Replaces the steps of a shutdown that use Ray, for a group of a user's class."""
+    fake = Mock()
+    fake._paths_of.return_value, fake.find_actor.return_value = {"has_user_class": True}, None
+    fake._end_members.return_value, fake._stop_injector_and_recorder.return_value = [], []
+    lookups = "require_ray", "find_actor", "members_with_actors", "peers_of", "servers_of", "_paths_of"
+    for name in (
+        *lookups,
+        "note_change",
+        "end_clients",
+        "_stop_injector_and_recorder",
+        "_end_members",
+        "FinalSnapshot",
+    ):
+        monkeypatch.setattr(shutdown, name, getattr(fake, name))
+    return fake
+
+
+def test_a_recovery_stops_the_group_without_any_snapshot(steps: Mock, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disaster_recovery, "confirmed_membership", lambda *_: None)
+    disaster_recovery.stop_without_quorum("bank")
+    assert steps._end_members.call_args.kwargs == {"with_snapshots": False, "final": None}
