@@ -28,6 +28,7 @@ from ray.exceptions import GetTimeoutError, OutOfMemoryError, RayError
 
 from raft_actors.client.discovery import group_options
 from raft_actors.cluster.annotations import REPAIRS_STOPPED
+from raft_actors.cluster.caller.lifecycle import member_rows
 from raft_actors.cluster.caller.spreading import shared_machine, shared_zone
 from raft_actors.cluster.caller.status import (
     MemberStatus,
@@ -121,6 +122,7 @@ def examine(group: str, timeout_s: float = EXAMINE_TIMEOUT_S) -> Findings:
     with_relay: list[str] = []
     if found.runs:
         _examine_members(found, live_nodes(), step_s)
+    if found.runs and found.knows_data_dir:  # a silent keeper is not waited for again
         with_relay = ask(keeper_name(group), "relay_nodes", timeout_s=step_s) or []
     _examine_durable_actors(found, step_s)
     reports = survey(live_nodes(), found.data_dir, group, SURVEY_SHARE * _left_s(deadline_s))
@@ -163,10 +165,12 @@ def _examine_group(found: Findings, timeout_s: float) -> None:
     found.runs = True
     if not options:
         found.knows_data_dir = False
+        servers = [row.server for row in member_rows(found.group, timeout_s) if row.server]
+        found.has_own_class = any(each.get("machine_version") is not None for each in servers)
+        start = "`raft_actors.start` with your class" if found.has_own_class else shell_command(found.group, "start")
         found.problems.append(
             "the keeper (the actor that restarts members) does not respond, so lost members are not recreated and "
-            f"their data_dir is unknown; see `ray status`, and run {shell_command(found.group, 'start')} if the keeper "
-            "is gone"
+            f"their data_dir is unknown; see `ray status`, and run {start} if the keeper is gone"
         )
         return
     found.data_dir = options["data_dir"]

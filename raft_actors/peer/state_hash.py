@@ -36,7 +36,7 @@ from raft_actors.core.configuration import majority
 from raft_actors.core.effects import RoleChanged
 from raft_actors.core.state import State
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Role
-from raft_actors.protocol.application_messages import Applied, Checkpoint, ClusterId, Provenance
+from raft_actors.protocol.application_messages import DIVERGED, Applied, Checkpoint, ClusterId, Provenance
 from raft_actors.protocol.codec import Codec
 from raft_actors.protocol.rejections import InDoubt
 
@@ -312,6 +312,6 @@ class HashWatch:
 
     def _fail_as_diverged(self, checkpoint: Checkpoint) -> None:
         self._ports.failed(
-            f"this member's state differs from the majority's at index {checkpoint.index}: its state machine is not "
+            f"{DIVERGED} at index {checkpoint.index}: its state machine is not "
             "deterministic, or its memory or code differs from the others'; replace the member"
         )

@@ -53,6 +53,8 @@ MACHINE_STOPPED: Final = "the state machine stopped at index "
 """Begins the failure of a member that its state machine has stopped, also in the STOPPED files of earlier releases."""
 SNAPSHOT_RAISED: Final = "the class's `snapshot` failed"
 """Part of `SliceRejected.why` if a user's class is at fault, so that a retry would fail again."""
+DIVERGED: Final = "this member's state differs from the majority's"
+"""Begins the failure of a member whose state hash a majority contradicts."""
 OTHER_VERSION: Final = "the entry's commands were accepted by version"
 """Begins `Stopped.why` if the class has refused an entry because of its version."""
 

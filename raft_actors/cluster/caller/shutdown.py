@@ -46,7 +46,7 @@ from raft_actors.network.actors import (
 )
 from raft_actors.network.head import note_change
 from raft_actors.network.names import check_group, faults_name, keeper_name
-from raft_actors.protocol.application_messages import MACHINE_STOPPED
+from raft_actors.protocol.application_messages import DIVERGED, MACHINE_STOPPED
 from raft_actors.storage.inspection import delete_beside, delete_directory, member_directories, member_path
 
 LOG: Final = logging.getLogger("raft_actors.cluster")
@@ -133,9 +133,11 @@ def stop_group(
         LOG.warning("store=%s the next start retries a member that had failed: %s", group, failure)
         failures.remove(failure)
     if failures:
+        cure = "fix their causes before you start the store again"
+        if all(DIVERGED in each for each in failures):
+            cure = "start the store again first, because only a running store can replace a member"
         raise PeerFailed(
-            f"store {group!r} was shut down, but with errors: {'; '.join(failures)}; fix their causes before you "
-            "start the store again",
+            f"store {group!r} was shut down, but with errors: {'; '.join(failures)}; {cure}",
             failures=failures,
         )
 

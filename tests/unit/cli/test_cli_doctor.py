@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -146,3 +147,15 @@ class TestSecurity:
         assert "can run code" in security_risks(unsent, tmp_path)[0], "a token that Ray did not want protects nothing"
         assert "can be read on the network" in said
         assert "'on'" in repr(security_rows({"RAY_USE_TLS": "1"}, tmp_path))
+
+
+@pytest.mark.parametrize(("version", "start"), [(None, "`raft-kv --name g start`"), (1, "`raft_actors.start`")])
+def test_without_a_keeper_the_servers_tell_whose_class_runs(
+    monkeypatch: pytest.MonkeyPatch, version: int | None, start: str
+) -> None:
+    monkeypatch.setattr(doctor, "group_options", lambda *_: {})
+    monkeypatch.setattr(doctor, "member_rows", lambda *_: [Mock(server={"machine_version": version})])
+    found = Findings(group="g")
+    doctor._examine_group(found, 1.0)
+    assert start in found.problems[0]
+    assert found.has_own_class == (version is not None)

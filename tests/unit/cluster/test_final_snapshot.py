@@ -12,6 +12,7 @@ import pytest
 from raft_actors.cluster.caller import disaster_recovery, final_snapshot, shutdown
 from raft_actors.cluster.caller.final_snapshot import STALL_S, FinalSnapshot
 from raft_actors.core.types import LogIndex, MemberId
+from raft_actors.errors import PeerFailed
 from raft_actors.peer.replays import ClosedLog
 from raft_actors.peer.snapshots import NotSaved, Saved
 
@@ -141,3 +142,9 @@ def test_a_recovery_stops_the_group_without_any_snapshot(steps: Mock, monkeypatc
     monkeypatch.setattr(disaster_recovery, "confirmed_membership", lambda *_: None)
     disaster_recovery.stop_without_quorum("bank")
     assert steps._end_members.call_args.kwargs == {"with_snapshots": False, "final": None}
+
+
+def test_a_diverged_member_is_to_be_replaced_after_the_next_start(steps: Mock) -> None:
+    steps._end_members.return_value = ["this member's state differs from the majority's at index 3"]
+    with pytest.raises(PeerFailed, match="start the store again first"):
+        shutdown.stop_group("bank", delete_data=False)
