@@ -122,8 +122,9 @@ def _compare_quantile(
 def _compare_failures(one: _Sample, other: _Sample, critical_value: float) -> str:
     """Tests whether chance explains the difference between the shares of failures.
 
-    Failures come in bursts, so two runs of one setup may differ by more than independent failures would. The run with
-    fewer failures shows by how much. The other run must not set that measure: an outage would then explain itself.
+    An outage makes many operations fail together, so the binomial standard error can be too small. The test therefore
+    also uses the variance between the blocks of the run with fewer failures. The worse run's variance is not used,
+    because a long outage would widen the confidence interval enough to hide that outage.
     """
     better, worse = sorted((one, other), key=lambda each: each.failed_share)
     pooled = (one.failed_share * one.count + other.failed_share * other.count) / (one.count + other.count)

@@ -143,7 +143,7 @@ def _all_bytes(name: str, values: Iterable[bytes]) -> list[bytes]:
 
 
 class _Runs:
-    """Starts the processes of one test, within one deadline."""
+    """Runs the subprocesses for a call of `assert_deterministic`. All subprocesses share that call's deadline."""
 
     def __init__(self, name: str, timeout_s: float | None) -> None:
         self._name = name

@@ -245,7 +245,7 @@ class FaultInjector:
         """Returns the members that "leader" and "follower" mean now. A role that no member has is left out.
 
         Args:
-            nodes: All nodes that one call names. The follower is none of the members among them.
+            nodes: The fault's targets, such as `[1, "follower"]`. Here "follower" never means member 1.
             timeout_s: Seconds to wait for the members' answers; None: as long as a member may take.
 
         Raises:

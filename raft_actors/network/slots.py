@@ -18,7 +18,7 @@ from typing import Final, Generic, Protocol, TypeVar
 
 MEAN_SHARE: Final = 8
 DEVIATION_SHARE: Final = 4
-"""The weight of one answer is 1/8 in the mean, and 1/4 in the deviation (RFC 6298, section 2)."""
+"""A new response time has the weight 1/8 in the moving average, and 1/4 in the deviation (RFC 6298, section 2)."""
 BYTES_PER_MS: Final = 10_000
 """A call gets a millisecond more for each this many bytes before it is presumed lost. Otherwise a large call among
 small ones would be repeated again and again."""
