@@ -102,7 +102,7 @@ if TYPE_CHECKING:
     from raft_actors.kv.durable_actors.decorator import send as send
     from raft_actors.kv.durable_actors.decorator import stale as stale
     from raft_actors.kv.durable_actors.deleting import delete_durable as delete_durable
-    from raft_actors.kv.durable_actors.entities.deployment import entities as entities
+    from raft_actors.kv.durable_actors.entities.caller.deployment import entities as entities
     from raft_actors.kv.durable_actors.errors import ChangesLost as ChangesLost
     from raft_actors.kv.durable_actors.errors import Interrupted as Interrupted
     from raft_actors.kv.durable_actors.lists import List as List

@@ -26,7 +26,7 @@ from raft_actors.kv.durable_actors.admin.listing import (
     running_other_releases,
 )
 from raft_actors.kv.durable_actors.admin.repairing import scan_messages
-from raft_actors.kv.durable_actors.entities.collection_keys import PROTOCOL, CollectionPlan
+from raft_actors.kv.durable_actors.collection_keys import PROTOCOL, CollectionPlan
 from raft_actors.kv.durable_actors.layout import (
     DELETE_IF_UNUSED,
     ENTITIES,

@@ -18,8 +18,8 @@ from raft_actors.kv.cli.options import Common, DataCommand, command_options, say
 from raft_actors.kv.cli.render import ago, cell, document_text, rows_text, size_text, to_json_types
 from raft_actors.kv.durable_actors.admin.inspection import is_collection, read_with_sizes
 from raft_actors.kv.durable_actors.admin.listing import HEAD_SILENCE_S, describe_actors, listed_actors
-from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, CollectionPlan, state_prefix
-from raft_actors.kv.durable_actors.entities.handles import route_to
+from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan, state_prefix
+from raft_actors.kv.durable_actors.entities.caller.handles import route_to
 from raft_actors.kv.durable_actors.layout import ENTITIES
 from raft_actors.network.actors import head_timeout
 

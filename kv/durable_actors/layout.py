@@ -176,7 +176,7 @@ class ActorHead(NamedTuple):
     """Counts the instance's writes of the head, modulo `SERIALS`."""
     committed_s: int = 0
     """The time of the last commit, in seconds since 1970; 0: unknown. Records that expire depend on this time, as in
-    entities/expiring_calls.py."""
+    entities/host/expiring_calls.py."""
     changed_s: int = 0
     """The time of the last commit that `Entities.prune` counts as a change. Only a head with `NO_RAY_ACTOR` stores this
     time. For any other head, `decode` returns `committed_s` here."""

@@ -40,6 +40,7 @@ _MODULES: Final = {
     _DURABLE + "confirmation": _DURABLE + "write_behind.confirmation",
     **{_DURABLE + name: f"{_DURABLE}admin.{name}" for name in ("copying", "inspection", "listing")},
     **{f"{_KV}protocol.{name}": f"{_KV}pickling.{name}" for name in _PICKLING},
+    **{f"{_DURABLE}entities.{name}": f"{_DURABLE}entities.caller.{name}" for name in ("deployment", "handles")},
     _DURABLE + "waiting": _DURABLE + "scheduling.waiting",
     "raft_actors.cluster.caller.recovery": "raft_actors.cluster.caller.disaster_recovery",
     "raft_actors.cpython": "raft_actors.kv.cpython",

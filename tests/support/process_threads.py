@@ -7,7 +7,7 @@ import os
 
 from raft_actors.kv.durable_actors.calls import watchdog
 from raft_actors.kv.durable_actors.commit import live
-from raft_actors.kv.durable_actors.entities import handles
+from raft_actors.kv.durable_actors.entities.caller import handles
 from raft_actors.network import disconnecting
 from raft_actors.serve import blocking
 from tests.support.kv.waiters import until

@@ -14,7 +14,7 @@ in pages of `ACTORS_AT_ONCE` actors. `running_other_releases` finds the actors t
 hosts. The listing has one row for each collection, however many entities the collection has.
 
 `listed_collections` reads the collection's plan, which is the key that names
-its hosts, and the status that each host has written (entities/collection_keys.py).
+its hosts, and the status that each host has written (collection_keys.py).
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from raft_actors.errors import HeadUnreachable, UnsupportedEnvironment
 from raft_actors.kv import stand_ins
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.admin.inspection import checked_key
-from raft_actors.kv.durable_actors.entities.collection_keys import (
+from raft_actors.kv.durable_actors.collection_keys import (
     PLANS,
     CollectionPlan,
     HostStatus,

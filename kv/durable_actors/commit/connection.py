@@ -1,7 +1,7 @@
 """Holds the clients through which a durable object reaches its store.
 
 A durable actor has a `StoreConnection` of its own, and sends each request separately. All entities of a host share one
-`SharedConnection` (entities/shared_parts.py), which batches their commits and their reads.
+`SharedConnection` (entities/host/shared_parts.py), which batches their commits and their reads.
 `Dependencies.connect` chooses between the two (start/dependencies.py).
 """
 
@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 class CommitGroup(Protocol):
-    """Sends the small commits of several objects together (entities/group_commit.py)."""
+    """Sends the small commits of several objects together (entities/host/group_commit.py)."""
 
     def submit(self, committer: Any) -> None:
         """Takes over the duty to commit that `Committer`'s queue. Raises `RuntimeError` if no thread can start."""

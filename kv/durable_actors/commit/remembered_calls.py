@@ -129,7 +129,7 @@ class Series:
 class RememberedCalls:
     """The endings of the committed calls, by id. Not thread-safe."""
 
-    # write_behind/records.py and entities/expiring_calls.py override some of these rules in their subclasses.
+    # write_behind/records.py and entities/host/expiring_calls.py override some of these rules in their subclasses.
     _KEEP_S_MIN = 0.0
     """Seconds for which a new record stays, even if `keep_calls` later calls are recorded."""
     _KEEP_FACTOR = math.inf
@@ -202,7 +202,7 @@ class RememberedCalls:
 
     def may_have_forgotten(self, task_id: str, sent_s: float) -> bool:
         """Whether a call that its caller sent at `sent_s`, in seconds since 1970, may have lost its record. Only an
-        entity can tell (entities/expiring_calls.py)."""
+        entity can tell (entities/host/expiring_calls.py)."""
         return False
 
     def find(self, call_id: str) -> RecordedEnding | None:

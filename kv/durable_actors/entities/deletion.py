@@ -29,7 +29,7 @@ from raft_actors.kv.durable_actors.admin.removal import DELETION_ATTEMPTS, State
 from raft_actors.kv.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, HeadChanged, KeyChange, Outgoing
 from raft_actors.kv.durable_actors.commit.staging import StagingArea
-from raft_actors.kv.durable_actors.entities.expiring_calls import RECORD_TTL_S, task_hash
+from raft_actors.kv.durable_actors.entities.task_ids import RECORD_TTL_S, task_hash
 from raft_actors.kv.durable_actors.layout import (
     KEYS_AT_ONCE,
     ActorHead,

@@ -29,9 +29,7 @@ from raft_actors.client.timeouts import finite_s
 from raft_actors.errors import HeadUnreachable, IncompatibleVersion, RaftActorsError
 from raft_actors.kv import discovery
 from raft_actors.kv.client import Client
-from raft_actors.kv.durable_actors.commit.live import live_object_of
-from raft_actors.kv.durable_actors.commit.owner import OUTAGES
-from raft_actors.kv.durable_actors.entities.collection_keys import (
+from raft_actors.kv.durable_actors.collection_keys import (
     PLANS,
     PROTOCOL,
     CollectionPlan,
@@ -39,9 +37,11 @@ from raft_actors.kv.durable_actors.entities.collection_keys import (
     hosts_in,
     status_prefix,
 )
-from raft_actors.kv.durable_actors.entities.context import present_callers
+from raft_actors.kv.durable_actors.commit.live import live_object_of
+from raft_actors.kv.durable_actors.commit.owner import OUTAGES
 from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope
 from raft_actors.kv.durable_actors.entities.order import OpenCalls
+from raft_actors.kv.durable_actors.entities.present_call import present_callers
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.layout import ENTITIES, new_generation
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments

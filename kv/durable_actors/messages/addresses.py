@@ -1,8 +1,8 @@
 """Lets `kv.send` recognise an entity's method, without importing the folder entities/.
 
-In `kv.send(accounts["bob"].credit, 10)`, the first argument is an `EntityMethod` (entities/handles.py). The folder
-messages/ must not import that class, because entities/ is a higher layer. So `EntityMethod` derives from `Addressed`,
-and sending.py asks only for `Addressed`.
+In `kv.send(accounts["bob"].credit, 10)`, the first argument is an `EntityMethod` (entities/caller/handles.py). The
+folder messages/ must not import that class, because entities/ is a higher layer. So `EntityMethod` derives from
+`Addressed`, and sending.py asks only for `Addressed`.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ There are three implementations:
 
 - `RayProcess` (ray_process.py), for a Ray actor. One actor has several processes in turn, one for each restart.
 - `LocalProcess` (below), for an ordinary object, as in a test. Nothing retries its calls or restarts its process.
-- `EntityContext` (entities/context.py), for an entity, which shares the process of its host with other entities.
+- `EntityContext` (entities/host/context.py), for an entity, which shares the process of its host with other entities.
 
 In this file, a key is the name under which an actor's state is stored, such as "jobs/counter". Ray's head is the node
 that keeps Ray's table of actors. A method that raises `HeadUnreachable` does so when that node does not answer.

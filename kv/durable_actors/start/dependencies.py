@@ -7,7 +7,7 @@ For example, a durable actor has its own threads for loads and commits, whereas 
 The runtime just uses `Dependencies.pool`, and imports nothing from entities/.
 
 The defaults are those of a durable actor. wrapping/wrappers.py adds messages and write-behind, and
-entities/shared_parts.py gives an entity what it shares with the other entities of its host.
+entities/host/shared_parts.py gives an entity what it shares with the other entities of its host.
 """
 
 from __future__ import annotations

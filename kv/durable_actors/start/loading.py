@@ -100,7 +100,7 @@ class Loader:
         manifest = None if found is None else ActorManifest.decode(found.value)
         if head_version is None and not self.succession.belongs_to_an_actor:
             # This is an entity. Its records expire, and the time of its last commit shows which may be gone
-            # (entities/expiring_calls.py). That time is read here, so `take` must fail if another commit follows.
+            # (entities/host/expiring_calls.py). That time is read here, so `take` must fail if another commit follows.
             head_version = 0 if head is None else head.version
         owner = None if head is None else ActorHead.decode(head)
         now_s = time_of_day_s(self.current.store)

@@ -11,7 +11,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.kv.calls import Calls
-from raft_actors.kv.durable_actors.entities.in_memory import MemoryHost
+from raft_actors.kv.durable_actors.entities.caller.in_memory import MemoryHost
 from tests.support.kv.durable import Fault, passes
 
 

@@ -24,8 +24,8 @@ from raft_actors import kv
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.durable_actors.calls import lifecycle
 from raft_actors.kv.durable_actors.commit import outside
-from raft_actors.kv.durable_actors.entities import deactivation, host
-from raft_actors.kv.durable_actors.entities.in_memory import LocalStream, MemoryActor, MemoryRoute
+from raft_actors.kv.durable_actors.entities.caller.in_memory import LocalStream, MemoryActor, MemoryRoute
+from raft_actors.kv.durable_actors.entities.host import deactivation, host
 from raft_actors.kv.durable_actors.messages import dispatcher
 from raft_actors.kv.durable_actors.scheduling import pool
 from raft_actors.kv.testing import ManualClock, memory_store

@@ -20,7 +20,7 @@ import ray
 from ray.exceptions import TaskCancelledError
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.entities.collection_keys import HostId, hosts_in
+from raft_actors.kv.durable_actors.collection_keys import HostId, hosts_in
 from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope
 from raft_actors.kv.durable_actors.store import time_of_day_ms
 from raft_actors.kv.testing import ManualClock

@@ -3,7 +3,8 @@
 For example, a caller reuses a `kv.once` id with other arguments. The actor notices that, because the arguments'
 fingerprint differs from the stored one. Fingerprints have three more uses: to notice that `__init__` creates other
 values than before (start/versions.py), to notice that the code of an entity's class has changed
-(entities/deployment.py), and to shorten a long call id (scheduling/arguments.py). No fingerprint decides what is saved.
+(entities/caller/deployment.py), and to shorten a long call id (scheduling/arguments.py). No fingerprint decides what is
+saved.
 
 The hash of a pickle will not do: its bytes depend on the order of a set, on which equal strings are one object, and on
 the job that defined a class. Some values are normalized first, to leave out their layout in memory: the strides of an

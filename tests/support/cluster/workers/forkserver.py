@@ -33,7 +33,7 @@ LOADED = (
     "raft_actors.peer.actor",
     "raft_actors.kv.server.actor",
     "raft_actors.kv.durable_actors.decorator",
-    "raft_actors.kv.durable_actors.entities.ray_route",
+    "raft_actors.kv.durable_actors.entities.caller.ray_route",
     "raft_actors.kv.lifecycle",
 )
 

@@ -24,12 +24,14 @@ from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.cli.actor_findings import stored_findings
 from raft_actors.kv.durable_actors.admin.removal import StateRemoval
 from raft_actors.kv.durable_actors.calls import watchdog
+from raft_actors.kv.durable_actors.collection_keys import PLANS
 from raft_actors.kv.durable_actors.commit import live as live_objects
 from raft_actors.kv.durable_actors.commit import staging
-from raft_actors.kv.durable_actors.entities import deletion, deployment, host, in_memory, reporting, routes
-from raft_actors.kv.durable_actors.entities.collection_keys import PLANS
-from raft_actors.kv.durable_actors.entities.expiring_calls import RECORD_TTL_S
-from raft_actors.kv.durable_actors.entities.group_read import GroupReader
+from raft_actors.kv.durable_actors.entities import deletion, routes
+from raft_actors.kv.durable_actors.entities.caller import deployment, in_memory
+from raft_actors.kv.durable_actors.entities.host import host, reporting
+from raft_actors.kv.durable_actors.entities.host.group_read import GroupReader
+from raft_actors.kv.durable_actors.entities.task_ids import RECORD_TTL_S
 from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.durable_actors.messages import backlog
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage, failed_message_key, new_message_key, timer_key

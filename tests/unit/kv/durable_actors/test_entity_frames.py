@@ -18,7 +18,7 @@ from raft_actors import kv
 from raft_actors.cluster.caller import progress
 from raft_actors.errors import Timeout
 from raft_actors.kv.durable_actors.commit.staging import StagingArea
-from raft_actors.kv.durable_actors.entities import data_frame
+from raft_actors.kv.durable_actors.entities.caller import data_frame
 from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.durable_actors.store import time_of_day_s
 from raft_actors.kv.errors import AnswerMalformed, HistoryGone

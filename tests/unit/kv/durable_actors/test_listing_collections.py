@@ -12,7 +12,7 @@ import pytest
 from raft_actors import analysis, kv
 from raft_actors.kv.cli.actor_findings import stored_findings
 from raft_actors.kv.durable_actors.admin import listing
-from raft_actors.kv.durable_actors.entities.collection_keys import (
+from raft_actors.kv.durable_actors.collection_keys import (
     PLANS,
     PROTOCOL,
     CollectionPlan,

@@ -30,12 +30,13 @@ from raft_actors.kv.durable_actors.calls.lifecycle import note_unknown_outcome
 from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import Outgoing
-from raft_actors.kv.durable_actors.entities.answered_results import SeparateResult
-from raft_actors.kv.durable_actors.entities.context import NO_CALL, PRESENT_CALL, Cause, EntityCall, EntityContext
-from raft_actors.kv.durable_actors.entities.deactivation import Deactivations
 from raft_actors.kv.durable_actors.entities.deletion import delete_from_within
-from raft_actors.kv.durable_actors.entities.shared_parts import EntitySuccession, SharedParts
-from raft_actors.kv.durable_actors.entities.thread_jobs import Parking, ThreadJob, park
+from raft_actors.kv.durable_actors.entities.host.answered_results import find_separate_result
+from raft_actors.kv.durable_actors.entities.host.context import Cause, EntityContext
+from raft_actors.kv.durable_actors.entities.host.deactivation import Deactivations
+from raft_actors.kv.durable_actors.entities.host.shared_parts import EntitySuccession, SharedParts
+from raft_actors.kv.durable_actors.entities.host.thread_jobs import Parking, ThreadJob, park
+from raft_actors.kv.durable_actors.entities.present_call import NO_CALL, PRESENT_CALL, EntityCall
 from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Latch
@@ -240,7 +241,7 @@ class Activation(DurableInstance):
             raise
         self._admit_doubt(ending.failure)
         if call.id is not None and self.live is not None:
-            call.result = SeparateResult.find(self.live.committer, call.id)
+            call.result = find_separate_result(self.live.committer, call.id)
         return ending
 
     def _admit_doubt(self, failure: BaseException | None) -> None:

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from typing import Final
 
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.durable_actors.entities.collection_keys import PLANS, CollectionPlan
-from raft_actors.kv.durable_actors.entities.shared_parts import SharedParts
+from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan
+from raft_actors.kv.durable_actors.entities.host.shared_parts import SharedParts
 
 PLAN_TIMEOUT_S: Final = 2.0
 

@@ -45,29 +45,17 @@ from typing import Any, Final
 
 from raft_actors.kv.durable_actors.commit.large_calls import hash_of, hashes_in
 from raft_actors.kv.durable_actors.commit.remembered_calls import RecordsUpdate, RememberedCalls
+from raft_actors.kv.durable_actors.entities.task_ids import RECORD_TTL_S, is_short_id, short_id, task_hash
 from raft_actors.kv.durable_actors.layout import DELETED, RESULTS, CallsRecord, RecordedEnding
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.store import Expiring
 from raft_actors.kv.protocol.conditions import MISSING
 
-RECORD_TTL_S: Final = 600.0
 CLOCK_SKEW_S: Final = 60.0
 """The most seconds by which a caller's clock may be ahead of a host's."""
 SHARED_BYTES_MAX: Final = 256
 """A record takes further calls while its ids and small results stay within this size, which is about a dozen calls
 of a counter. Each commit writes the whole record again."""
-_SHORT: Final = "#"
-"""Begins a short id. Neither a task id nor the id of a `kv.once` call begins with it."""
-
-
-def short_id(task_id: str) -> str:
-    """Returns a task id as records have it. An id that is short already stays as it is."""
-    return task_id if task_id.startswith(_SHORT) else _SHORT + hash_of(task_id).hex()
-
-
-def task_hash(task_id: str) -> bytes:
-    """Returns `hash_of` the whole id, even if `task_id` is short."""
-    return bytes.fromhex(short_id(task_id).removeprefix(_SHORT))
 
 
 def result_stem(task_id: str) -> str:
@@ -184,7 +172,7 @@ class ExpiringCalls(RememberedCalls):
         return record._replace(endings=_with_short_ids(record.endings))
 
     def _result_stem(self, record: CallsRecord, position: int, call_id: str) -> str:
-        return result_stem(call_id) if call_id.startswith(_SHORT) else super()._result_stem(record, position, call_id)
+        return result_stem(call_id) if is_short_id(call_id) else super()._result_stem(record, position, call_id)
 
     def _result_ttl_s(self) -> float:
         return RECORD_TTL_S

@@ -27,11 +27,12 @@ from raft_actors.kv.durable_actors.calls.decision import may_have_run
 from raft_actors.kv.durable_actors.commit.connection import StoreConnection
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, Outgoing
-from raft_actors.kv.durable_actors.entities.answered_results import AnsweredResults
-from raft_actors.kv.durable_actors.entities.context import NO_CALL, Cause, EntityContext
-from raft_actors.kv.durable_actors.entities.expiring_calls import ExpiringCalls
-from raft_actors.kv.durable_actors.entities.group_commit import GroupCommitter
-from raft_actors.kv.durable_actors.entities.group_read import GroupReader
+from raft_actors.kv.durable_actors.entities.host.answered_results import AnsweredResults
+from raft_actors.kv.durable_actors.entities.host.context import Cause, EntityContext
+from raft_actors.kv.durable_actors.entities.host.expiring_calls import ExpiringCalls
+from raft_actors.kv.durable_actors.entities.host.group_commit import GroupCommitter
+from raft_actors.kv.durable_actors.entities.host.group_read import GroupReader
+from raft_actors.kv.durable_actors.entities.present_call import NO_CALL
 from raft_actors.kv.durable_actors.errors import ActorReplaced, Interrupted, KeyChanged, StateRejected
 from raft_actors.kv.durable_actors.layout import ActorHead, ActorKeys, ActorManifest
 from raft_actors.kv.durable_actors.messages.dispatcher import is_waiting

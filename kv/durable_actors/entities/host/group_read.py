@@ -16,7 +16,7 @@ from typing import Any, Final
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.commit.gathering import Gathering
-from raft_actors.kv.durable_actors.entities.group_commit import GAP_S_MAX
+from raft_actors.kv.durable_actors.entities.host.group_commit import GAP_S_MAX
 from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.durable_actors.store import read_ranges
 from raft_actors.kv.protocol.encoded import Encoded, Versioned

@@ -22,7 +22,7 @@ import contextlib
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 from raft_actors.client.timeouts import finite_s
 from raft_actors.errors import RaftActorsError
@@ -30,7 +30,9 @@ from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.commit.committer import Committer
 from raft_actors.kv.durable_actors.commit.remembered_calls import inline_result_bytes
 from raft_actors.kv.durable_actors.commit.staging import in_steps
-from raft_actors.kv.durable_actors.entities.expiring_calls import RECORD_TTL_S, result_stem
+from raft_actors.kv.durable_actors.entities.host.expiring_calls import result_stem
+from raft_actors.kv.durable_actors.entities.present_call import SeparateResult
+from raft_actors.kv.durable_actors.entities.task_ids import RECORD_TTL_S
 from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
 from raft_actors.kv.durable_actors.store import EncodedCommit, timeout_of
 from raft_actors.kv.errors import StoreFull
@@ -47,21 +49,13 @@ FREED_BYTES: Final = tuple(64 * 1024 * 2**n for n in range(16))
 listed result may be gone already, and other commits take space too."""
 
 
-class SeparateResult(NamedTuple):
-    """A result with keys of its own: `stem` and a number below `piece_count`."""
-
-    stem: str
-    piece_count: int
-    size_bytes: int
-
-    @staticmethod
-    def find(committer: Committer, task_id: str) -> SeparateResult | None:
-        """Never finds the result of a `kv.once` call, which is recorded under another id."""
-        ending, _ = committer.find(task_id)
-        if ending is None or not ending.paths:
-            return None
-        stem = committer.records_prefix + result_stem(task_id)
-        return SeparateResult(stem, len(ending.paths), len(ending.data or b""))
+def find_separate_result(committer: Committer, task_id: str) -> SeparateResult | None:
+    """Never finds the result of a `kv.once` call, which is recorded under another id."""
+    ending, _ = committer.find(task_id)
+    if ending is None or not ending.paths:
+        return None
+    stem = committer.records_prefix + result_stem(task_id)
+    return SeparateResult(stem, len(ending.paths), len(ending.data or b""))
 
 
 class AnsweredResults:

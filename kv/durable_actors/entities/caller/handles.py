@@ -25,13 +25,13 @@ from raft_actors.errors import IncompatibleVersion, RaftActorsError, Timeout
 from raft_actors.kv import stand_ins
 from raft_actors.kv.calls import run
 from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, state_prefix
 from raft_actors.kv.durable_actors.commit.live import live_object_of
-from raft_actors.kv.durable_actors.entities.activation import EntityObject
-from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, state_prefix
+from raft_actors.kv.durable_actors.entities.caller.in_memory import MemoryRoute
+from raft_actors.kv.durable_actors.entities.caller.ray_route import RayRoute
 from raft_actors.kv.durable_actors.entities.deletion import delete_from_outside, is_unused
-from raft_actors.kv.durable_actors.entities.host import host_of_this_thread
-from raft_actors.kv.durable_actors.entities.in_memory import MemoryRoute
-from raft_actors.kv.durable_actors.entities.ray_route import RayRoute
+from raft_actors.kv.durable_actors.entities.host.activation import EntityObject
+from raft_actors.kv.durable_actors.entities.host.host import host_of_this_thread
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, messages_prefix
@@ -237,7 +237,7 @@ class Entities:
             ImportError: pandas is not installed.
             InvalidArgument: A name is no str.
         """
-        from raft_actors.kv.durable_actors.entities.data_frame import read_frame  # noqa: PLC0415 - pandas is optional
+        from raft_actors.kv.durable_actors.entities.caller.data_frame import read_frame  # noqa: PLC0415 - pandas is optional
 
         if not all(isinstance(each, str) for each in attributes):
             raise InvalidArgument(f'{attributes!r:.80} must be names of attributes, as in to_frame("tokens", "plan")')

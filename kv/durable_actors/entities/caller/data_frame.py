@@ -24,8 +24,8 @@ from raft_actors.errors import NotFound, RaftActorsError
 from raft_actors.failures import describe
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.admin.inspection import plain_attributes, read_state
+from raft_actors.kv.durable_actors.collection_keys import state_prefix
 from raft_actors.kv.durable_actors.commit.reading import committed_paths
-from raft_actors.kv.durable_actors.entities.collection_keys import state_prefix
 from raft_actors.kv.durable_actors.layout import MANIFESTS, ActorHead, ActorKeys, ActorManifest
 from raft_actors.kv.durable_actors.process.advice import LOG
 from raft_actors.kv.durable_actors.state.changes.chunks import sizes_by_path

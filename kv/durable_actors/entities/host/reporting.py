@@ -21,14 +21,14 @@ from typing import Final
 
 from raft_actors.client.remote_recorder import RemoteRecorder
 from raft_actors.kv.client import Client
-from raft_actors.kv.durable_actors.entities.activations import Activations
-from raft_actors.kv.durable_actors.entities.collection_keys import (
+from raft_actors.kv.durable_actors.collection_keys import (
     PLANS,
     CollectionPlan,
     HostStatus,
     state_prefix,
     status_prefix,
 )
+from raft_actors.kv.durable_actors.entities.host.activations import Activations
 from raft_actors.kv.durable_actors.layout import ENTITIES, MANIFESTS, ActorNotes
 from raft_actors.kv.durable_actors.messages.dispatcher import Dispatcher
 from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics, are_served

@@ -18,15 +18,21 @@ from typing import Any
 from raft_actors.client.timeouts import limit_s
 from raft_actors.errors import ConfigError
 from raft_actors.kv import stand_ins
-from raft_actors.kv.durable_actors.entities.collection_keys import (
+from raft_actors.kv.durable_actors.collection_keys import (
     PROTOCOL,
     CollectionPlan,
     MethodKind,
     state_prefix,
 )
-from raft_actors.kv.durable_actors.entities.context import is_in_a_host
-from raft_actors.kv.durable_actors.entities.handles import ID_BYTES_MAX, Entities, blocking, is_valid_id, route_to
+from raft_actors.kv.durable_actors.entities.caller.handles import (
+    ID_BYTES_MAX,
+    Entities,
+    blocking,
+    is_valid_id,
+    route_to,
+)
 from raft_actors.kv.durable_actors.entities.placement import checked_options
+from raft_actors.kv.durable_actors.entities.present_call import is_in_a_host
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, HostSpec
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, new_generation

@@ -23,8 +23,8 @@ from raft_actors.kv.durable_actors.layout import ENTITIES, ActorNotes, damaged
 PLANS: Final = ".durable/collections/"
 STATUSES: Final = ".durable/hosts/"
 
-PROTOCOL: Final = 1
-"""Hosts and callers understand each other only if they have the same number. Release 2.0.0 has 0."""
+PROTOCOL: Final = 2
+"""Hosts and callers understand each other only if they have the same number. Release 2.0 has 0, and 2.1 has 1."""
 
 MethodKind: TypeAlias = Literal["call", "stream", "resumable"]
 

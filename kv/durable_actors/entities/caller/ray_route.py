@@ -21,8 +21,8 @@ import ray
 from ray.exceptions import RayError
 
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId, hosts_in
-from raft_actors.kv.durable_actors.entities.host_actor import HostActor, HostSetup
+from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, HostId, hosts_in
+from raft_actors.kv.durable_actors.entities.host.host_actor import HostActor, HostSetup
 from raft_actors.kv.durable_actors.entities.order import EarlierCalls
 from raft_actors.kv.durable_actors.entities.placement import (
     missing_resources,

@@ -16,11 +16,11 @@ import ray
 from ray import cloudpickle
 
 from raft_actors.cluster.nodes import draining_nodes
-from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId
-from raft_actors.kv.durable_actors.entities.context import IS_HOST_PROCESS
-from raft_actors.kv.durable_actors.entities.host import FORWARD_S, TICK_S, Host
+from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, HostId
+from raft_actors.kv.durable_actors.entities.host.host import FORWARD_S, TICK_S, Host
+from raft_actors.kv.durable_actors.entities.host.relocator import MARGIN_S, Relocator
 from raft_actors.kv.durable_actors.entities.placement import waits_for_process
-from raft_actors.kv.durable_actors.entities.relocator import MARGIN_S, Relocator
+from raft_actors.kv.durable_actors.entities.present_call import IS_HOST_PROCESS
 from raft_actors.kv.durable_actors.entities.routes import TRUSTED_S, CollectionRoute, HostSpec
 from raft_actors.kv.durable_actors.process.ray_process import RayProcess
 from raft_actors.network import ray_internals

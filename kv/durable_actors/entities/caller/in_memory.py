@@ -21,8 +21,8 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId
-from raft_actors.kv.durable_actors.entities.host import Host
+from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, HostId
+from raft_actors.kv.durable_actors.entities.host.host import Host
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, HostSpec
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.process.interface import LocalProcess

@@ -21,7 +21,7 @@ from typing import Final
 
 from raft_actors.client.timeouts import limit_s
 from raft_actors.cluster.nodes import draining_nodes
-from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId, hosts_in
+from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, HostId, hosts_in
 from raft_actors.kv.durable_actors.entities.placement import node_of, preferred_nodes, waits_for_process
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, HostSpec
 from raft_actors.kv.durable_actors.errors import DurableActorError

@@ -20,18 +20,19 @@ from functools import partial
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from raft_actors.kv.durable_actors.calls.generators import AsyncItems, SyncItems
-from raft_actors.kv.durable_actors.entities.activation import (
+from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, state_prefix
+from raft_actors.kv.durable_actors.entities.host.activation import (
     Activation,
     ActivationState,
     Deactivated,
     OpenCall,
 )
-from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, state_prefix
-from raft_actors.kv.durable_actors.entities.context import PRESENT_CALL, Cause, EntityCall
-from raft_actors.kv.durable_actors.entities.deactivation import Deactivations
-from raft_actors.kv.durable_actors.entities.shared_parts import SharedParts
-from raft_actors.kv.durable_actors.entities.suspects import EntitySuspects
-from raft_actors.kv.durable_actors.entities.thread_jobs import Parking, ThreadJob
+from raft_actors.kv.durable_actors.entities.host.context import Cause
+from raft_actors.kv.durable_actors.entities.host.deactivation import Deactivations
+from raft_actors.kv.durable_actors.entities.host.shared_parts import SharedParts
+from raft_actors.kv.durable_actors.entities.host.suspects import EntitySuspects
+from raft_actors.kv.durable_actors.entities.host.thread_jobs import Parking, ThreadJob
+from raft_actors.kv.durable_actors.entities.present_call import PRESENT_CALL, EntityCall
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.messages.delivery import deliver
 from raft_actors.kv.durable_actors.messages.schedule import DueMessage

@@ -39,14 +39,16 @@ from typing import Any, Final, Literal
 
 from raft_actors.client.timeouts import finite_s
 from raft_actors.errors import HeadUnreachable
-from raft_actors.kv.durable_actors.entities.activation import Deactivated
-from raft_actors.kv.durable_actors.entities.activations import Activations, Release, ReleaseRequest
-from raft_actors.kv.durable_actors.entities.collection_keys import CollectionPlan, HostId, state_prefix
-from raft_actors.kv.durable_actors.entities.context import Cause, EntityCall
-from raft_actors.kv.durable_actors.entities.envelopes import Arrival, CallEnvelope
+from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, HostId, state_prefix
+from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope
+from raft_actors.kv.durable_actors.entities.host.activation import Deactivated
+from raft_actors.kv.durable_actors.entities.host.activations import Activations, Release, ReleaseRequest
+from raft_actors.kv.durable_actors.entities.host.arrival import Arrival
+from raft_actors.kv.durable_actors.entities.host.context import Cause
+from raft_actors.kv.durable_actors.entities.host.plan_reader import PLAN_TIMEOUT_S, PlanReader
+from raft_actors.kv.durable_actors.entities.host.reporting import HostReporter
 from raft_actors.kv.durable_actors.entities.order import EarlierCalls
-from raft_actors.kv.durable_actors.entities.plan_reader import PLAN_TIMEOUT_S, PlanReader
-from raft_actors.kv.durable_actors.entities.reporting import HostReporter
+from raft_actors.kv.durable_actors.entities.present_call import EntityCall
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.layout import messages_prefix
 from raft_actors.kv.durable_actors.messages.dispatcher import Dispatcher, is_waiting

@@ -1,0 +1,17 @@
+"""Runs in a host: a Ray actor that holds some of a collection's entities in memory.
+
+- host.py: decides in which host a call runs. host_actor.py makes it a Ray actor.
+- relocator.py: replaces the hosts if one is on a draining node.
+- plan_reader.py: what the host knows of the plan. arrival.py: the tries of one call.
+- activations.py: runs the calls of the entities in memory. `Activations.evict` decides the eviction order: the least
+  recently used idle entity goes first.
+- activation.py: one entity in memory, with its three states. thread_jobs.py: runs a sync class's calls in threads.
+- shared_parts.py: the connection and the threads that a host's entities share, and each entity's `Dependencies`.
+- context.py: what each entity is told about its process.
+- group_commit.py: sends the commits of several entities as one store commit. group_read.py: reads their states.
+- expiring_calls.py: remembers an entity's calls in records that expire.
+- answered_results.py: deletes the stored results of answered calls before they expire.
+- suspects.py: bars an entity that keeps killing its host.
+- deactivation.py: how an object ends, with its `__ray_shutdown__`.
+- reporting.py: the host's status and metrics.
+"""

@@ -1,0 +1,63 @@
+"""Says to which call of an entity the running code belongs.
+
+A host sets `PRESENT_CALL`. If the entity's method calls another entity, the handle reads `PRESENT_CALL` too, to tell
+the other host which calls have led to this one.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from raft_actors.kv.durable_actors.messages.schedule import DueMessage
+
+
+class SeparateResult(NamedTuple):
+    """A result with keys of its own: `stem` and a number below `piece_count`."""
+
+    stem: str
+    piece_count: int
+    size_bytes: int
+
+
+@dataclass(slots=True, eq=False)
+class EntityCall:
+    """One try of a call, or of a message's delivery, in one host."""
+
+    method: str
+    id: str | None = None
+    """What the call has in common with its retries, also when one host forwards it to another."""
+    sent_s: float | None = None
+    """When the caller has sent the call, in seconds since 1970. An entity's records expire, and this time shows whether
+    the call's record may have expired (expiring_calls.py). None: the call has certainly not been tried before."""
+    callers: tuple[str, ...] = ()
+    """The ids of the entities' calls that have led to this call, the nearest last."""
+    message: DueMessage | None = None
+    on_active: Callable[[], object] = bool
+    """Called, in any thread, when the entity is active and the call is about to run."""
+    has_begun: bool = False
+    """Whether the user's method has begun."""
+    result: SeparateResult | None = None
+    """Set when the call has its answer, if that answer is stored under keys of its own."""
+
+
+NO_CALL: Final = EntityCall("")
+"""For a host's code that belongs to no call, such as a `__ray_shutdown__`."""
+PRESENT_CALL: Final[ContextVar[EntityCall | None]] = ContextVar("entity call", default=None)
+"""None: the running code is no part of a host."""
+IS_HOST_PROCESS: Final = threading.Event()
+CALLERS_MAX: Final = 16
+
+
+def present_callers() -> tuple[str, ...]:
+    """Returns the `callers` of a call that the running code makes."""
+    call = PRESENT_CALL.get()
+    return () if call is None or call.id is None else (*call.callers, call.id)[-CALLERS_MAX:]
+
+
+def is_in_a_host() -> bool:
+    """A thread that an entity has started may lack the context, so a host's own process says so too."""
+    return IS_HOST_PROCESS.is_set() or PRESENT_CALL.get() is not None
