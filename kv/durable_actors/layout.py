@@ -249,7 +249,8 @@ class ActorManifest:
     entity's, or from before release 2.0.0."""
     sent_by_init: tuple[str, ...] = ()
     """The names of the methods to which `__init__` has sent a message with `kv.send`, at any start of this state
-    (messages/init_messages.py). A manifest below format 5 does not have this field."""
+    (messages/init_messages.py). A method with several named timers is listed once for each. A manifest below format 5
+    does not have this field."""
     format: int = FORMAT
 
     def encode(self) -> dict[str, Any]:

@@ -18,7 +18,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.errors import NotFound, OperationError
@@ -34,10 +34,11 @@ from raft_actors.kv.durable_actors.messages.stored import (
     timer_of_message,
 )
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
-from raft_actors.kv.durable_actors.store import EncodedCommit, allows_pickle, time_of_day_ms
+from raft_actors.kv.durable_actors.store import EncodedCommit, allows_pickle, read_page, time_of_day_ms
 from raft_actors.kv.errors import Conflict, InvalidArgument
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Encoded
+from raft_actors.kv.protocol.values import decode_listed
 
 ATTEMPTS: Final = 10
 
@@ -72,7 +73,10 @@ class DurableMessage:
 
 
 def list_messages(store: Client, key: str | None = None, *, with_arguments: bool = False) -> list[DurableMessage]:
-    """Lists the waiting and the failed messages of `kv.send`: first the failed ones, and then by their due times.
+    """Lists the waiting and the failed messages of `kv.send`.
+
+    The failed messages come first, in the order of their failure, so you can repeat them in the list's order. Equal
+    failed messages have the place of the last one. The waiting messages follow by their due times.
 
     The messages are read in pages, so one that comes or goes meanwhile may be missing.
 
@@ -86,22 +90,40 @@ def list_messages(store: Client, key: str | None = None, *, with_arguments: bool
         for message in kv.admin.list_messages(store, ".entities/wallets"):
             print(message.target, message.method, message.last_error)
     """
-    messages = scan_messages(store, key, with_arguments=with_arguments)
-    return sorted(messages, key=lambda each: (not each.is_failed, each.due.timestamp() if each.due else 0))
+    rows = sorted(_scan(store, key, with_arguments=with_arguments), key=lambda row: row.rank)
+    return [row.message for row in rows]
 
 
-def scan_messages(
-    store: Client, key: str | None, *, with_arguments: bool = False, timeout_s: float | UseDefault = USE_DEFAULT
-) -> Iterator[DurableMessage]:
+def scan_messages(store: Client, key: str | None, *, timeout_s: float) -> Iterator[DurableMessage]:
     """Yields what `list_messages` returns, by target. `timeout_s`: for each page."""
+    return (row.message for row in _scan(store, key, with_arguments=False, timeout_s=timeout_s))
+
+
+class _Row(NamedTuple):
+    message: DurableMessage
+    rank: tuple[bool, int, int]
+    """Whether the message waits, its time in milliseconds, and its key's version, which orders equal times."""
+
+
+def _scan(
+    store: Client, key: str | None, *, with_arguments: bool, timeout_s: float | UseDefault = USE_DEFAULT
+) -> Iterator[_Row]:
     if key is None:
         prefix = MESSAGES
     elif is_collection(key):
         prefix = messages_prefix(key.removesuffix("/") + "/")
     else:
         prefix = ActorKeys(key).messages
-    for name, value in store.scan_iter(prefix, limit=KEYS_AT_ONCE, consistency="linearizable", timeout_s=timeout_s):
-        yield _described(store, name, StoredMessage.decode_leniently(value), with_arguments=with_arguments)
+    last_key = None
+    has_more = True
+    while has_more:
+        page, has_more = read_page(store, prefix, last_key, KEYS_AT_ONCE, timeout_s)
+        for message_key, found in page.items():
+            stored = StoredMessage.decode_leniently(decode_listed(found.value, False))
+            message = _described(store, message_key, stored, with_arguments=with_arguments)
+            time_ms = stored.attempt_ms if message.is_failed else (stored.due_ms or stored.sent_ms)
+            yield _Row(message, (not message.is_failed, time_ms, found.version))
+            last_key = message_key
 
 
 def repeat_message(store: Client, target: str, message_id: str) -> None:

@@ -48,6 +48,7 @@ from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.objects.primitives import PrimitiveReducer, is_held
 from raft_actors.kv.durable_actors.state.warnings.class_attributes import ClassContainers
+from raft_actors.kv.durable_actors.state.warnings.id_keys import IdKeyCheck
 
 AUTOSAVE_S: Final = 1.0
 """Seconds after which the changes of background work are committed, if no call has ended before."""
@@ -96,6 +97,7 @@ class LiveObject:
             self.actor, allow_pickle=settings.allow_pickle, timeout_s=settings.timeout_s, primitives=self._primitives
         )
         self.is_discarded = False
+        self._id_keys = IdKeyCheck()
         self.has_neighbours = False
         """True for an entity, which shares its process with other entities. Those may rely on a task that this object
         has started, so `discard` then cancels fewer tasks."""
@@ -325,7 +327,10 @@ class LiveObject:
         """Returns the changes since the last dirty check, and adds their growth to the next checkpoint. In a recorded
         run, charges their cost to the authors."""
         began_s = time.perf_counter()
-        changes = tracker.take(self.made_again.tasks.with_cancellations(self.attributes()), authors)
+        attributes = self.attributes()
+        changes = tracker.take(self.made_again.tasks.with_cancellations(attributes), authors)
+        if changes:
+            self._id_keys.note_change(self.actor, attributes)
         self.unsent.growth_bytes += tracker.growth_bytes
         if not self.current.meter.is_recording:
             return changes

@@ -14,7 +14,8 @@ existing states need that timer too. So the manifest lists the methods to which 
 5. Otherwise the timer is set, in the commit that adds the method to the manifest's list.
 
 The manifest lists methods and not the names of timers. Otherwise a release that renames a timer would add a second
-timer for the same method.
+timer for the same method. So an existing state does not get a second timer to a listed method either. To warn of that,
+the list has a method once for each of its named timers.
 
 If a load finds no state, it first deletes any messages that an earlier state under this key has sent to itself. An
 interrupted deletion can leave such messages, and they must not run on the new state.
@@ -22,6 +23,7 @@ interrupted deletion can leave such messages, and they must not run on the new s
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Final
@@ -54,9 +56,23 @@ def prepare_messages(
             current.write(step)
     if not sent:
         return manifest
-    methods, timers = _compare(live, stored, _by_method(current, sent))
-    live.unsent.items += timers
-    return replace(manifest, sent_by_init=methods)
+    by_method = _by_method(current, sent)
+    listed = Counter(manifest.sent_by_init)
+    # The number of times that this `__init__` needs each method in the list.
+    needed = Counter({method: max(1, len(_timer_names(messages))) for method, messages in by_method.items()})
+    if needed <= listed:
+        return manifest
+
+    if stored.exists:
+        waiting = _waiting_methods(current)
+        for method in needed - listed:
+            if method in listed or method in waiting.values():  # case 1
+                known_count = max(listed[method], list(waiting.values()).count(method))
+                if known_count < needed[method]:
+                    _warn_of_further_timer(live, method, by_method[method])
+            elif not _send_to_new_method(live, stored.manifest, method, by_method[method], waiting):
+                del needed[method]
+    return replace(manifest, sent_by_init=tuple((listed | needed).elements()))
 
 
 def _by_method(current: CurrentInstance, outgoing: Iterable[Outgoing]) -> dict[str, list[KeyChange]]:
@@ -71,31 +87,50 @@ def _by_method(current: CurrentInstance, outgoing: Iterable[Outgoing]) -> dict[s
     return by_method
 
 
-def _compare(
-    live: LiveObject, stored: StoredState, by_method: dict[str, list[KeyChange]]
-) -> tuple[tuple[str, ...], list[KeyChange]]:
-    """Applies the five cases at the top of this file. Returns the list of methods for the next manifest, and the timers
-    to add to an existing state. The caller holds the head key. Blocks, and raises the errors of a read."""
-    listed, timers = stored.manifest.sent_by_init, list[KeyChange]()
-    if not (unlisted := [method for method in by_method if method not in listed]) or not stored.exists:
-        return (*listed, *unlisted), timers
-    messages = live.current.store.scan_iter(live.current.keys.messages, limit=KEYS_AT_ONCE)
-    # The method of each waiting message, by the message's key.
-    waiting = {key: StoredMessage.summary_of(value).method for key, value in messages if not is_failed_message(key)}
-    for method in [each for each in unlisted if each not in waiting.values()]:  # skips case 1
-        named = [each for each in by_method[method] if timer_of_message(each.key) is not None]
-        if stored.manifest.format < FIRST_FORMAT:  # case 2
-            _warn(live, method, "a state of release 2.0.0 or earlier does not say what it was sent", "")
-        elif any(each.key in waiting and waiting[each.key] not in listed for each in named):  # case 4
-            unlisted.remove(method)
-            _warn(live, method, "a call has set a timer of that name", "give the new timer another name, or ")
-        elif named:  # case 5
-            timers += named
-        else:  # case 3
-            unlisted.remove(method)  # so that a later release can still give the message a name
-            cure = "" if method.endswith(OF_ANOTHER_ENTITY) else "give the message a name with timer=, or "
-            _warn(live, method, "only a named timer is added to an existing state", cure)
-    return (*listed, *unlisted), timers
+def _timer_names(messages: Iterable[KeyChange]) -> list[str]:
+    names = [timer_of_message(message.key) for message in messages]
+    return [name for name in names if name is not None]
+
+
+def _waiting_methods(current: CurrentInstance) -> dict[str, str]:
+    """Returns the method of each message that waits for this object, by the message's key. Reads the store."""
+    messages = current.store.scan_iter(current.keys.messages, limit=KEYS_AT_ONCE)
+    return {key: StoredMessage.summary_of(value).method for key, value in messages if not is_failed_message(key)}
+
+
+def _send_to_new_method(
+    live: LiveObject, manifest: ActorManifest, method: str, messages: list[KeyChange], waiting: dict[str, str]
+) -> bool:
+    """Applies cases 2 to 5 at the top of this file. Returns False if a later load should decide again.
+
+    `manifest`: the stored manifest. `waiting`: the result of `_waiting_methods`."""
+    if manifest.format < FIRST_FORMAT:  # case 2
+        _warn(live, method, "a state of release 2.0.0 or earlier does not say what it was sent", "")
+        return True
+
+    timers = [message for message in messages if timer_of_message(message.key) is not None]
+    if not timers:  # case 3. A later release can still give the message a name.
+        cure = "" if method.endswith(OF_ANOTHER_ENTITY) else "give the message a name with timer=, or "
+        _warn(live, method, "only a named timer is added to an existing state", cure)
+        return False
+
+    replaced_methods = {waiting[timer.key] for timer in timers if timer.key in waiting}
+    if not replaced_methods.issubset(manifest.sent_by_init):  # case 4
+        _warn(live, method, "a call has set a timer of that name", "give the new timer another name, or ")
+        return False
+
+    live.unsent.items += timers  # case 5
+    return True
+
+
+def _warn_of_further_timer(live: LiveObject, method: str, messages: list[KeyChange]) -> None:
+    warn_once(
+        "%s (%.200s), but the existing state %r shows fewer, and never gets a further timer to that method. If "
+        "such states need one, give each new timer a method of its own, or call a method that sets the timer",
+        f"{type(live.actor).__name__}.__init__ sets several timers to {method}",
+        ", ".join(_timer_names(messages)),
+        live.current.key,
+    )
 
 
 def _warn(live: LiveObject, method: str, cause: str, cure: str) -> None:

@@ -56,6 +56,21 @@ class StateInstaller:
         (trial := ChangeTracker(self._class_name, live.codec, {})).take(live.attributes(), is_trial=True)
         self.created: Final = CreatedState.of(live.attributes(), live.made_again, trial.places)
         self._holders = HolderSearch(live, threads, arguments)
+        if live.has_neighbours:
+            self._warn_of_placement_groups()
+
+    def _warn_of_placement_groups(self) -> None:
+        """For an entity. A durable actor removes the groups of its previous `__init__` (process/placement_groups.py).
+        An entity removes none, because the other entities in its process may share a group."""
+        for name, value in self.created.attributes.items():
+            if any(kind_of(part) is TypeKind.PLACEMENT_GROUP for part in reachable([value], self._live.actor)):
+                warn_once(
+                    "%s holds a placement group of __init__, which runs again each time that the entity is loaded. The "
+                    "saved group then replaces the new one, whose resources stay reserved: list the attribute in "
+                    "transient=, and unless other entities share the group, call ray.util.remove_placement_group in "
+                    "__ray_shutdown__",
+                    f"{self._class_name}.{name}",
+                )
 
     # -- the first start ----------------------------------------------------------------------------------------------
 

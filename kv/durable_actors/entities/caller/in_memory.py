@@ -137,6 +137,24 @@ class MemoryHost(Host):
             actor.restart() if restarts else actor.kill()
 
 
+class _SentArguments:
+    """The arguments of a call, as Ray passes them: the method gets copies, and the value of a top-level reference."""
+
+    def __init__(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        by_place: dict[int | str, Any] = dict([*enumerate(args), *kwargs.items()])
+        self._positions = range(len(args))
+        self._names = list(kwargs)
+        self._answers = {place: value for place, value in by_place.items() if isinstance(value, LocalAnswer)}
+        self._values = pickled_copy({place: value for place, value in by_place.items() if place not in self._answers})
+
+    async def receive(self) -> Arguments:
+        """Waits for the answers, and raises the error of a failed one. Each attempt of the call gets new copies."""
+        values = dict(pickled_copy(self._values))
+        for place, answer in self._answers.items():
+            values[place] = pickled_copy(await answer)
+        return tuple(values[position] for position in self._positions), {name: values[name] for name in self._names}
+
+
 @dataclass(slots=True, eq=False)
 class _MemoryTask:
     """A call of a `MemoryActor` that has no answer yet."""
@@ -144,7 +162,7 @@ class _MemoryTask:
     method: str
     first: tuple[Any, ...]
     """The arguments that need no copy."""
-    arguments: Arguments
+    arguments: _SentArguments
     answer: Future[Any] = field(default_factory=Future)
     stream: LocalStream | None = None
     attempt: Future[Any] | None = None
@@ -181,7 +199,7 @@ class MemoryActor:
                 _settle(task.answer.set_exception, _host_has_ended())
 
     def _submit(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
-        task_id, task = uuid.uuid4().hex, _MemoryTask(method, args[:1], pickled_copy((args[1:], kwargs)))
+        task_id, task = uuid.uuid4().hex, _MemoryTask(method, args[:1], _SentArguments(args[1:], kwargs))
         if method == "stream":
             task.stream = LocalStream(task.answer)
         task.answer.add_done_callback(partial(self._forget, task_id))
@@ -195,15 +213,16 @@ class MemoryActor:
 
     def _begin(self, task_id: str, *, is_retry: bool) -> None:
         task, host = self._tasks[task_id], self.host
-        args, kwargs = pickled_copy(task.arguments)  # a retry needs the originals
-        invoke = partial(getattr(host, task.method), *task.first, *args, **kwargs)
-        work = self._run(host, invoke, task.stream, (task_id, is_retry))
+        work = self._run(host, task, (task_id, is_retry))
         # An empty context, because a calling entity's context would make the call a part of that entity's call.
         task.attempt = Context().run(asyncio.run_coroutine_threadsafe, work, host.loop)
         task.attempt.add_done_callback(partial(self._answer, host, task_id))
 
-    async def _run(self, host: Host, invoke: Any, stream: LocalStream | None, identity: tuple[str, bool]) -> Any:
+    async def _run(self, host: Host, task: _MemoryTask, identity: tuple[str, bool]) -> Any:
         _PRESENT_TASK.set(identity)
+        args, kwargs = await task.arguments.receive()
+        invoke = partial(getattr(host, task.method), *task.first, *args, **kwargs)
+        stream = task.stream
         if stream is None:
             return await invoke()
         position = 0

@@ -16,7 +16,9 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
+from ray import PlacementGroupID
 from ray.exceptions import PendingCallsLimitExceeded
+from ray.util.placement_group import PlacementGroup
 
 from raft_actors import analysis, kv
 from raft_actors.analysis.frames import is_of_actors
@@ -144,6 +146,50 @@ both_kinds = pytest.mark.parametrize("cls", [Account, AsyncAccount])
 
 def get(answer: Any) -> Any:
     return answer.result(LONG_S)
+
+
+@both_kinds
+def test_an_answer_as_an_argument_stands_for_its_value_as_on_ray(cls: type) -> None:
+    bank = kv.entities(cls, "bank")
+    pending = bank["ann"].add_after_gate.remote()
+    by_position = bank["bob"].add.remote(pending)
+    by_name = bank["bob"].add.remote(amount=by_position)
+    stream = bank["cy"].count_up.remote(by_name)
+    GATE.set()
+    assert (get(by_name), get(next(stream)), get(next(stream))) == (2, 1, 2)
+    with pytest.raises(KeyError, match="the end"):
+        get(bank["dee"].add.remote(next(stream)))
+    assert "dee" not in bank
+
+
+@pytest.mark.parametrize("transient", [[], ["groups"]])
+def test_a_placement_group_that_each_waking_would_leak_is_logged(
+    transient: list[str], clock: ManualClock, caplog: pytest.LogCaptureFixture
+) -> None:
+    reserved = set()
+
+    @kv.durable(transient=transient)
+    class Trainer:
+        def __init__(self, _: str) -> None:
+            self.groups = {"gpu": PlacementGroup(PlacementGroupID.from_random())}
+            reserved.add(self.groups["gpu"].id)
+
+        def train(self) -> None:
+            pass
+
+        def __ray_shutdown__(self) -> None:
+            reserved.discard(self.groups["gpu"].id)
+
+    trainers = kv.entities(Trainer, "trainers", idle_s=60)
+    for _ in range(3):
+        get(trainers["ann"].train.remote())
+        clock.advance(120)
+    if transient:
+        until(lambda: not reserved)
+        assert caplog.messages == []
+    else:
+        [warning] = caplog.messages
+        assert re.match(r"Trainer.groups holds a placement group.*transient=.*__ray_shutdown__", warning)
 
 
 @both_kinds

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections import defaultdict
+from collections import Counter, defaultdict
 from enum import Enum
 from functools import cached_property, wraps
 from pathlib import Path
@@ -214,6 +214,36 @@ def test_a_transient_tool_and_an_enum_are_the_modules_own_after_a_restart(caplog
             return self.tools[0] is refund and self.marker is Marker.UNSET
 
     assert ([Agent().is_intact() for _ in range(2)], caplog.messages) == ([True, True], [])
+
+
+# -- keys that are the id() of an object ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("container", [dict, set, Counter, kv.Table, lambda tries: Tool([tries])])
+@pytest.mark.parametrize("place", ["attribute", "entry", "the actor"])
+def test_the_id_of_a_saved_object_as_a_key_warns_once(
+    container: Any, place: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    def count_a_try(self: Any) -> None:
+        self.keep(job := {"name": "build"}, place)
+        self.tries = container({id(self if place == "the actor" else job): 1})
+
+    actor = box()
+    for _ in range(4):
+        actor.run(count_a_try)
+        [warning] = caplog.messages
+        assert warning.startswith("Box.tries has the id() of a saved object as a key")
+
+
+def test_the_advised_keys_survive_without_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    def count_a_try(self: Any) -> None:
+        self.job = Tool("build")
+        self.tries = {self.job: 1, self.job.function: 1, 2**47: 1}
+        self.cache = Changing({"_by_id": {id(self.job): 1}}, {"_loaded": {}})
+
+    box().run(count_a_try)
+    assert box().run(lambda self: (self.tries[self.job], self.tries["build"])) == (1, 1)
+    assert caplog.messages == []
 
 
 # -- a `__getstate__` that changes the live object --------------------------------------------------------------------

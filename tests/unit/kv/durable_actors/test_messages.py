@@ -435,6 +435,40 @@ def test_a_new_timer_of_init_is_not_set_while_a_message_to_its_method_waits(rig:
     assert actor.notes == ["of a call"] * 3
 
 
+@pytest.mark.parametrize("first_timer", ["waits", "has fired", "is of a call"])
+def test_a_second_timer_of_init_to_one_method_is_logged(
+    first_timer: str, rig: DurableRig, caplog: pytest.LogCaptureFixture
+) -> None:
+    if first_timer == "is of a call":
+        release(Diary).later("of a call", delay_s=10, timer="morning")
+    else:
+        actor = release(Diary, ("note", "morning"))
+        rig.clock.advance(10 if first_timer == "has fired" else 0)
+    stop(rig)
+    actor = release(Diary, ("note", "morning"), ("note", "evening"))
+    [warning] = caplog.messages
+    assert warning.startswith("Diary.__init__ sets several timers to note (morning, evening)")
+    assert "give each new timer a method of its own" in warning
+    stop(rig)
+    actor = release(Diary, ("note", "morning"), ("try_to_note", "evening"))
+    rig.clock.advance(10)
+    assert actor.notes[1:] == ["try_to_note evening"]
+
+
+@pytest.mark.parametrize("is_of_release_2_1", [False, True])
+def test_two_timers_that_the_state_has_got_are_not_logged(
+    is_of_release_2_1: bool, rig: DurableRig, store: kv.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    release(Diary, ("note", "morning"), ("note", "evening"))
+    if is_of_release_2_1:
+        store.put(key := ActorKeys("it").manifest, store.get(key) | {"sent_by_init": ("note",)})
+    for _ in range(2):
+        stop(rig)
+        actor = release(Diary, ("note", "morning"), ("note", "evening"))
+        rig.clock.advance(10)
+    assert (len(actor.notes), caplog.messages) == (2, [])
+
+
 def test_a_new_timer_of_init_replaces_only_a_timer_of_init(rig: DurableRig, caplog: pytest.LogCaptureFixture) -> None:
     release(Diary, ("tick", "a")).later("refund", delay_s=10, timer="b")
     stop(rig)
@@ -1053,6 +1087,27 @@ def test_an_outage_while_a_message_fails_keeps_the_change_and_the_failure_togeth
     assert not reads
     assert (actor.notes, notes(store)) == (["once"], ["once"])
     assert [(each.is_failed, each.count) for each in kv.admin.list_messages(store)] == [(True, 1)]
+
+
+def test_failed_messages_are_listed_and_repeated_in_the_order_of_their_failure(
+    rig: DurableRig, store: kv.Client
+) -> None:
+    actor = diary()
+    actor.later(*"01234", method="note_and_raise")
+    rig.clock.advance(0)
+    for message in kv.admin.list_messages(store):
+        kv.admin.repeat_message(store, message.target, message.id)
+    rig.clock.advance(0)
+    assert actor.notes == [*"01234", *"01234"]
+
+
+def test_timers_with_one_due_time_are_listed_in_the_order_in_which_they_run(rig: DurableRig, store: kv.Client) -> None:
+    actor = diary()
+    for name in "cab":
+        actor.later(name, delay_s=10, timer=name)
+    listed = [message.timer for message in kv.admin.list_messages(store)]
+    rig.clock.advance(10)
+    assert listed == actor.notes
 
 
 def test_a_full_store_keeps_a_failed_message_and_lets_it_be_removed(rig: DurableRig, store: kv.Client) -> None:

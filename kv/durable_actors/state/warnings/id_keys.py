@@ -1,0 +1,68 @@
+"""Warns of a saved dict, set or table whose keys are the `id()` of saved objects.
+
+For example, a method counts `self.tries[id(job)] += 1`. A restart loads the job at another address, so `id(job)` finds
+no entry, and the count begins again. The check compares the keys with the present ids of the objects in the state.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Mapping
+from itertools import islice
+from typing import Final
+
+from raft_actors.kv.durable_actors.process.advice import warn_once
+from raft_actors.kv.durable_actors.state.objects.parts import reachable, saved_parts
+from raft_actors.kv.durable_actors.table import Table
+
+OBJECTS_MAX: Final = 1000
+"""The most objects that a check visits in one attribute, and the most keys that it reads of one container."""
+
+
+class IdKeyCheck:
+    """Checks the state of one durable object after changes 1, 2, 4, 8 and so on, so the check's cost fades."""
+
+    def __init__(self) -> None:
+        self._change_count = 0
+
+    def note_change(self, actor: object, attributes: Mapping[str, object]) -> None:
+        """`actor`: the user's object. `attributes`: its saved attributes."""
+        self._change_count += 1
+        is_power_of_two = self._change_count.bit_count() == 1
+        if is_power_of_two:
+            # The call's changes must be committed even if a thread resizes a container or a `__getstate__` raises.
+            with contextlib.suppress(Exception):
+                _warn_of_id_keys(actor, attributes)
+
+
+def _warn_of_id_keys(actor: object, attributes: Mapping[str, object]) -> None:
+    objects_by_attribute = {name: list(reachable([value], actor, OBJECTS_MAX)) for name, value in attributes.items()}
+    ids = {id(actor)}
+    for objects in objects_by_attribute.values():
+        ids.update(map(id, objects))
+
+    for name, objects in objects_by_attribute.items():
+        if not _has_key_among(objects, ids):
+            continue
+        # A cache that `__getstate__` leaves out does no harm. Only this slower search follows that method.
+        if _has_key_among(saved_parts([attributes[name]], skipped=[actor]).values(), ids):
+            warn_once(
+                "%s has the id() of a saved object as a key. A restart gives that object another id, so the entry is "
+                "no longer found: use a name that the object holds as the key, or in a dict or set the object itself. "
+                "If a library has chosen the key, keep that data in an attribute of your own. For a cache, use "
+                "transient= or __getstate__",
+                f"{type(actor).__name__}.{name}",
+            )
+
+
+def _has_key_among(objects: Iterable[object], ids: set[int]) -> bool:
+    """Whether one of the objects is a container that has one of the `ids` as a key."""
+    return any(type(key) is int and key in ids for each in objects for key in islice(_keys_of(each), OBJECTS_MAX))
+
+
+def _keys_of(obj: object) -> Iterable[object]:
+    """Runs no method of a subclass, which might change the object, as a cache that expires its entries does."""
+    for base in (dict, set, frozenset, Table):
+        if base in type(obj).__mro__:
+            return base.__iter__(obj)  # type: ignore[arg-type]
+    return ()
