@@ -14,104 +14,133 @@ restart cancels only the tasks in those places. Here, "task" includes the timers
 
 from __future__ import annotations
 
+import asyncio
 import re
 import sys
 import threading
-from collections.abc import Container, Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Container, Iterable, Iterator, Mapping
+from typing import Any, Final, TypeAlias, TypeGuard
 
 from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.layout import CANCELLED
 from raft_actors.kv.durable_actors.process.advice import warn_once
 from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
 
+Cancellable: TypeAlias = "asyncio.Task[object] | threading.Timer"
+
 _ASYNCIO: Final = ("asyncio.tasks", "asyncio.taskgroups", "asyncio.timeouts")
 """These modules cancel a task after a timeout or a failure, which does not mean that the actor wants it stopped."""
-_NUMBERED_NAME: Final = re.compile(r"(Task|Thread)-(\d+)")
+_DEFAULT_NAME: Final = re.compile(r"(Task|Thread)-\d+")
 
 
-def can_be_cancelled(value: Any) -> bool:
+def can_be_cancelled(value: object) -> TypeGuard[Cancellable]:
     return kind_of(value) is TypeKind.TASK or isinstance(value, threading.Timer)
 
 
-class _WatchedTask:
-    """Replaces one task's `cancel` method, to note whether the actor itself has asked for the cancellation. The task
-    does not show who has cancelled it, and a timer does not even show whether it has fired or was cancelled."""
+class _WatchedTimer:
+    """Replaces a timer's `cancel` method, because a finished timer does not show whether it fired or was cancelled."""
 
-    def __init__(self, task: Any) -> None:
-        self._task, task.cancel = task, self.cancel
-        self._is_timer = isinstance(task, threading.Timer)
-        self._has_request = False
-        """Whether the actor has called `cancel` while the task was unfinished."""
-        self._stays_cancelled = False
-        """Whether `cancel_again` was called."""
-        self._passed_on: set[tuple[int, int]] = set()
-        """The cancellations that `_is_passed_on` has seen: each awaiting task's `id()`, and its `cancelling()`
-        count."""
+    def __init__(self, timer: threading.Timer) -> None:
+        self._timer = timer
+        self.is_cancelled = False
+        timer.cancel = self._cancel  # type: ignore[method-assign]
 
-    def cancel(self, *args: Any, **kwargs: Any) -> Any:
-        has_ended = self._task.finished.is_set() if self._is_timer else self._task.done()
-        if not (has_ended or self._is_passed_on() or cpython.module_that_cancels() in _ASYNCIO):
-            self._has_request = True
-        return type(self._task).cancel(self._task, *args, **kwargs)
-
-    def _is_passed_on(self) -> bool:
-        """Whether the present `cancel()` was meant for another task, the waiter, which awaits this task.
-
-        For example, a method runs `await self.task`, and its caller cancels the call. asyncio passes the cancellation
-        on to `self.task`, although the actor does not want that task stopped. There is one exception: if the waiter is
-        a task of `__init__` too, and the actor has cancelled it, then both tasks count as cancelled by the actor."""
-        requests = {
-            (id(waiter), waiter.cancelling())
-            for waiter in ([] if self._is_timer else cpython.cancelled_waiters(self._task))
-            if not (
-                isinstance(watched := getattr(waiter.cancel, "__self__", None), _WatchedTask) and watched._has_request
-            )
-        }
-        is_new = not requests <= self._passed_on  # a waiter passes each request on once, and then keeps waiting
-        self._passed_on |= requests
-        return is_new
+    def _cancel(self, *args: Any, **kwargs: Any) -> None:
+        if not self._timer.finished.is_set():
+            self.is_cancelled = True
+        return type(self._timer).cancel(self._timer, *args, **kwargs)
 
     def cancel_again(self) -> None:
-        """Repeats an earlier process's cancellation, which stays saved even if the task has already ended."""
-        self._stays_cancelled = True
-        self.cancel()
+        """Repeats an earlier process's cancellation, which stays saved even if the timer has already fired."""
+        self.is_cancelled = True
+        self._cancel()
+
+
+class _WatchedTask:
+    """Replaces a task's `cancel` method, because a task does not show whether the user's code has cancelled it."""
+
+    def __init__(self, task: asyncio.Task[object]) -> None:
+        self._task = task
+        self._has_user_request = False
+        """Whether the user's code has called `cancel` while the task was unfinished."""
+        self._was_cancelled_before_restart = False
+        self._seen_requests: set[tuple[int, int]] = set()
+        """The requests that other tasks have passed on: each such task's `id()`, and its count of requests."""
+        task.cancel = self._cancel  # type: ignore[method-assign]
 
     @property
     def is_cancelled(self) -> bool:
-        # The timeout of a library, such as anyio, cancels the task too, and then takes its request back.
-        return self._stays_cancelled or (self._has_request and bool(self._is_timer or self._task.cancelling()))
+        if self._was_cancelled_before_restart:
+            return True
+        # The timeout of a library, such as anyio, looks like the user's request. But the library then takes its request
+        # back, which returns the count `cancelling()` to 0.
+        return self._has_user_request and self._task.cancelling() > 0
+
+    def cancel_again(self) -> None:
+        """Repeats an earlier process's cancellation, which stays saved even if the task has already ended."""
+        self._was_cancelled_before_restart = True
+        self._cancel()
+
+    def _cancel(self, *args: Any, **kwargs: Any) -> bool:
+        if not self._task.done():
+            is_passed_on = self._note_passed_on_requests()
+            is_from_asyncio = cpython.module_that_cancels() in _ASYNCIO
+            if not is_passed_on and not is_from_asyncio:
+                self._has_user_request = True
+        return type(self._task).cancel(self._task, *args, **kwargs)
+
+    def _note_passed_on_requests(self) -> bool:
+        """Returns whether the present `cancel()` was meant for another task, the waiter, which awaits this task.
+
+        For example, a method runs `await self.task`, and its caller cancels the call. asyncio passes the cancellation
+        on to `self.task`, although the actor does not want that task stopped."""
+        has_new_request = False
+        for waiter in cpython.cancelled_waiters(self._task):
+            watcher = getattr(waiter.cancel, "__self__", None)
+            if isinstance(watcher, _WatchedTask) and watcher._has_user_request:
+                continue  # the user has cancelled another task of `__init__`, and so also what that task awaits
+            # A waiter passes each request on once, and then keeps waiting. So only a new request explains this call.
+            request = (id(waiter), waiter.cancelling())
+            if request not in self._seen_requests:
+                self._seen_requests.add(request)
+                has_new_request = True
+        return has_new_request
+
+
+_Watched: TypeAlias = _WatchedTask | _WatchedTimer
 
 
 class InitTasks:
     """Watches the tasks of one run of `__init__`, and saves and restores their cancellations."""
 
-    def __init__(self, class_name: str, resources: Mapping[str, Any]) -> None:
-        """`resources`: the attributes that `__init__` has filled only with tasks, threads and the like
-        (resources.py)."""
+    def __init__(self, class_name: str, resources: Mapping[str, object]) -> None:
+        """`resources`: the attributes that `__init__` has filled only with tasks, threads and the like."""
         self._class_name = class_name
-        self._places: dict[str, dict[str, list[_WatchedTask]]] = {}
+        self._places: dict[str, dict[str, list[_Watched]]] = {}
         """The tasks by attribute and place. A place has one task, unless a set holds several tasks of one name."""
-        watched: dict[int, _WatchedTask] = {}  # two attributes may hold the same task
+        watched: dict[int, _Watched] = {}  # by the task's id, because two attributes may hold the same task
         for name, value in resources.items():
             for place, task in _places_in(name, value):
-                if can_be_cancelled(task):
-                    watched[id(task)] = watched.get(id(task)) or _WatchedTask(task)
-                    self._places.setdefault(name, {}).setdefault(place, []).append(watched[id(task)])
+                if not can_be_cancelled(task):
+                    continue
+                if id(task) not in watched:
+                    watched[id(task)] = _WatchedTimer(task) if isinstance(task, threading.Timer) else _WatchedTask(task)
+                places = self._places.setdefault(name, {})
+                places.setdefault(place, []).append(watched[id(task)])
 
-    def with_cancellations(self, saved: dict[str, Any]) -> dict[str, Any]:
+    def with_cancellations(self, saved: dict[str, object]) -> dict[str, object]:
         """Returns the attributes to save, with the pseudo-attribute if it would list any place."""
-        if not self._places:
+        cancelled = []
+        for name, places in self._places.items():
+            if name not in saved:
+                continue
+            for place, tasks in places.items():
+                if all(task.is_cancelled for task in tasks):
+                    cancelled.append(place)
+        if not cancelled:
             return saved
-        cancelled = [
-            place
-            for name in self._places
-            if name in saved
-            for place, tasks in self._places[name].items()
-            if all(task.is_cancelled for task in tasks)
-        ]
-        # A dirty check is quicker if an unchanged string is the same object as before.
-        return saved | {CANCELLED: sys.intern("\n".join(cancelled))} if cancelled else saved
+        # Comparing the state is quicker if an unchanged string is the same object as before.
+        return saved | {CANCELLED: sys.intern("\n".join(cancelled))}
 
     def restore_cancellations(self, saved: Container[str], cancelled: str) -> None:
         """Cancels the tasks that an earlier process has cancelled, and logs what happens to each task whose attribute
@@ -121,9 +150,12 @@ class InitTasks:
             if name not in saved:
                 continue
             subject = f"{self._class_name}.{name}"
-            if stopped := [place for place in places if place in listed]:
-                for task in (task for place in stopped for task in places[place]):
+            stopped = [place for place in places if place in listed]
+            running = [place for place in places if place not in listed]
+            for place in stopped:
+                for task in places[place]:
                     task.cancel_again()
+            if stopped:
                 warn_once(
                     "%s is saved, and the actor had cancelled the task or timer that __init__ puts in %.200s, so this "
                     "start has cancelled that work again. If the work should run at every start, list the attribute "
@@ -131,7 +163,7 @@ class InitTasks:
                     subject,
                     ", ".join(stopped),
                 )
-            if running := [place for place in places if place not in listed]:
+            if running:
                 warn_once(
                     "%s is saved, but the state records no cancellation of the task or timer that __init__ puts in "
                     "%.200s, so that work runs again, while the attribute has its saved value. Cancelling a later task "
@@ -144,19 +176,34 @@ class InitTasks:
                 )
 
 
-def _places_in(name: str, value: Any) -> Iterator[tuple[str, Any]]:
+def _places_in(name: str, value: object) -> Iterator[tuple[str, object]]:
     """Yields each resource of an attribute, with a place that is the same in every run of `__init__`."""
-    if type(value) in (list, tuple, dict):
-        for key, each in value.copy().items() if type(value) is dict else enumerate(value):
-            yield f"{name}[{key!r}]", each
-    elif type(value) in (set, frozenset):
-        # A set's order differs between processes. So a task's place is its name. A default name, such as
-        # "Task-7", differs too, but its number grows in the order of creation. Such a task's place is its rank.
-        tasks = filter(can_be_cancelled, list(value))
-        names = {each: each.name if isinstance(each, threading.Timer) else each.get_name() for each in tasks}
-        numbered = sorted((x[1], int(x[2]), x[0]) for x in map(_NUMBERED_NAME.fullmatch, names.values()) if x)
-        ranks = {text: rank for rank, (_, _, text) in enumerate(numbered)}
-        for each, text in names.items():
-            yield f"{name}[{ranks.get(text, text)!r}]", each
+    keyed: Iterable[tuple[object, object]]
+    if type(value) is dict:
+        keyed = value.copy().items()  # a thread may change the dict
+    elif type(value) is list or type(value) is tuple:
+        keyed = enumerate(value)
+    elif type(value) is set or type(value) is frozenset:
+        keyed = _with_stable_keys([member for member in list(value) if can_be_cancelled(member)])
     else:
         yield name, value
+        return
+    for key, resource in keyed:
+        yield f"{name}[{key!r}]", resource
+
+
+def _with_stable_keys(tasks: list[Cancellable]) -> Iterator[tuple[str | int, Cancellable]]:
+    """Yields a key for each task of a set, whose order differs between processes.
+
+    The key is the task's name. But a default name differs too: "Task-7" and "Task-8" may be "Task-2" and "Task-3" in
+    the next process. Their order of creation stays, so those two tasks get the keys 0 and 1."""
+    names = [task.name if isinstance(task, threading.Timer) else task.get_name() for task in tasks]
+    default_names = sorted(filter(_DEFAULT_NAME.fullmatch, names), key=_kind_and_number)
+    ranks = {name: rank for rank, name in enumerate(default_names)}
+    for name, task in zip(names, tasks, strict=True):
+        yield ranks.get(name, name), task
+
+
+def _kind_and_number(default_name: str) -> tuple[str, int]:
+    kind, number = default_name.split("-")
+    return kind, int(number)

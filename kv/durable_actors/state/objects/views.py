@@ -33,6 +33,7 @@ from raft_actors.kv.durable_actors.state.objects.overlaps import (
     extent_of,
     is_array,
     is_loose,
+    is_tensor_storage,
     overlapping,
     owner_of,
 )
@@ -167,9 +168,9 @@ def _root_of(extents: list[Extent]) -> tuple[Any, int]:
     """Returns the saved object that owns the memory of these extents, or else just the memory that they cover."""
     start, end = extents[0].start, max(extent.end for extent in extents)
     for extent in extents:
-        if owner_of(extent.shown) is extent.shown and not hasattr(extent.shown, "data_ptr"):
-            return extent.shown, extent.start
-    if not (is_array(owner := owner_of(extents[0].shown)) and owner.dtype.hasobject):
+        if owner_of(extent.buffer) is extent.buffer and not is_tensor_storage(extent.buffer):
+            return extent.buffer, extent.start
+    if not (is_array(owner := owner_of(extents[0].buffer)) and owner.dtype.hasobject):
         # A load turns this buffer into a bytearray.
         return pickle.PickleBuffer((ctypes.c_ubyte * (end - start)).from_address(start)), start
     items = owner.ravel("K")
