@@ -111,6 +111,7 @@ nav:
       - reference/command-line.md
       - reference/configuration.md
       - reference/runs.md
+      - reference/durable-contract.md
       - The guide in detail:
           - reference/durable-actors.md
           - reference/archive.md
