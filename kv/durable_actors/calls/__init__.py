@@ -3,6 +3,7 @@
 - methods.py: the wrapper of a method, which tells a new call from a part of the running call.
 - instance.py: runs one call, waits for its commit, and runs the call again if the commit was undone.
 - decision.py: whether a call runs, is answered from its record, or is rejected.
+- hooks.py: the points at which an entity's call differs.
 - lifecycle.py: builds the object for the calls, at the start and after a failed commit.
 - nested.py: methods and blocks that run inside a call, or as background work.
 - progress.py: commits in the middle of a method, as in a resumable loop.

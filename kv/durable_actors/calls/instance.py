@@ -15,6 +15,7 @@ its changes in an earlier commit, with a *partial* record, and then runs again o
 
 In the code, `live` is the `LiveObject` that holds the user's object (commit/live.py), `waiter` is the way in which the
 call waits (scheduling/waiting.py), and `measured` collects the call's metrics. A method's body is the user's own code.
+`hooks` has the steps in which an entity's call differs (hooks.py).
 
 The safety argument is in docs/internals/design/durable-actors.md.
 """
@@ -29,8 +30,9 @@ from types import AsyncGeneratorType, GeneratorType
 from typing import Any, Final
 
 from raft_actors.kv.calls import discard_coroutine
-from raft_actors.kv.durable_actors.calls.decision import RecordLoss, RejectCall, ReplayRecord, decide, needs_record
+from raft_actors.kv.durable_actors.calls.decision import RejectCall, ReplayRecord, decide, needs_record
 from raft_actors.kv.durable_actors.calls.hints import ConcurrencyHint, warn_of_loop_timers
+from raft_actors.kv.durable_actors.calls.hooks import ACTOR_HOOKS, CallHooks
 from raft_actors.kv.durable_actors.calls.lifecycle import NO_STORE, ObjectLifecycle
 from raft_actors.kv.durable_actors.calls.progress import ObjectDiscarded
 from raft_actors.kv.durable_actors.calls.streams import StreamBody
@@ -70,55 +72,70 @@ class DurableInstance(ObjectLifecycle):
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
         items: StreamItems | None = None,
+        hooks: CallHooks = ACTOR_HOOKS,
     ) -> BodyEnding:
         """Runs a method as one call, and returns its ending once that may leave the actor."""
         measured = self._builder.meter.call_arrived(method.name, is_starting=self.live is None)
         try:
             self._dependencies.before_call()
-            ending = await self._admit(waiter, method, (args, kwargs), items, measured)
+            ending = await self._admit(waiter, method, (args, kwargs), items, measured, hooks)
         except BaseException as failure:
             measured.failed(failure)
+            if isinstance(failure, Exception):
+                hooks.before_error(failure)
             raise
         measured.answered(ending.failure)
+        hooks.before_answer(ending)
         return ending
 
     async def _admit(
-        self, waiter: CallWaiter, method: Method, arguments: Arguments, items: StreamItems | None, measured: CallEvents
+        self,
+        waiter: CallWaiter,
+        method: Method,
+        arguments: Arguments,
+        items: StreamItems | None,
+        measured: CallEvents,
+        hooks: CallHooks,
     ) -> BodyEnding:
         """Gives the call its id, and runs it once no other call with that id is open."""
         name = f"{self._class_name}.{method.name}"
         if method.once_by is not None:
             call = ActorCall(name, *identify(method, *arguments), method, None, measured)
             measured.identified(call.id, is_once=True)
-            return await self._call(waiter, method, call, arguments)
-        call_id = None if method.is_internal else self.process.call_id(method.name)
+            return await self._call(waiter, method, call, arguments, hooks)
+        call_id = None if method.is_internal else hooks.call_id(self.process, method)
         call = ActorCall(name, call_id, None, method, items, measured)
         measured.identified(call.id, is_once=False)
         # A repeat must not run while its first run is open. Two kinds of call need no latch for that: a call without an
         # id has no repeats, and a call that keeps the mutex to its end makes its repeat wait for the mutex.
         if call.id is None or (method.runs_alone and not method.may_commit_midway):
-            return await self._call(waiter, method, call, arguments)
+            return await self._call(waiter, method, call, arguments, hooks)
         ended = Latch()
         while (first := self._open_calls.setdefault(call.id, ended)) is not ended:
             call.is_duplicate = True
             await waiter.wait(first)
         try:
-            return await self._call(waiter, method, call, arguments)
+            return await self._call(waiter, method, call, arguments, hooks)
         finally:
             self._open_calls.pop(call.id).open()
 
     async def stream(
-        self, waiter: CallWaiter, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self,
+        waiter: CallWaiter,
+        method: Method,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        hooks: CallHooks = ACTOR_HOOKS,
     ) -> BodyEnding:
         """Runs a generator method as one call, and hands each item to `emit` (generators.py). Returns the ending."""
         items = StreamItems()
         try:
-            ending = await self.call(waiter, method, args, kwargs, items)
+            ending = await self.call(waiter, method, args, kwargs, items, hooks)
         except Exception as failure:
             ending = BodyEnding(failure=failure)
         # Suppose that the caller got five items before a crash. Ray then drops the first five results of the retry,
         # even an error, and the caller would see a normal end. So the error has to fail the whole Ray task.
-        may_follow_items = not items.is_first_run and self.process.call_id(method.name) is not None
+        may_follow_items = not items.is_first_run and hooks.call_id(self.process, method) is not None
         if may_follow_items and isinstance(ending.failure, Exception):
             return BodyEnding(failure=self.process.failed_stream(ending.failure))
         return ending
@@ -137,7 +154,9 @@ class DurableInstance(ObjectLifecycle):
         finally:
             call.close()
 
-    async def _call(self, waiter: CallWaiter, method: Method, call: ActorCall, arguments: Arguments) -> BodyEnding:
+    async def _call(
+        self, waiter: CallWaiter, method: Method, call: ActorCall, arguments: Arguments, hooks: CallHooks
+    ) -> BodyEnding:
         """Runs the call until it is committed, or fails. Each pass of the loop is one attempt on one object. If the
         attempt's checkpoint is not committed, the first of these cases applies:
 
@@ -151,11 +170,11 @@ class DurableInstance(ObjectLifecycle):
         next_arguments: Arguments | None = arguments
         """The arguments for the next run of the body. None: they could not be copied, so the body cannot run again."""
         while True:
-            live = await (self.ready_to_resume if method.is_resumable else self.ready)(waiter, call)
+            live = await (self.ready_to_resume if method.is_resumable else self.ready)(waiter, call, hooks)
             given = next_arguments
             next_arguments = self._prepare(live, method, call, given)
-            ending, checkpoint = await self._attempt(waiter, live, method, call, given)
-            if await self._commit(waiter, live, call, checkpoint):
+            ending, checkpoint = await self._attempt(waiter, live, method, call, given, hooks)
+            if await self._commit(waiter, live, call, checkpoint, hooks):
                 if ending.failure is not None and self.process.retries_exceptions:
                     _note_raised(live, call)
                 self._crashes.note_answer(call)
@@ -181,12 +200,14 @@ class DurableInstance(ObjectLifecycle):
         ones. Returns None if no copy is possible. Write-behind extends this method."""
         return given and copy_arguments(given, may_pickle=method.is_resumable)
 
-    async def _commit(self, waiter: CallWaiter, live: LiveObject, call: ActorCall, checkpoint: StateCheckpoint) -> bool:
+    async def _commit(
+        self, waiter: CallWaiter, live: LiveObject, call: ActorCall, checkpoint: StateCheckpoint, hooks: CallHooks
+    ) -> bool:
         """Waits for the call's last checkpoint, and returns whether it was committed. Either way, `call.commit` then
         says what the store holds of this run, and no longer changes."""
         call.measured.awaits_commit()
         began_s = time.monotonic()
-        is_committed = await live.committer.wait(waiter, checkpoint)
+        is_committed = await hooks.wait_for_commit(waiter, live, checkpoint)
         if self.process.takes_one_call_at_a_time():
             self._concurrency_hint.note_wait(began_s, time.monotonic())
         if not is_committed:
@@ -196,7 +217,13 @@ class DurableInstance(ObjectLifecycle):
         return is_committed
 
     async def _attempt(
-        self, waiter: CallWaiter, live: LiveObject, method: Method, call: ActorCall, arguments: Arguments | None
+        self,
+        waiter: CallWaiter,
+        live: LiveObject,
+        method: Method,
+        call: ActorCall,
+        arguments: Arguments | None,
+        hooks: CallHooks,
     ) -> tuple[BodyEnding, StateCheckpoint]:
         """Decides what becomes of the call on this object (decision.py), and does that under the mutex. Returns the
         ending, and the checkpoint that has to be committed before the ending may leave. Even a checkpoint without
@@ -211,7 +238,8 @@ class DurableInstance(ObjectLifecycle):
                     return BodyEnding(), live.checkpoint(call)  # cannot commit, so no caller sees this empty ending
                 if record is None:
                     self._before_new_call(call, method)
-                decision = decide(call, record, self._record_loss(live, method), has_arguments=arguments is not None)
+                loss = hooks.record_loss(self.process, live, method)
+                decision = decide(call, record, loss, has_arguments=arguments is not None)
                 if isinstance(decision, RejectCall):
                     return _rejected(live, call, decision)
                 if is_committed and (isinstance(decision, ReplayRecord) or decision.resumes):
@@ -224,16 +252,13 @@ class DurableInstance(ObjectLifecycle):
                 if (poison := self._poison_error(call, method.name, has_progress=record is not None)) is not None:
                     return BodyEnding(failure=poison), live.checkpoint(call)
                 assert arguments is not None
+                hooks.before_body(live, call)
                 ending = await self._run_body(waiter, live, method, call, arguments, record)
                 is_recorded = needs_record(call, record, ending)
                 return ending, live.end_call(call, ending, is_recorded=is_recorded, is_stale=call.may_skip_owner_check)
             finally:
                 live.close_call(call)
                 live.scheduler.leave()
-
-    def _record_loss(self, live: LiveObject, method: Method) -> RecordLoss:
-        """Returns how a record of the running call may have been lost, if at all."""
-        return "deleted" if method.is_generator and live.current.may_lack_records and self.process.is_retry() else None
 
     def _before_new_call(self, call: ActorCall, method: Method) -> None:
         """Called before a call that has no record. Write-behind raises `ChangesLost` here, if answered calls were

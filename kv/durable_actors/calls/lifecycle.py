@@ -9,7 +9,7 @@ Most builds that fail are tried again by the next call. If the store is missing,
 restarts without a call.
 
 A discarded object may have left threads or child actors behind, and a second `__init__` would start new ones beside
-them. In that case the process exits, and Ray restarts the actor (`_before_init`).
+them. In that case the process exits, and Ray restarts the actor (`_restart_if_resources_remain`).
 """
 
 from __future__ import annotations
@@ -18,11 +18,13 @@ import asyncio
 import logging
 import time
 import weakref
+from functools import partial
 from typing import Final
 
 from raft_actors.errors import RaftActorsError, Superseded, UnknownStore
 from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.calls import watchdog
+from raft_actors.kv.durable_actors.calls.hooks import ACTOR_HOOKS, CallHooks
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES
 from raft_actors.kv.durable_actors.errors import ActorReplaced, DurableActorError, StateRejected
@@ -78,9 +80,15 @@ class ObjectLifecycle:
         actors behind, so that another try needs a new process."""
         self._first_raised_s: float | None = None
         """When a call first got `_start_failure`, by the monotonic clock."""
-        self._rejection: Exception | None = None
+        self.rejection: Exception | None = None
         """Set if the actor has ended because its class may not use the stored state. The process may live for a few
         more seconds, and calls get this error meanwhile."""
+
+    @property
+    def head_version(self) -> int:
+        """The head key's version as this instance has last written it, or read it with the state; 0: neither."""
+        current = self._builder.current
+        return 0 if current is None else current.head_version
 
     async def start(self, waiter: CallWaiter) -> None:
         """Builds the first object. Ray never restarts an actor whose constructor has raised, so most failures are not
@@ -100,7 +108,7 @@ class ObjectLifecycle:
             self._report_start()
         await self._crashes.before_start(waiter)
         try:
-            await self._build(waiter, waits=True)
+            await self._build(waiter, ACTOR_HOOKS, waits=True)
         except StateRejected as rejection:
             self._report_start(rejection)
             raise rejection.with_traceback(None) from None  # the message says it all
@@ -136,7 +144,7 @@ class ObjectLifecycle:
         """Reports a restart or a failed start, so that an operator can see it (monitoring/monitor.py)."""
         self._monitor.report_start(self._crashes.restarts_s, self._crashes.was_planned, failure)
 
-    async def ready(self, waiter: CallWaiter, call: ActorCall) -> LiveObject:
+    async def ready(self, waiter: CallWaiter, call: ActorCall, hooks: CallHooks = ACTOR_HOOKS) -> LiveObject:
         """Returns an object that is not discarded, and builds one for this call if necessary."""
         if self.live is not None and not self.live.is_discarded:
             return self.live
@@ -155,16 +163,16 @@ class ObjectLifecycle:
             if not waits and self._outage is not None and self._outage[0] > arrived_s:
                 # Another call's build has met an outage while this call waited. Do not wait for a second timeout.
                 raise own_copy(self._outage[1])
-            return await self._build_for_a_call(waiter, may_have_run=may_have_run, waits=waits)
+            return await self._build_for_a_call(waiter, hooks, may_have_run=may_have_run, waits=waits)
         finally:
             self._build_mutex.release()
 
-    async def ready_to_resume(self, waiter: CallWaiter, call: ActorCall) -> LiveObject:
+    async def ready_to_resume(self, waiter: CallWaiter, call: ActorCall, hooks: CallHooks) -> LiveObject:
         """Returns an object for a `kv.resumable` call, as `ready` does. But if the call may have begun before, this
         method keeps trying while the store is missing, so that an outage does not end a long loop."""
         while True:
             try:
-                return await self.ready(waiter, call)
+                return await self.ready(waiter, call, hooks)
             except Exception as failure:
                 if self._builder.is_closed or not (call.earlier_runs.exist or self._may_have_run(call)):
                     raise
@@ -187,16 +195,18 @@ class ObjectLifecycle:
         # `find(...)[1]`: whether the id has a committed record.
         return call.earlier_runs.may_have_part or (call.id is not None and self.live.committer.find(call.id)[1])
 
-    async def _build_for_a_call(self, waiter: CallWaiter, *, may_have_run: bool, waits: bool) -> LiveObject:
+    async def _build_for_a_call(
+        self, waiter: CallWaiter, hooks: CallHooks, *, may_have_run: bool, waits: bool
+    ) -> LiveObject:
         """Builds an object, and turns a failure into the error that the call gets. If the call `may_have_run`, that
         error has an unknown outcome. `waits`: whether to wait through any outage of the store."""
         try:
-            if self._rejection is not None:
-                raise own_copy(self._rejection)
+            if self.rejection is not None:
+                raise own_copy(self.rejection)
             try:
-                return await self._build(waiter, waits=waits)
+                return await self._build(waiter, hooks, waits=waits)
             except StateRejected as rejection:
-                self._rejection = own_copy(rejection)
+                self.rejection = own_copy(rejection)
                 LOG.error("%s", rejection)
                 self._report_start(rejection)
                 self.process.end()
@@ -224,10 +234,16 @@ class ObjectLifecycle:
             LOG.error("%s.__init__ has failed to run a second time in this process: %r", self._class_name, failure)
             self._crashes.exit_as_planned()
 
-    async def _before_init(self, waiter: CallWaiter) -> None:
+    async def _before_init(self, hooks: CallHooks, waiter: CallWaiter) -> None:
+        hooks.before_init()
+        if self._dependencies.before_init is not None:
+            await self._dependencies.before_init(waiter)
+        await self._restart_if_resources_remain(waiter)
+
+    async def _restart_if_resources_remain(self, waiter: CallWaiter) -> None:
         """Restarts the process if `__init__` would run beside the threads or child actors of an earlier object.
 
-        The builder calls this just after the store has answered. During an outage, calls therefore fail in this
+        This check runs just after the store has answered. During an outage, calls therefore fail in this
         process, instead of waiting for a new process that could not start.
 
         In two cases the process stays, and the call gets an error: if Ray would not restart the actor, and if the start
@@ -261,10 +277,11 @@ class ObjectLifecycle:
         """From now on, calls run on this object."""
         self.live = live
 
-    async def _build(self, waiter: CallWaiter, *, waits: bool) -> LiveObject:
+    async def _build(self, waiter: CallWaiter, hooks: CallHooks, *, waits: bool) -> LiveObject:
         """Builds an object, makes it the one on which calls run, and hands it to the watchdog and the monitor."""
         old, instance = self.live, weakref.ref(self)
-        live = await self._builder.build(waiter, lambda live: _discard(live, instance), self._before_init, waits=waits)
+        before_init = partial(self._before_init, hooks)
+        live = await self._builder.build(waiter, lambda live: _discard(live, instance), before_init, waits=waits)
         self._adopt(live)
         if self._builder.is_closed:  # during the build
             live.committer.close()

@@ -43,6 +43,7 @@ from typing import Any, Final
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.calls import discard_coroutine, run
 from raft_actors.kv.durable_actors.calls import nested, watchdog
+from raft_actors.kv.durable_actors.calls.hooks import ACTOR_HOOKS, CallHooks
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.calls.lifecycle import NO_STORE
 from raft_actors.kv.durable_actors.commit.live import LiveObject, live_object_of
@@ -65,7 +66,11 @@ ERROR_BYTES_MAX: Final = 250
 
 
 async def deliver(
-    instance: DurableInstance, waiter: CallWaiter, message: DueMessage, has_queue: Callable[[], bool] = bool
+    instance: DurableInstance,
+    waiter: CallWaiter,
+    message: DueMessage,
+    has_queue: Callable[[], bool] = bool,
+    hooks: CallHooks = ACTOR_HOOKS,
 ) -> bool:
     """Applies a message, unless it is no longer waiting. Returns False if the method was cancelled while it waited for
     an `asyncio.Lock`, so that the message has to run again before the target's later messages.
@@ -79,7 +84,7 @@ async def deliver(
     if instance.process.takes_one_call_at_a_time():
         has_queue = lambda: True  # noqa: E731
     with contextlib.closing(_Delivery(instance, message, has_queue)) as delivery:
-        return await delivery.run(instance, waiter)
+        return await delivery.run(instance, waiter, hooks)
 
 
 class _BlockedCalls:
@@ -129,15 +134,15 @@ class _Delivery:
             is_internal=True,
         )
 
-    async def run(self, instance: DurableInstance, waiter: CallWaiter) -> bool:
+    async def run(self, instance: DurableInstance, waiter: CallWaiter, hooks: CallHooks) -> bool:
         """Does what `deliver` describes."""
         try:
-            ending = await instance.call(waiter, self.method, (), {})
+            ending = await instance.call(waiter, self.method, (), {}, hooks=hooks)
             # The second try of step 1. An object has sent a message to itself, and the dispatcher has seen the key
             # before the object has got its commit's answer. The first call has waited for that answer. Without a second
             # call, the target's next message would overtake this message.
             if self._latest is not None and self._latest.has_met_uncommitted_change:
-                ending = await instance.call(waiter, self.method, (), {})
+                ending = await instance.call(waiter, self.method, (), {}, hooks=hooks)
             ending.unwrap()
         except KeyChanged:  # the message was removed or rewritten during the run, so the run was undone
             return True

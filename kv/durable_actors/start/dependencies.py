@@ -12,7 +12,7 @@ entities/host/shared_parts.py gives an entity what it shares with the other enti
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
@@ -25,6 +25,7 @@ from raft_actors.kv.durable_actors.monitoring.measuring import ActorObserver
 from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
+from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.start.crashes import CrashHistory
 from raft_actors.kv.durable_actors.start.loading import StoredState
@@ -62,6 +63,8 @@ class Dependencies:
     """They receive the object's measurements, as for metrics (monitoring/measuring.py)."""
     recording: type[ActorRecording] = ActorRecording
     """The observer that is added in a recorded run."""
+    before_init: Callable[[CallWaiter], Awaitable[None]] | None = None
+    """Awaited before each run of `__init__`. An entity waits here for the `__ray_shutdown__` of its last object."""
     before_start_commit: StartHook
     on_built: Callable[[LiveObject], None] = lambda _: None
     """Called with each new object, once it has its state."""

@@ -23,6 +23,7 @@ from typing import Final
 from raft_actors.client.timeouts import finite_s
 from raft_actors.errors import Timeout
 from raft_actors.kv.calls import run
+from raft_actors.kv.durable_actors.calls.hooks import ACTOR_HOOKS, CallHooks
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
@@ -100,16 +101,18 @@ class WriteBehindInstance(DurableInstance):
                 outcome="unknown" if is_in_doubt else "not_done",
             )
 
-    async def _commit(self, waiter: CallWaiter, live: LiveObject, call: ActorCall, checkpoint: StateCheckpoint) -> bool:
+    async def _commit(
+        self, waiter: CallWaiter, live: LiveObject, call: ActorCall, checkpoint: StateCheckpoint, hooks: CallHooks
+    ) -> bool:
         """Waits for the call's commit, unless `end_call` (deferring.py) has decided that the call answers at once."""
-        return checkpoint is ANSWER_NOW or await super()._commit(waiter, live, call, checkpoint)
+        return checkpoint is ANSWER_NOW or await super()._commit(waiter, live, call, checkpoint, hooks)
 
-    async def ready(self, waiter: CallWaiter, call: ActorCall) -> LiveObject:
+    async def ready(self, waiter: CallWaiter, call: ActorCall, hooks: CallHooks = ACTOR_HOOKS) -> LiveObject:
         """Returns the object on which a call runs, like the base class. But first waits while an answered call has been
         uncommitted for longer than `age_s_max`, which limits what a crash can lose. Raises `Timeout`."""
         if (live := self.live) is not None and live.committer.is_busy and live.unsaved_age_s > live.age_s_max:
             await self._wait_for_store(waiter, live, call)
-        return live if live is not None and not live.is_discarded else await super().ready(waiter, call)
+        return live if live is not None and not live.is_discarded else await super().ready(waiter, call, hooks)
 
     async def _wait_for_store(self, waiter: CallWaiter, live: WriteBehindObject, call: ActorCall) -> None:
         until_s = time.monotonic() + self._settings.timeout_s

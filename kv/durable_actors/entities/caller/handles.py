@@ -30,7 +30,7 @@ from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.entities.caller.in_memory import MemoryRoute
 from raft_actors.kv.durable_actors.entities.caller.ray_route import RayRoute
 from raft_actors.kv.durable_actors.entities.deletion import delete_from_outside, is_unused
-from raft_actors.kv.durable_actors.entities.host.activation import EntityObject
+from raft_actors.kv.durable_actors.entities.host.entity_object import EntityObject
 from raft_actors.kv.durable_actors.entities.host.host import host_of_this_thread
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
 from raft_actors.kv.durable_actors.errors import DurableActorError

@@ -31,10 +31,9 @@ from raft_actors.kv.durable_actors.entities.host.context import Cause
 from raft_actors.kv.durable_actors.entities.host.deactivation import Deactivations
 from raft_actors.kv.durable_actors.entities.host.shared_parts import SharedParts
 from raft_actors.kv.durable_actors.entities.host.suspects import EntitySuspects
-from raft_actors.kv.durable_actors.entities.host.thread_jobs import Parking, ThreadJob
+from raft_actors.kv.durable_actors.entities.host.thread_jobs import ThreadJob
 from raft_actors.kv.durable_actors.entities.present_call import PRESENT_CALL, EntityCall
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.messages.delivery import deliver
 from raft_actors.kv.durable_actors.messages.schedule import DueMessage
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.scheduling.actor_call import interrupted_stream
@@ -110,10 +109,7 @@ class Activations:
         """Returns the method's result, or raises its exception."""
         method = self._method(call.method, is_stream=False)
         async with self._using(entity_id, call) as activation:
-            if self._plan.is_async:
-                return (await activation.call(Suspending(), method, *arguments)).unwrap()
-            steps = activation.call(Parking(), method, *arguments)
-            return (await activation.run_in_thread(steps, may_end_on_loop=True)).unwrap()
+            return (await activation.call(call, method, arguments)).unwrap()
 
     async def stream(self, entity_id: str, call: EntityCall, arguments: Arguments) -> AsyncGenerator[Any, None]:
         """Yields the items of a generator method. Raises `Deactivated` after an item only if a second run yields the
@@ -123,7 +119,7 @@ class Activations:
         try:
             async with (
                 self._using(entity_id, call) as activation,
-                contextlib.aclosing(items_of(activation, method, arguments)) as items,
+                contextlib.aclosing(items_of(activation, call, method, arguments)) as items,
             ):
                 async for item in items:
                     activation.open_calls[call].since_s, may_run_again = self._clock(), method.may_run_again_after_items
@@ -137,10 +133,7 @@ class Activations:
         """Does what `deliver` of messages/delivery.py describes. `on_active`: as in `EntityCall`."""
         call = EntityCall(message.method, message=message, on_active=on_active)
         async with self._using(entity_id, call) as activation:
-            if self._plan.is_async:
-                return await deliver(activation, Suspending(), message)
-            has_queue = partial(_has_several, activation.open_calls)
-            return await activation.run_in_thread(deliver(activation, Parking(), message, has_queue))
+            return await activation.deliver(call, message)
 
     def _method(self, name: str, *, is_stream: bool) -> Method:
         """The caller has checked the name, but perhaps against the plan of an earlier class."""
@@ -159,7 +152,7 @@ class Activations:
             raise Deactivated(Cause.STOPPED)
         if (barred := self.suspects.objection(entity_id)) is not None:
             raise barred
-        PRESENT_CALL.set(call)
+        PRESENT_CALL.set(call)  # for the handles that the user's method calls
         activation = self.find(entity_id) or self._activate(entity_id)
         activation.open_calls[call] = OpenCall(self._clock(), asyncio.current_task(), not self.is_replaced)
         try:
@@ -179,7 +172,7 @@ class Activations:
             del activation.open_calls[call]
             if self._activations.get(entity_id) is activation:
                 self._note_use(entity_id)
-                has_failed_to_load = activation.live is None and not activation.open_calls
+                has_failed_to_load = not activation.has_loaded and not activation.open_calls
                 if has_failed_to_load or activation.state is ActivationState.DEACTIVATING:
                     self._deactivate(entity_id, Cause.IDLE)
             if len(self._activations) > self._plan.live_max:
@@ -254,7 +247,7 @@ class Activations:
     def force_moves(self, awaited_ids: Container[str]) -> None:
         """Moves each sync entity for which a call waits: at its mutex, or before it if the id is in `awaited_ids`."""
         for entity_id, activation in [] if self._plan.is_async else list(self._activations.items()):
-            if entity_id in awaited_ids or _has_several(activation.open_calls):
+            if entity_id in awaited_ids or len(activation.open_calls) > 1:
                 self._deactivate(entity_id, Cause.MOVED)
 
     def note_deletion(self, entity_id: str, version: int) -> None:
@@ -277,10 +270,6 @@ class Activations:
 _LEFT_ITS_HOST: Final = Exception("the entity has left its host, as after graceful_shutdown_timeout_s or a stop")
 
 
-def _has_several(open_calls: dict[EntityCall, OpenCall]) -> bool:
-    return len(open_calls) > 1
-
-
 async def _in_thread(shared: SharedParts, hook: Callable[[], Any]) -> Any:
     async def steps() -> Any:
         return hook()
@@ -290,10 +279,10 @@ async def _in_thread(shared: SharedParts, hook: Callable[[], Any]) -> Any:
 
 
 async def _items_from_threads(
-    activation: Activation, method: Method, arguments: Arguments
+    activation: Activation, call: EntityCall, method: Method, arguments: Arguments
 ) -> AsyncGenerator[Any, None]:
     def blocking_items() -> Generator[Any, None, None]:
-        yield from SyncItems(activation.stream(Blocking(), method, *arguments))
+        yield from SyncItems(activation.stream(Blocking(), call, method, arguments))
 
     async def in_turn(step: Callable[[], Any]) -> Any:
         with turn:  # an abandoned step may still be running
@@ -308,8 +297,10 @@ async def _items_from_threads(
             await activation.run_in_thread(in_turn(items.close))
 
 
-async def _items_on_the_loop(activation: Activation, method: Method, arguments: Arguments) -> AsyncGenerator[Any, None]:
-    items = AsyncItems(activation.stream(Suspending(), method, *arguments))
+async def _items_on_the_loop(
+    activation: Activation, call: EntityCall, method: Method, arguments: Arguments
+) -> AsyncGenerator[Any, None]:
+    items = AsyncItems(activation.stream(Suspending(), call, method, arguments))
     with contextlib.suppress(StopAsyncIteration):
         while True:
             item = await items.asend(None)

@@ -1,18 +1,13 @@
-"""Tells an entity about its process and its present call: the `Process` (process/interface.py) of an entity.
+"""Tells an entity about its process: the `Process` (process/interface.py) of an entity.
 
-An ordinary durable actor asks Ray for the id of the running task, and recognises a retry by that id. An entity cannot
-do so. It runs in a host, a Ray actor that holds many entities, and a deployment may replace that host. The old host
-then forwards a call of `sessions["ann"]` to a new host, and Ray gives the forwarded task a new id.
-
-So the host puts the call's original id, and the time at which the call was sent, into `PRESENT_CALL`. `EntityContext`
-reads them from there.
+An ordinary durable actor has a process of its own, and exits if another actor has taken its state. An entity runs in a
+host, a Ray actor that holds many entities. So the entity only notes a `Cause`, and the host then deactivates it.
 """
 
 from __future__ import annotations
 
 from enum import Enum, auto
 
-from raft_actors.kv.durable_actors.entities.present_call import NO_CALL, PRESENT_CALL
 from raft_actors.kv.durable_actors.process.interface import LocalProcess
 
 
@@ -30,7 +25,7 @@ class Cause(Enum):
 
 
 class EntityContext(LocalProcess):
-    """What one entity is told about its process, which is a host, and about its present call."""
+    """What one entity is told about its process, which is a host."""
 
     has_neighbours = True  # other entities share the process and its event loop
     # Entities have nothing like Ray's `retry_exceptions`. So if a call that has raised arrives again,
@@ -46,9 +41,6 @@ class EntityContext(LocalProcess):
         """Always True, because any call of an entity may be the retry of a call that another process has committed. So
         if the entity cannot load, the error must not claim that the call had no effect."""
         return True
-
-    def call_id(self, method: str) -> str | None:
-        return (PRESENT_CALL.get() or NO_CALL).id
 
     def end(self, cause: Cause = Cause.DISPLACED) -> None:
         """An ordinary durable actor would exit here. A host has other entities to serve, so only this activation ends.

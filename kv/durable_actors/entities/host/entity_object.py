@@ -1,0 +1,110 @@
+"""Adds to a `LiveObject` (commit/live.py) what only an entity's object does: above all, it can delete its own state.
+
+Suppose that the last member leaves a room, and `leave` calls `rooms.delete(self.name)`. Nothing is written yet. The
+call is noted as a *deleter*, and the checkpoint at its end deletes the state (entities/deletion.py). The object is then
+discarded. If the store rejects that commit, the deletion is undone: the next call loads the state again.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping
+
+from raft_actors.kv.calls import run
+from raft_actors.kv.durable_actors.calls import nested
+from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
+from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, Outgoing
+from raft_actors.kv.durable_actors.entities.deletion import delete_from_within
+from raft_actors.kv.durable_actors.entities.host.context import Cause, EntityContext
+from raft_actors.kv.durable_actors.entities.host.deactivation import Deactivations
+from raft_actors.kv.durable_actors.layout import RecordedEnding
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Latch, Timers
+from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.kv.errors import InvalidArgument
+
+
+class EntityObject(LiveObject):
+    """One object of an entity's class, from its `__init__` to its `__ray_shutdown__`."""
+
+    def __init__(
+        self,
+        cls: type,
+        settings: DurableSettings,
+        current: CurrentInstance,
+        timers: Timers,
+        *,
+        is_async: bool,
+        entity_id: str,
+        context: EntityContext,
+        deactivations: Deactivations,
+    ) -> None:
+        super().__init__(cls, settings, current, timers, is_async=is_async)
+        self._entity_id = entity_id
+        self._context = context
+        self._deactivations = deactivations
+        self._discard_lock = threading.RLock()
+        self._ended = Latch()
+        """Opens when the object is discarded, and its `__ray_shutdown__` has ended or timed out."""
+        self._deleters: set[ActorCall] = set()
+        """The calls that have asked to delete the entity. Only the holder of the mutex uses the set."""
+
+    # -- the end of the object ----------------------------------------------------------------------------------------
+
+    def discard(self) -> None:
+        """Discards the object, and has its `__ray_shutdown__` run (deactivation.py). Any thread may call this."""
+        with self._discard_lock:
+            if not self.is_discarded:
+                self._deactivations.begin(self._entity_id, self, self._ended, super().discard)
+
+    def announce_end(self) -> None:
+        """Makes the entity's next `__init__` wait for this object's end. An object that is still being built needs
+        this, because it is discarded only when its build notices the deactivation."""
+        with self._discard_lock:
+            if not self.is_discarded:
+                self._deactivations.expect(self._entity_id, self._ended)
+
+    # -- self-deletion ------------------------------------------------------------------------------------------------
+
+    def delete_at_end_of_call(self, *, if_unchanged: bool) -> bool:
+        """Makes the last commit of the running call delete the entity. Returns False, and does nothing, if
+        `if_unchanged` is set and that call has made a change."""
+        with run(nested.begin_hold(self, Blocking(), "delete")):
+            if self.constructor.is_open:
+                raise InvalidArgument("an entity cannot delete itself while it loads: delete it in a method or a timer")
+            call = self.scheduler.call
+            if if_unchanged and (nested.has_changed(self) or self.unsent.changes or call.has_changed):
+                return False
+            self._note_own_change()
+            self._deleters.add(call)
+        return True
+
+    def before_step(self, call: ActorCall) -> None:
+        # Background work has no last commit. So its deletion is queued now, before a call can make a change.
+        if self._deleters and self.scheduler.background in self._deleters and not call.is_background:
+            deletion = ActorCall("the deletion")
+            self.find_changes(deletion)
+            self.checkpoint(deletion)
+        super().before_step(call)
+
+    def checkpoint(self, waiting: ActorCall, *, is_stale: bool = False) -> StateCheckpoint:
+        """Queues the next checkpoint, which deletes the state if a deleter has ended or is background work."""
+        for deleter in self._deleters:
+            if deleter.is_background or not deleter.is_open:
+                return self._queue_deletion(waiting)
+        return super().checkpoint(waiting, is_stale=is_stale)
+
+    def _queue_deletion(self, waiting: ActorCall) -> StateCheckpoint:
+        self._deleters.clear()
+        self.unsent.delete_state = self._delete_state
+        checkpoint = super().checkpoint(waiting)
+        self.committer.close()  # no checkpoint may follow the deletion
+        self.committer.commit_in_background()  # closing has cancelled the tasks that might have waited for the commit
+        return checkpoint
+
+    def _delete_state(self, items: list[Outgoing], endings: Mapping[str, RecordedEnding]) -> None:
+        """The committer calls this in place of the checkpoint's usual write."""
+        delete_from_within(self.current, items, endings)
+        self._context.end(Cause.DELETED)
+        self.timers.close()
