@@ -27,7 +27,8 @@ class Interrupted(DurableActorError):
     """A call of a durable actor has taken effect, in part or in whole, but has no result. It was not run again.
 
     The actor was restarted in the middle of an async method that had committed some of its changes, or of a generator
-    that had done so or may have sent an item. Or the call was repeated when its result was no longer stored.
+    that had done so or may have sent an item. Or the call was repeated when its result was no longer stored. Or the
+    call has changed an entity that was being deleted.
 
     What to do: Read the actor's state to see what the call did. To let an async method start again instead, mark it
     with `@kv.resumable`, and repair in `__setstate__` what an unfinished call leaves behind. The same decorator lets a

@@ -254,6 +254,9 @@ class DurableInstance(ObjectLifecycle):
                 assert arguments is not None
                 hooks.before_body(live, call)
                 ending = await self._run_body(waiter, live, method, call, arguments, record)
+                objection = live.objection_to_answer(call)
+                if objection is not None and not isinstance(ending.failure, _STOPS):
+                    ending = BodyEnding(failure=objection)
                 is_recorded = needs_record(call, record, ending)
                 return ending, live.end_call(call, ending, is_recorded=is_recorded, is_stale=call.may_skip_owner_check)
             finally:

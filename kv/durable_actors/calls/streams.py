@@ -72,6 +72,11 @@ class StreamBody:
                 f"{call.name} yields inside a kv.atomic block, so the item would show changes that are not committed: "
                 "move the `yield` after the block"
             )
+        if (objection := live.objection_to_answer(call)) is not None:
+            try:
+                raise objection
+            finally:
+                del objection  # its traceback holds this frame, and such a cycle would keep the discarded object
         # The item may refer to the actor's state, which other calls can change before the item leaves.
         item = BodyEnding(item).copy().result
         # Only the first item needs the partial record. A call without an id is never repeated, and a `kv.resumable` or

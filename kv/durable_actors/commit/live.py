@@ -470,6 +470,11 @@ class LiveObject:
         """Whether a change that is not committed yet writes or removes this key outside the state."""
         return self.unsent.changes_key(key) or self.committer.changes_key(key)
 
+    def objection_to_answer(self, call: ActorCall) -> Exception | None:
+        """Returns the error that the running call has to raise in place of its answer or its next item, if any. Only an
+        entity that is deleting itself has one (entities/host/entity_object.py)."""
+        return None
+
     def end_call(self, call: ActorCall, ending: BodyEnding, *, is_recorded: bool, is_stale: bool) -> StateCheckpoint:
         """Runs the call's last dirty check, records its result or exception (`ending`), and queues a checkpoint.
         Returns that checkpoint, whose commit the answer must wait for.

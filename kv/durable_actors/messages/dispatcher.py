@@ -10,17 +10,18 @@ The dispatcher decides only when a message runs. Asking twice for one message is
 the message's key is still stored, and deletes the key in the commit of the method's changes (delivery.py). And no
 message is missed, because the dispatcher keeps asking until the watch reports the key's removal.
 
-The file also has `is_waiting`, which a host asks before it loads an entity for a message, and two methods through which
+The file also has `is_waiting`, which a host asks before it loads an entity for a message, and the methods through which
 a test's simulated clock waits for the deliveries.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError, Future
 from functools import partial
 from typing import Final
@@ -95,6 +96,7 @@ class Dispatcher:
         """Whether the schedule has every message that was stored when the present watch began. No delivery begins
         until then, because an earlier message of its target could still be missing."""
         self._is_closed = False
+        self._suspended_targets: set[str] = set()
         self._ended_count = 0
         """How many deliveries have ended."""
         # A stand-in is the in-memory store of a test, which has a simulated clock and needs no Ray.
@@ -254,6 +256,17 @@ class Dispatcher:
             next_ms = self._schedule.next_event_ms()
             return next_ms if next_ms is not None and next_ms > time_of_day_ms(self._store) else None
 
+    @contextlib.contextmanager
+    def suspending(self, message: DueMessage) -> Iterator[None]:
+        """During the block, `settle` does not wait for this open delivery. The delivery waits for the end of a call,
+        and that call may be waiting for the test."""
+        target = target_of_message(message.key)
+        self._suspended_targets.add(target)
+        try:
+            yield
+        finally:
+            self._suspended_targets.discard(target)
+
     def settle(self, until_s: float) -> int:
         """Waits until the schedule has all stored messages and the due ones are delivered, but at most until `until_s`
         on the monotonic clock. Returns how many deliveries have ended so far."""
@@ -277,7 +290,7 @@ class Dispatcher:
 
     def _is_quiet(self, stored: dict[str, int]) -> bool:
         """Whether the schedule has exactly these messages, and no delivery is left to wait for."""
-        is_idle = self._schedule.is_idle(time_of_day_ms(self._store)) or self._is_blocked()
+        is_idle = self._schedule.is_idle(time_of_day_ms(self._store), self._suspended_targets) or self._is_blocked()
         return self.is_synced and is_idle and self._schedule.versions() == stored
 
 

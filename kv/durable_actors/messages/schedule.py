@@ -33,7 +33,7 @@ from __future__ import annotations
 import heapq
 import sys
 from collections import OrderedDict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -231,10 +231,12 @@ class Schedule:
             times_ms.append(next(iter(self._stuck_at_ms.values())))
         return min(times_ms, default=None)
 
-    def is_idle(self, now_ms: int) -> bool:
-        """Whether no delivery is open, and none can begin now."""
+    def is_idle(self, now_ms: int, ignored_targets: Container[str] = ()) -> bool:
+        """Whether no delivery can begin now, and none is open except to the `ignored_targets`."""
+        if self._ready or any(target not in ignored_targets for target in self._open):
+            return False
         next_ms = self.next_event_ms()
-        return not (self._open or self._ready) and (next_ms is None or next_ms > now_ms)
+        return next_ms is None or next_ms > now_ms
 
     def counts(self, now_ms: int) -> tuple[int, int]:
         """Returns how many messages are overdue (`OVERDUE_MS`), and how many are failing. A failing message has run

@@ -45,7 +45,7 @@ class LedgerAccount:
 
     def _begin(self, label: str) -> MethodRun:
         errand, tick = self.history.errands[label.strip("<>")], self.history.tick()
-        errand.runs.append(run := MethodRun(tick, errand, tick))
+        errand.runs.append(run := MethodRun(tick, errand, tick, self.built))
         return run
 
     def _step(self, run: MethodRun, index: int) -> None:
@@ -55,8 +55,9 @@ class LedgerAccount:
             raise Declined(*self._result(run))
         if verb not in CHANGING:
             return
-        effect = LedgerEffect(f"{errand.name}.{index}", verb, run, tuple(self.ledger), self.clock.now_s)
-        self.history.effects[number := str(self.history.tick())] = effect
+        made = self.history.tick()
+        effect = LedgerEffect(f"{errand.name}.{index}", verb, run, tuple(self.ledger), self.clock.now_s, made)
+        self.history.effects[number := str(made)] = effect
         run.effects.append(effect)
         self.ledger.append(effect.name)
         kv.send(accounts[AUDITOR].work, labelled(number), delay_s=NEVER_S)
@@ -67,6 +68,7 @@ class LedgerAccount:
             kv.send(target.work, labelled(message.name), delay_s=message.delay_s, timer=message.timer)
 
     def _result(self, run: MethodRun) -> tuple[int, tuple[str, ...]]:
+        run.ended = self.history.tick()
         return run.number, tuple(self.ledger)
 
 

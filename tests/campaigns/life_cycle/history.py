@@ -48,7 +48,11 @@ class MethodRun:
     number: int
     errand: Errand
     began: int
+    built: BuiltObject
+    """The object on which the method runs."""
     effects: list[LedgerEffect] = field(default_factory=list)
+    ended: float = math.inf
+    """When the method has returned its result, or has raised `Declined`."""
 
 
 @dataclass(eq=False)
@@ -60,6 +64,7 @@ class LedgerEffect:
     run: MethodRun
     before: tuple[str, ...]
     clock_s: float
+    made: int
 
 
 @dataclass(eq=False)

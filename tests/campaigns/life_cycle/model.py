@@ -3,6 +3,8 @@
 The model replays the store's commits. A receipt (accounts.py) appends its entry to the model's list, and a removed
 manifest empties the list. A transfer is an entry of the sender, whose message adds an entry to the receiver. So no
 money is lost or made if each message takes effect once, or is removed by a `delete`, which logs it.
+
+From a "leave" to its deletion, no message may take effect, and no other call that has made an entry may succeed.
 """
 
 from __future__ import annotations
@@ -20,7 +22,15 @@ from raft_actors.kv.durable_actors.collection_keys import state_prefix
 from raft_actors.kv.durable_actors.layout import MANIFESTS, MESSAGES
 from raft_actors.kv.durable_actors.messages.stored import is_failed_message, target_of_message
 from tests.campaigns.life_cycle.accounts import AUDITOR, COLLECTION
-from tests.campaigns.life_cycle.history import Declined, Errand, LedgerEffect, Occurrence, StoreWrite, WorldHistory
+from tests.campaigns.life_cycle.history import (
+    Declined,
+    Errand,
+    LedgerEffect,
+    MethodRun,
+    Occurrence,
+    StoreWrite,
+    WorldHistory,
+)
 
 _STATES = state_prefix(COLLECTION)
 
@@ -82,6 +92,8 @@ class LedgerModel:
             assert errand in self._promised, f"the message {errand.name} took effect, but was not waiting"
             self._promised.remove(errand)
             self._cases["delivered message"] += 1
+            for run in {effect.run for effect in effects if effect.run.errand is errand}:
+                assert not self._follows_leave(run, run.began), f"the message {errand.name} ran after a leave"
         for effect in effects:
             self._apply(tick, effect)
         for entity in (each for each, is_put in manifests.items() if not is_put):
@@ -152,6 +164,11 @@ class LedgerModel:
         self._ledgers[entity].append((tick, ()))
         self._deletions[entity].append(StateDeletion(tick, leavers))
 
+    def _follows_leave(self, run: MethodRun, tick: float) -> bool:
+        """Whether another run had asked this run's object to delete itself, before the tick."""
+        leaves = [each for each in self._history.effects.values() if each.verb == "leave" and each.made < tick]
+        return any(each.run is not run and each.run.built is run.built for each in leaves)
+
     def _running(self, kind: str, tick: int, entity: str | None) -> Iterator[Occurrence]:
         return (
             x for x in self._history.occurrences if (x.kind, x.entity) == (kind, entity) and x.began < tick < x.ended
@@ -174,6 +191,8 @@ class LedgerModel:
         if call.kind == "stream":
             acknowledged = {f"{errand.name}.{x}" for x in call.items if errand.verbs[x] != "pause"}
             assert acknowledged <= {each.name for each in committed}, f"{name} has yielded an item that is not saved"
+            late = {each.name for each in committed if self._follows_leave(each.run, each.made)}
+            assert not acknowledged & late, f"{name} has yielded an item for a change after a leave"
             assert error or len(call.items) == len(errand.verbs), f"the stream {name} has ended early"
         if _has_own_answer(call):
             self._cases["answered call"] += 1
@@ -185,7 +204,10 @@ class LedgerModel:
         else:
             assert isinstance(error, RaftActorsError), f"{name} has raised {error!r}"
             assert error.outcome != "not_done" or not committed, f"{name} took effect, but has raised {error!r}"
-            is_deleted = isinstance(error, kv.errors.Interrupted) and self._has_met_deletion(call, errand)
+            follows_leave = any(self._follows_leave(run, call.ended) for run in errand.runs)
+            has_met_deletion = follows_leave or self._has_met_deletion(call, errand)
+            is_deleted = isinstance(error, kv.errors.Interrupted) and has_met_deletion
+            self._cases["call interrupted after a leave"] += is_deleted and follows_leave
             assert is_deleted or not self._is_calm, f"{name} has raised {error!r} without a fault"
             self._cases[f"call that raised {type(error).__name__}"] += 1
 
@@ -204,6 +226,8 @@ class LedgerModel:
         if "leave" in errand.verbs:
             is_deleted = any(last <= each.tick < call.ended for each in self._deletions[errand.entity])
             assert is_deleted, f"{errand.name} has returned without deleting its entity"
+        elif committed:
+            assert not self._follows_leave(run, run.ended), f"{errand.name} has succeeded after a leave"
 
     def _has_met_deletion(self, call: Occurrence, errand: Errand) -> bool:
         """A call's own deletion does not count. One from outside lasts from its mark until it has told the host."""

@@ -253,7 +253,8 @@ class Entities:
 
         An entity may delete itself, in a method, in a task, or through `asyncio.to_thread`. The deletion then takes
         effect with the last commit of the running call, together with that call's messages to others, and the call
-        returns normally. The messages of other senders stay, and create the entity anew.
+        returns normally. The messages of other senders stay, and create the entity anew. Until that commit, messages
+        wait, and any other call that has changed the entity raises `Interrupted`.
 
         An interrupted call may leave keys of a large or busy entity. Call it again, even if `ids` does not list the id.
 

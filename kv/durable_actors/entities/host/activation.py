@@ -180,7 +180,8 @@ class Activation:
         return self._instance.stream(waiter, method, args, kwargs, self._hooks_for(call))
 
     async def deliver(self, call: EntityCall, message: DueMessage) -> bool:
-        """Applies a message. Returns False if it has to run again (messages/delivery.py). Raises `Deactivated`."""
+        """Applies a message. Returns False if it has to run again (messages/delivery.py). Raises `Deactivated` and
+        `DeletionPending`."""
         hooks = self._hooks_for(call)
         if self._instance.is_async:
             return await deliver(self._instance, Suspending(), message, hooks=hooks)

@@ -18,6 +18,7 @@ from raft_actors.kv.durable_actors.calls.lifecycle import note_unknown_outcome
 from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.entities.host.answered_results import find_separate_result
+from raft_actors.kv.durable_actors.entities.host.entity_object import EntityObject
 from raft_actors.kv.durable_actors.entities.host.shared_parts import EntitySuccession
 from raft_actors.kv.durable_actors.entities.host.thread_jobs import Parking, park
 from raft_actors.kv.durable_actors.entities.present_call import EntityCall
@@ -57,6 +58,9 @@ class EntityCallHooks(CallHooks):
         self.entity_call.has_begun = True
         self.entity_call.on_active()
         self.raise_if_deactivating()
+        if self.entity_call.message is not None:
+            assert isinstance(live, EntityObject)
+            live.raise_if_deletion_is_pending()
         # The record of a `kv.once` call has the user's id. A deletion needs the task's id too, to reject Ray's retry.
         is_once_call = call.arguments is not None
         if is_once_call:

@@ -3,6 +3,16 @@
 Suppose that the last member leaves a room, and `leave` calls `rooms.delete(self.name)`. Nothing is written yet. The
 call is noted as a *deleter*, and the checkpoint at its end deletes the state (entities/deletion.py). The object is then
 discarded. If the store rejects that commit, the deletion is undone: the next call loads the state again.
+
+An async `leave` may await something before it ends. Meanwhile the deletion is *pending*, and would erase whatever else
+changes the room. So no such change counts as a success:
+
+    meanwhile                    what happens
+    a message is due             it stays stored, and waits (`raise_if_deletion_is_pending`)
+    a call has made a change     it raises `Interrupted` instead of answering (`objection_to_answer`)
+    a call only reads            it answers
+
+No call waits for the deletion, because the deleter may be waiting for that call.
 """
 
 from __future__ import annotations
@@ -18,11 +28,21 @@ from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, Outgoing
 from raft_actors.kv.durable_actors.entities.deletion import delete_from_within
 from raft_actors.kv.durable_actors.entities.host.context import Cause, EntityContext
 from raft_actors.kv.durable_actors.entities.host.deactivation import Deactivations
+from raft_actors.kv.durable_actors.errors import Interrupted
 from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Latch, Timers
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.errors import InvalidArgument
+
+
+class DeletionPending(Exception):
+    """A message has not run, because its entity is deleting itself."""
+
+    def __init__(self, discarded: Latch) -> None:
+        self.discarded = discarded
+        """Opens when the deleting object is discarded. The entity's next object follows the deletion, or its
+        undoing."""
 
 
 class EntityObject(LiveObject):
@@ -45,10 +65,13 @@ class EntityObject(LiveObject):
         self._context = context
         self._deactivations = deactivations
         self._discard_lock = threading.RLock()
+        self._discarded = Latch()
         self._ended = Latch()
         """Opens when the object is discarded, and its `__ray_shutdown__` has ended or timed out."""
         self._deleters: set[ActorCall] = set()
         """The calls that have asked to delete the entity. Only the holder of the mutex uses the set."""
+        self._interrupted_methods: tuple[str, ...] = ()
+        """The methods of which the pending deletion has interrupted a call."""
 
     # -- the end of the object ----------------------------------------------------------------------------------------
 
@@ -57,6 +80,7 @@ class EntityObject(LiveObject):
         with self._discard_lock:
             if not self.is_discarded:
                 self._deactivations.begin(self._entity_id, self, self._ended, super().discard)
+                self._discarded.open()
 
     def announce_end(self) -> None:
         """Makes the entity's next `__init__` wait for this object's end. An object that is still being built needs
@@ -79,6 +103,29 @@ class EntityObject(LiveObject):
             self._note_own_change()
             self._deleters.add(call)
         return True
+
+    def raise_if_deletion_is_pending(self) -> None:
+        """Call this under the mutex, before a message runs. A message runs alone, so no other call can ask for a
+        deletion during that run."""
+        if self._deleters:
+            raise DeletionPending(self._discarded)
+
+    def objection_to_answer(self, call: ActorCall) -> Exception | None:
+        if not self._deleters or call in self._deleters or self.is_discarded:
+            return None
+        # Suppose that Bob repeats his interrupted `join`. He is in the set of members by now, so the second call
+        # changes nothing, and yet its success would be erased. So a method stays interrupted.
+        if call.name not in self._interrupted_methods:
+            self.find_changes(call)
+            has_changed_in_earlier_run = call.is_resumable and call.has_committed_part
+            if not (call.has_changed or has_changed_in_earlier_run):
+                return None
+            self._interrupted_methods += (call.name,)
+        return Interrupted(
+            f"the entity {self._entity_id!r} is deleting itself, which will erase the changes of this call of "
+            f"{call.name}, but not its messages to others: call again after the deletion. If the deleting call fails, "
+            "the changes may stay, so read the entity's state first"
+        )
 
     def before_step(self, call: ActorCall) -> None:
         # Background work has no last commit. So its deletion is queued now, before a call can make a change.

@@ -45,6 +45,7 @@ from raft_actors.kv.durable_actors.entities.host.activation import Deactivated
 from raft_actors.kv.durable_actors.entities.host.activations import Activations, Release, ReleaseRequest
 from raft_actors.kv.durable_actors.entities.host.arrival import Arrival
 from raft_actors.kv.durable_actors.entities.host.context import Cause
+from raft_actors.kv.durable_actors.entities.host.entity_object import DeletionPending
 from raft_actors.kv.durable_actors.entities.host.plan_reader import PLAN_TIMEOUT_S, PlanReader
 from raft_actors.kv.durable_actors.entities.host.reporting import HostReporter
 from raft_actors.kv.durable_actors.entities.order import EarlierCalls
@@ -57,6 +58,7 @@ from raft_actors.kv.durable_actors.messages.stored import target_of_message
 from raft_actors.kv.durable_actors.process.advice import log_error, warn_once
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
+from raft_actors.kv.durable_actors.scheduling.waiting import Latch, Suspending
 from raft_actors.recording.schema import HOST_START, HOST_STOP
 
 LOG: Final = logging.getLogger("raft_actors.kv")
@@ -343,7 +345,15 @@ class Host(ABC):
                             return await self._activations.deliver(entity_id, message, on_active)
                 except Deactivated as ended:
                     await self._check_for_successor(ended.cause, ended.rejection)
+                except DeletionPending as pending:
+                    await self._suspend_delivery(message, until=pending.discarded)
         return False
+
+    async def _suspend_delivery(self, message: DueMessage, until: Latch) -> None:
+        """The delivery stays open meanwhile, so the entity's later messages keep their order."""
+        if self._dispatcher is not None:
+            with self._dispatcher.suspending(message):
+                await Suspending().wait(until)
 
     async def _take_slot(self, slot: contextlib.ExitStack) -> None:
         """Waits until a message may activate its entity. Closing `slot` lets the next message do so.

@@ -337,7 +337,9 @@ def test_a_self_deletion_waits_for_the_end_of_its_call(event: str) -> None:
     sessions = sessions_of(AsyncSession)
     leaving = sessions["ann"].leave_slowly.remote()
     assert ENTERED.wait(LONG_S)
-    assert (get(sessions["ann"].add.remote()), sessions.ids()) == (1, ["ann"])
+    with pytest.raises(kv.Interrupted, match="is deleting itself"):
+        get(sessions["ann"].add.remote())
+    assert (get(sessions["ann"].read.remote()), sessions.ids()) == (1, ["ann"])
     if event == "crash":
         next(iter(sessions._route.actors.values())).restart()  # type: ignore[attr-defined]
         with pytest.raises(kv.Interrupted, match="a part of its changes"):
@@ -346,6 +348,112 @@ def test_a_self_deletion_waits_for_the_end_of_its_call(event: str) -> None:
         return
     GATE.set() if event == "end" else leaving.future().cancel()
     until(lambda: not sessions.ids())
+
+
+@kv.durable(transient=["closing"])
+class Room(AsyncSession):
+    def __init__(self, user: str) -> None:
+        super().__init__(user)
+        self.members: set[str] = set()
+        self.closing = asyncio.Event()
+
+    async def join(self) -> list[str]:
+        self.members.add("bob")
+        return sorted(self.members)
+
+    @kv.once(by="request")
+    async def join_once(self, request: str = "request") -> list[str]:
+        return await self.join()
+
+    async def join_and_raise(self) -> None:
+        raise KeyError(await self.join())
+
+    async def join_and_wait(self) -> None:
+        await self.join()
+        await self.closing.wait()
+
+    async def close(self) -> None:
+        self.closing.set()
+        await self.leave_slowly()
+
+    async def close_and_call(self, method: str) -> str:
+        self.leave()
+        try:
+            await getattr(kv.entities(Room, "sessions")[self.user], method).remote()
+        except kv.Interrupted:
+            return "interrupted"
+        return "answered"
+
+
+def begin_closing(rooms: kv.types.Entities) -> Any:
+    closing = rooms["ann"].close.remote()
+    assert ENTERED.wait(LONG_S)
+    return closing
+
+
+@pytest.mark.parametrize("method", ["join", "join_once", "join_and_raise"])
+def test_a_change_during_a_self_deletion_is_no_success_and_neither_is_its_retry_or_repeat(method: str) -> None:
+    rooms = sessions_of(Room)
+    closing = begin_closing(rooms)
+    for call_id in ("first", "first", "second"):
+        with pytest.raises(kv.Interrupted, match="call again after the deletion"):
+            repeatable(rooms, method, call_id)()
+    GATE.set()
+    get(closing)
+    assert (get(rooms["ann"].join_once.remote()), rooms.ids()) == (["bob"], ["ann"])
+
+
+def test_a_change_from_before_a_self_deletion_is_no_success_if_its_call_was_still_open() -> None:
+    rooms = sessions_of(Room)
+    get(rooms["ann"].read.remote())
+    joining = rooms["ann"].join_and_wait.remote()
+    get(rooms["ann"].read.remote())
+    begin_closing(rooms)
+    with pytest.raises(kv.Interrupted, match="is deleting itself"):
+        get(joining)
+
+
+def test_only_a_stream_that_reads_yields_during_a_self_deletion() -> None:
+    rooms = sessions_of(Room)
+    begin_closing(rooms)
+    assert list(map(get, rooms["ann"].items.remote(changes=False))) == [0]
+    with pytest.raises(kv.Interrupted, match="is deleting itself"):
+        get(next(rooms["ann"].items.remote(changes=True)))
+
+
+@pytest.mark.parametrize(("method", "outcome"), [("read", "answered"), ("join", "interrupted")])
+def test_a_deleting_call_can_wait_for_another_call(method: str, outcome: str) -> None:
+    rooms = sessions_of(Room)
+    assert (get(rooms["ann"].close_and_call.remote(method)), rooms.ids()) == (outcome, [])
+
+
+@pytest.mark.parametrize(
+    ("event", "count"), [("end", 1), ("cancellation", 1), ("deployment", 1), ("outage", 2), ("forced move", 2)]
+)
+def test_a_message_stays_stored_until_a_self_deletion_is_committed_or_undone(
+    event: str, count: int, kv_clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def be_down(_: object) -> None:
+        raise kv.NoQuorum("down")
+
+    rooms = sessions_of(Room)
+    get(rooms["ann"].add.remote())
+    closing = begin_closing(rooms)
+    get(rooms["ann"].read.remote())  # commits a part of `close`, which therefore never runs again
+    get(rooms["bob"].pay.remote("ann"))
+    kv_clock.advance(1)  # returns when the host has tried the message
+    assert get(rooms["ann"].read.remote()) == 1
+    if event == "outage":
+        at_the_deleting_commit(monkeypatch, be_down)
+    if event == "deployment":
+        sessions_of(Room, replace=True)
+    if event == "forced move":
+        sessions_of(Room, replace=True, graceful_shutdown_timeout_s=0)
+    elif event == "cancellation":
+        closing.future().cancel()
+    else:
+        GATE.set()
+    assert count_of(rooms, "ann") == count
 
 
 def test_the_self_deletion_of_a_task_takes_no_later_call_along() -> None:
