@@ -103,5 +103,6 @@ def may_have_run(name: str) -> Interrupted:
     return Interrupted(
         f"an earlier attempt of this call of {name} may have taken effect, before the entity was deleted or so long "
         "ago that its record may have expired, so the call was not run: read the entity's state before you call "
-        "again. If the call is new, check that the clocks of the cluster's nodes agree"
+        "again. A new call looks the same if it has waited nine minutes for a slow argument, such as a task's "
+        "ObjectRef: then use ray.wait on that argument before the call. Otherwise check that the nodes' clocks agree"
     )

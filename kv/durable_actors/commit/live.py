@@ -203,7 +203,7 @@ class LiveObject:
             return False
         has_unsaved_work = self._is_autosave_scheduled or self.unsent.writes or self.scheduler.has_tasks
         has_thread = self._in_threads or any(thread.is_alive() for thread in self._threads.running)
-        return self.is_discarded or not (has_unsaved_work or has_thread)
+        return self.is_discarded or not (has_unsaved_work or has_thread or self.codec.references.pending)
 
     @property
     def unsaved_age_s(self) -> float:
@@ -542,11 +542,16 @@ class LiveObject:
             self._author = None
             has_work = self.scheduler.background in self.unsent.authors
             checkpoint = self.checkpoint(timer) if has_work else None
+            fetched = [each for each in self.codec.references.unsaved() if each.outcome is not None]
         finally:
             self.scheduler.mutex.release()
         if checkpoint is not None:
             await self.committer.wait(waiter, checkpoint)
+        if fetched:
+            await self.committer.drain(waiter)  # a call's earlier checkpoint may hold these outcomes
+            for reference in fetched:
+                reference.is_unsaved = False
         self._is_autosave_scheduled, timer.failure = False, None
-        may_change_again = self._unscheduled or self.codec.references.pending
+        may_change_again = self._unscheduled or self.codec.references.unsaved()
         if may_change_again or self.scheduler.background in (self._author, *self.unsent.authors.copy()):
             self._schedule_autosave()

@@ -1,4 +1,4 @@
-"""The life cycle of entities. Each test runs twice: with the hosts in memory, and on Ray.
+"""The life cycle of entities. Most tests run twice: with the hosts in memory, and on Ray.
 
 An entity's id is a path. The entity notes its events in that file, and its slow methods wait for a file beside it.
 """
@@ -22,6 +22,8 @@ from ray.exceptions import TaskCancelledError
 from raft_actors import kv
 from raft_actors.kv.durable_actors.collection_keys import HostId, hosts_in
 from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope
+from raft_actors.kv.durable_actors.entities.host.host import FORWARD_S, TICK_S
+from raft_actors.kv.durable_actors.entities.routes import TRUSTED_S
 from raft_actors.kv.durable_actors.store import time_of_day_ms
 from raft_actors.kv.testing import ManualClock
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
@@ -60,6 +62,18 @@ def session_class(name: str, *, is_async: bool, release: str) -> type:
         def later(self, method: str, *args: Any, delay_s: float = 0.01) -> None:
             self.cache = "warm"
             kv.send(getattr(self, method), *args, delay_s=delay_s)
+
+        def render(self) -> None:
+            @ray.remote(num_cpus=0)
+            def render(session: Any, gate: Path) -> Any:
+                while not gate.exists():
+                    time.sleep(0.01)
+                return ray.get(session.read.remote())
+
+            self.ref = render.remote(kv.entities(type(self), name)[self.user], Path(self.user).with_name("gate"))
+
+        def rendered(self) -> list[Any]:
+            return [self.ref]
 
         def gc_settings(self) -> tuple[int, bool]:
             return gc.get_threshold()[0], any(each is self for each in gc.get_objects())
@@ -244,6 +258,9 @@ def service(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Service]
 
 
 both_kinds = pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
+only_on_ray = pytest.mark.parametrize(
+    "service", [pytest.param("ray", marks=[pytest.mark.cluster, pytest.mark.slow_cluster])], indirect=True
+)
 
 
 # -- sleep ------------------------------------------------------------------------------------------------------------
@@ -446,6 +463,49 @@ def test_a_forced_move_restarts_a_host_whose_event_loop_is_blocked(service: Serv
     service.wait_for("blocking")
     service.deploy("new", is_async=True, graceful_shutdown_timeout_s=0, timeout_s=2)
     assert [get(service.bob.read.remote()), get(blocker)] == [("new", 0), 1]
+
+
+@both_kinds
+@only_on_ray
+def test_a_task_from_before_a_deployment_calls_back_and_its_value_moves(is_async: bool, service: Service) -> None:
+    service.deploy("old", is_async=is_async)
+    get(service.ann.render.remote())
+    service.deploy("new", is_async=is_async)
+    assert get(service.ann.read.remote()) == ("old", 0)
+    service.open_gate()
+    eventually(lambda: get(service.ann.read.remote()) == ("new", 0))
+    assert ray.get(get(service.ann.rendered.remote())) == [("old", 0)]
+
+
+@only_on_ray
+def test_a_replaced_host_that_restarts_soon_frees_its_resources(service: Service) -> None:
+    service.deploy("old", is_async=False, ray_actor_options={"num_cpus": 0.01})
+    old = HostId(service.route.plan().generation, 0)
+    tool = service.ann.slow_tool.remote(service.bob_id)
+    service.wait_for("tool")
+    service.deploy("new", is_async=False)
+    ray.kill(service.route.find(old), no_restart=False)
+    service.wait_for("tool", 2)
+    service.pass_time(TRUSTED_S + 2 * TICK_S)
+    service.open_gate()
+    assert get(tool) == ("new", -10), "the host stays while it forwards a call"
+    answered_s = time.monotonic()
+    eventually(lambda: service.route.find(old) is None)
+    assert time.monotonic() - answered_s < FORWARD_S / 2
+
+
+# -- slow arguments ---------------------------------------------------------------------------------------------------
+
+
+@only_on_ray
+def test_a_call_whose_argument_took_ten_minutes_advises_to_wait_first(service: Service) -> None:
+    service.attach(is_async=False)
+    trained = ray.remote(num_cpus=0)(lambda: 7).remote()
+    sent_ten_minutes_ago = CallEnvelope(service.ann_id, "add", time.time() - 600)
+    with pytest.raises(kv.Interrupted, match=r"slow argument.*ray\.wait"):
+        get(sent_ten_minutes_ago.send(service.host(), ((trained,), {}), is_stream=False))
+    ray.wait([trained])
+    assert get(service.ann.add.remote(trained)) == 7
 
 
 # -- stop -------------------------------------------------------------------------------------------------------------

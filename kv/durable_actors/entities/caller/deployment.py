@@ -74,9 +74,9 @@ def entities(
             further `.remote()` raises Ray's `PendingCallsLimitExceeded`. Messages do not count. -1: no limit.
         replace: Whether to deploy this class and these settings in place of running hosts. Calls continue meanwhile.
             Without it, running hosts keep their class and settings, and a difference is logged.
-        graceful_shutdown_timeout_s: Seconds for which an open call may keep its entity in a host that this deployment
-            replaces. After that time, the entity's next call or message moves it, and its open calls end as in a crash.
-            None: no limit.
+        graceful_shutdown_timeout_s: Seconds for which an open call or a pending `ObjectRef` may keep its entity in a
+            host that this deployment replaces. After that time, the entity's next call or message moves it, and its
+            open calls and pending references end as in a crash. None: no limit.
         ray_actor_options: Ray's options for each host: `num_cpus`, `num_gpus`, `memory`, `resources`, `label_selector`
             and `runtime_env`. Without resources or labels, the hosts run on the nodes of the store's members.
         start_timeout_s: Seconds to wait for new hosts, as while the autoscaler launches their nodes. None: no limit.

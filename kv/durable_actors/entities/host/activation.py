@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import weakref
 from collections.abc import Coroutine
 from dataclasses import dataclass, replace
 from enum import Enum, auto
@@ -39,6 +40,7 @@ from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Suspending, Timers
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 from raft_actors.kv.durable_actors.start.starting import Construction
+from raft_actors.kv.durable_actors.state.objects.references import SavedReference
 
 T = TypeVar("T")
 
@@ -125,6 +127,8 @@ class Activation:
         """The work in threads for which calls of a sync class are waiting."""
         self._has_abandoned_jobs = False
         """Whether `deactivate` has told those calls to stop waiting."""
+        self._holding_references: list[weakref.ref[SavedReference]] = []
+        """The `ObjectRef`s from before a deployment. Weak, because one that the state has dropped holds nothing."""
         self._context = EntityContext()
         self._succession = EntitySuccession(self._context, shared)
         self._factory = _ObjectFactory(entity_id, self._context, deactivations)
@@ -219,6 +223,24 @@ class Activation:
         job.raise_if_cancelled()
         result: T = job.ending.unwrap()
         return result
+
+    # -- pending `ObjectRef`s, which a move to another host would lose ------------------------------------------------
+
+    def unsaved_references(self) -> list[SavedReference]:
+        """Returns the `ObjectRef`s of the state whose values are not committed yet."""
+        live = self._instance.live
+        if live is None or live.is_discarded:
+            return []
+        return live.codec.references.unsaved()
+
+    def note_holding_references(self) -> None:
+        """Lets the references that are unsaved now keep the entity in this host."""
+        self._holding_references = [weakref.ref(each) for each in self.unsaved_references()]
+
+    def is_held_by_reference(self) -> bool:
+        """Whether one of the noted references is still unsaved."""
+        holding = {weak() for weak in self._holding_references}
+        return not holding.isdisjoint(self.unsaved_references())
 
     # -- the end ------------------------------------------------------------------------------------------------------
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import sys
 import threading
 from collections import OrderedDict
@@ -35,6 +36,7 @@ from raft_actors.kv.durable_actors.entities.host.thread_jobs import ThreadJob
 from raft_actors.kv.durable_actors.entities.present_call import PRESENT_CALL, EntityCall
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.messages.schedule import DueMessage
+from raft_actors.kv.durable_actors.process.advice import warn_of_event
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.scheduling.actor_call import interrupted_stream
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
@@ -78,6 +80,8 @@ class Activations:
         self.deactivations: Final = Deactivations(cls, self.shared.settings.timeout_s, partial(_in_thread, self.shared))
         self.is_replaced = False
         """Whether a deployment has replaced the host."""
+        self.references_hold_until_s = math.inf
+        """From this time on, by the host's clock, no pending `ObjectRef` keeps its entity here. Set by a drain."""
         self.is_closed = False
         self._cls, self._plan, self._clock = cls, plan, clock
         self._loop = asyncio.get_running_loop()
@@ -169,7 +173,9 @@ class Activations:
                 outcome="unknown",
             ) from stop
         finally:
-            del activation.open_calls[call]
+            is_from_before_deployment = activation.open_calls.pop(call).holds_move
+            if self.is_replaced and is_from_before_deployment:
+                activation.note_holding_references()
             if self._activations.get(entity_id) is activation:
                 self._note_use(entity_id)
                 has_failed_to_load = not activation.has_loaded and not activation.open_calls
@@ -208,7 +214,15 @@ class Activations:
     # -- the ways out -------------------------------------------------------------------------------------------------
 
     def _deactivate(self, entity_id: str, cause: Cause) -> None:
-        self._activations.pop(entity_id).deactivate(cause)
+        activation = self._activations.pop(entity_id)
+        if cause in (Cause.MOVED, Cause.STOPPED) and any(x.outcome is None for x in activation.unsaved_references()):
+            warn_of_event(
+                "the entity %r leaves its host with an ObjectRef whose task has not finished, so ray.get will raise "
+                "for that reference: submit the task again. A deployment waits only for the tasks from before it, for "
+                "graceful_shutdown_timeout_s",
+                entity_id,
+            )
+        activation.deactivate(cause)
 
     def evict(self, *, examined_max: int = sys.maxsize) -> None:
         """Deactivates the idle entities that were unused for `idle_s`, those beyond `live_max`, and in a replaced host
@@ -227,20 +241,43 @@ class Activations:
         self._activations[entity_id].used_s = self._clock()
         self._activations.move_to_end(entity_id)
 
+    def note_plan(self, *, is_replaced: bool) -> None:
+        """Call this after each read of the plan."""
+        if is_replaced and not self.is_replaced:
+            for activation in self._activations.values():
+                activation.note_holding_references()
+        self.is_replaced = is_replaced
+
+    def awaits_references(self) -> bool:
+        """Whether a pending `ObjectRef` keeps any entity in this host."""
+        return any(map(self._awaits_reference, self._activations.values()))
+
+    def _awaits_reference(self, activation: Activation) -> bool:
+        if self._clock() >= self.references_hold_until_s:
+            return False
+        if not self.is_replaced:  # a later host may ask before this host could read the new plan
+            return bool(activation.unsaved_references())
+        return activation.is_held_by_reference()
+
     def release(self, request: ReleaseRequest, *, is_forced: bool) -> Release:
         """Lets a later deployment's host have the entity.
 
         An open call of an async entity may wait for a later call, as for an `asyncio.Event`. So later calls run here
         for as long as a call from before the deployment is open. They do not prolong that time, or an entity with
-        overlapping calls would never move. But a call that an open call has caused always runs here."""
+        overlapping calls would never move. But a call that an open call has caused always runs here.
+
+        A pending `ObjectRef` from before the deployment keeps the entity too, because only this process can get the
+        task's value. That task may call the entity, so meanwhile even a sync entity's calls run here."""
         entity_id = request.entity_id
         if (activation := self.find(entity_id)) is not None:
+            method = self._methods.get(request.method or "")
+            can_run = method is not None and method.is_generator == request.is_stream
+            if self._awaits_reference(activation) and not is_forced:
+                return "send" if can_run else "wait"
             if activation.open_calls and not is_forced:
-                method = self._methods.get(request.method or "")
-                can_run = self._plan.is_async and method is not None and method.is_generator == request.is_stream
                 calls = activation.open_calls.items()
                 is_awaited = any(each.holds_move or call.id in request.callers for call, each in calls)
-                return "send" if can_run and is_awaited else "wait"
+                return "send" if self._plan.is_async and can_run and is_awaited else "wait"
             self._deactivate(entity_id, Cause.MOVED)
         return "wait" if entity_id in self.deactivations else "moved"
 

@@ -10,14 +10,15 @@ Suppose that `kv.entities(..., replace=True)` writes a new plan while `sessions[
 the earlier generations, so the new host asks the old one for Ann before it activates her:
 
     Ann in the old host                                     the call that has made the new host ask
-    has no open call                                        runs in the new host, after her `__ray_shutdown__`
-    is async, and has a call from before the deployment     runs in the old host, if the old class has the method
+    has a pending `ObjectRef` from before the deployment    runs in the old host, if the old class has the method
+    is async, and has a call from before the deployment     the same
     is async, and has the call that has caused this one     the same
     has any other open call                                 waits
-    has one after `graceful_shutdown_timeout_s`             runs in the new host, and so do her open calls, again
+    has none of these                                       runs in the new host, after her `__ray_shutdown__`
+    has any of these after `graceful_shutdown_timeout_s`    runs in the new host, and so do her open calls, again
 
 A call that reaches the old host is routed by the same table. A forwarded call keeps its id and its time. The old host
-ends when it has had no call for a minute.
+ends when it has had no call for a minute, and no such `ObjectRef` keeps an entity.
 
 No stored state depends on the asking. If two hosts load one entity, its head key lets just one of them commit
 (commit/owner.py). In the other host the call is tried again, and if it has taken effect, its record answers.
@@ -111,7 +112,7 @@ class Host(ABC):
         """By entity: the calls that wait for their caller's earlier calls."""
         self._needed_s = clock()
         """When this host was last known to be named, or had an open call."""
-        self._forward_s, self._is_needless = FORWARD_S, False
+        self._is_needless = False
         self._tasks = [
             asyncio.create_task(each)
             for each in (self._keep_reading_plan(), self._evict_and_watch_loop(), self._delete_results())
@@ -183,6 +184,8 @@ class Host(ABC):
         if not self._activations.is_replaced:
             await self._plans.read()
         answer = await self._release(request)
+        if answer == "send":  # the call is on its way, so this host must not end now
+            self._needed_s = self._clock()
         is_empty = self._activations.is_replaced and not (self._activations or self._activations.deactivations)
         return "empty" if is_empty else answer
 
@@ -411,10 +414,9 @@ class Host(ABC):
 
     def _follow_plan(self) -> None:
         """Runs the dispatcher while the plan names this host, and ends the host when it is no longer needed."""
-        self._activations.is_replaced = self._plans.is_replaced
+        self._activations.note_plan(is_replaced=self._plans.is_replaced)
         if not self._plans.is_named or self._activations.is_closed:
-            unused_s_max = self._forward_s if self._plans.was_deployed else self._UNNAMED_S
-            self._is_needless = not self._open_counts and self._clock() > self._needed_s + unused_s_max
+            self._is_needless = not self._has_work() and self._clock() > self._needed_s + self._unused_s_max()
             self._stop_delivering()
             return
         self._needed_s, self._is_needless = self._clock(), False
@@ -426,6 +428,21 @@ class Host(ABC):
             # (suspects.py). Those seconds begin only once the stored messages are read, since a message may be the
             # cause.
             self._activations.suspects.begin_countdown()
+
+    def _has_work(self) -> bool:
+        if self._open_counts:
+            return True
+        return not self._plans.is_overdue and self._activations.awaits_references()
+
+    def _unused_s_max(self) -> float:
+        """Returns the seconds without a call after which this host ends, if the plan does not name it."""
+        return FORWARD_S if self._plans.was_deployed else self._UNNAMED_S
+
+    def _note_drain(self, left_s: float) -> None:
+        """Notes that this replaced host's node stops in `left_s` seconds. Pending references get half of that time, so
+        that the calls which run here meanwhile can end in the other half."""
+        until_s = self._clock() + left_s / 2
+        self._activations.references_hold_until_s = min(self._activations.references_hold_until_s, until_s)
 
     def _start_dispatcher(self) -> Dispatcher:
         prefix = state_prefix(self.name)

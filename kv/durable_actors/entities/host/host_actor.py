@@ -17,9 +17,9 @@ from ray import cloudpickle
 
 from raft_actors.cluster.nodes import draining_nodes
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, HostId
-from raft_actors.kv.durable_actors.entities.host.host import FORWARD_S, TICK_S, Host
+from raft_actors.kv.durable_actors.entities.host.host import TICK_S, Host
 from raft_actors.kv.durable_actors.entities.host.relocator import MARGIN_S, Relocator
-from raft_actors.kv.durable_actors.entities.placement import waits_for_process
+from raft_actors.kv.durable_actors.entities.placement import required_resources, waits_for_process
 from raft_actors.kv.durable_actors.entities.present_call import IS_HOST_PROCESS
 from raft_actors.kv.durable_actors.entities.routes import TRUSTED_S, CollectionRoute, HostSpec
 from raft_actors.kv.durable_actors.process.ray_process import RayProcess
@@ -54,6 +54,7 @@ class HostActor(Host):
         IS_HOST_PROCESS.set()  # the class's module may call `kv.entities`, which must not start further hosts
         route, plan, spec = self.setup
         self._route = route()
+        self._is_node_about_to_stop = False
         Host.__init__(self, cloudpickle.loads(spec.cls), self._route.name, plan, index, RayProcess(), time.monotonic)
         self._relocator = Relocator(self._route, plan, spec, lambda: self._plans.is_named)
         if index == 0:
@@ -86,7 +87,19 @@ class HostActor(Host):
             with contextlib.suppress(Exception), head_timeout():
                 if self._plans.is_replaced:
                     notice_s = (await asyncio.to_thread(draining_nodes)).get(this_node_id(), math.inf)
-                    self._forward_s = TRUSTED_S if notice_s < MARGIN_S + 2 * TICK_S else FORWARD_S
+                    self._is_node_about_to_stop = notice_s < MARGIN_S + 2 * TICK_S
+                    self._note_drain(notice_s)
+
+    def _unused_s_max(self) -> float:
+        """After `TRUSTED_S`, no handle uses a plan that names this host. In two cases the host waits no longer."""
+        if self._is_node_about_to_stop:
+            return TRUSTED_S
+        # A drained node may stop early. Ray then restarts its replaced host, perhaps on the one spare GPU that the next
+        # relocation needs. That process has no entities, and only forwards Ray's retries.
+        has_restarted_after_replacement = self._plans.is_replaced and not self._plans.was_named
+        if has_restarted_after_replacement and required_resources(self.setup.spec.actor_options):
+            return TRUSTED_S
+        return Host._unused_s_max(self)
 
     def _present_task(self) -> tuple[str, bool]:
         return runtime_context().get_task_id(), True  # Ray tells an async actor no attempt number

@@ -35,6 +35,8 @@ class PlanReader:
         """The plan by which the host routes its calls. None: the store has none."""
         self.is_named = False
         """Whether the last plan that was read names the host."""
+        self.was_named = False
+        """Whether this process has ever read a plan that names the host."""
         self.was_deployed = False
         """Whether any plan has named the host."""
         self._key, self._shared, self._clock, self._on_read = PLANS + name, shared, clock, on_read
@@ -76,5 +78,6 @@ class PlanReader:
         if is_named != self.is_named:
             self._since_s = self._clock()
         self.present, self.is_named = self.own if is_named else plan, is_named
+        self.was_named |= is_named
         self.was_deployed |= plan is not None and self.own.generation in dict(plan.generations)
         self._on_read()

@@ -47,6 +47,9 @@ class SavedReference:
     transfer: Future[Any] | None = None
     """Set if Ray has reported the value as ready and not delivered it in time, as when the value's node has died. Only
     its end matters: until then, no poll waits for this reference again."""
+    is_unsaved: bool = False
+    """Whether the store may have the reference as lost: from its first pickle as pending, until the timer that saves
+    background work has seen its outcome committed (commit/live.py)."""
 
 
 class SavedReferences:
@@ -77,6 +80,7 @@ class SavedReferences:
             saved = self._by_id[ray_id] = SavedReference(reference, token)
             self.pending.add(saved)
             self._fetch_ready([saved], self._first_transfer_s)
+            saved.is_unsaved = saved.outcome is None
         self.met.append(saved)
         if reference is not saved.reference:
             # Two `ObjectRef` objects have the same id, and the value should be written only once. A reduction must be a
@@ -90,6 +94,12 @@ class SavedReferences:
         pending = [each for each in set(self.pending if everywhere else self.met) if not each.outcome]
         self._fetch_ready(pending, LATE_TRANSFER_S)
         return any(each.outcome for each in pending)
+
+    def unsaved(self) -> list[SavedReference]:
+        """Returns the references that a load might find as lost. Any thread may ask, because `valuerefs` makes a
+        copy."""
+        known = [weak() for weak in self._by_id.valuerefs()]
+        return [each for each in known if each is not None and each.is_unsaved]
 
     def end_dirty_check(self) -> None:
         self.met.clear()
