@@ -20,6 +20,7 @@ TYPE_CHECKING = False  # not imported, because `typing` needs the standard libra
 if TYPE_CHECKING:
     from raft_actors.client.timeouts import UseDefault as UseDefault
     from raft_actors.kv.durable_actors.admin.listing import DurableState as DurableState
+    from raft_actors.kv.durable_actors.entities.caller.handles import AsyncEntities as AsyncEntities
     from raft_actors.kv.durable_actors.entities.caller.handles import Entities as Entities
     from raft_actors.kv.durable_actors.entities.caller.handles import Entity as Entity
     from raft_actors.kv.durable_actors.entities.caller.handles import EntityMethod as EntityMethod

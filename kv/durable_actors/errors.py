@@ -10,7 +10,7 @@ from raft_actors.errors import OperationError, Outcome
 class DurableActorError(OperationError):
     """A durable actor's class does not fit its stored state, or does something that would not survive a restart.
 
-    A call that has killed the actor's process repeatedly raises this error too.
+    A call that has killed the actor's process repeatedly raises this error too. So does `Entities.map` if a row fails.
 
     What to do: Change the actor's code as the message says.
     """
@@ -66,6 +66,10 @@ class StateRejected(DurableActorError):
 
 class MigrationFailed(DurableActorError):
     """The stored state does not fit the class, and no migration has made it fit. The state is unchanged."""
+
+
+class MapFailed(DurableActorError):
+    """A row of `Entities.map` has an error, or the map has stopped early. Has the details `statuses` and `results`."""
 
 
 class KeyChanged(DurableActorError):

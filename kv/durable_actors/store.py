@@ -14,6 +14,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
+from raft_actors.kv.calls import LoopWaiter, ThreadWaiter, Waiter
 from raft_actors.kv.client import Client
 from raft_actors.kv.protocol.commands import ConditionKind, Scanned
 from raft_actors.kv.protocol.conditions import MISSING
@@ -40,6 +41,15 @@ def timeout_of(store: Client) -> float:
 def deadline_of(store: Client, timeout_s: float | None) -> float:
     """Returns when a caller's `timeout_s` ends, by the monotonic clock. Raises `ConfigError`."""
     return store._calls.until_s(timeout_s)
+
+
+def thread_waiter_of(store: Client) -> Waiter:
+    """Returns the way in which the client's blocking calls wait, which gives a Ray task's CPU back."""
+    return ThreadWaiter(store._calls)
+
+
+def loop_waiter_of(store: Client) -> Waiter:
+    return LoopWaiter(store._calls)
 
 
 def allows_pickle(store: Client) -> bool:

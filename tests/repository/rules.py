@@ -109,7 +109,9 @@ BANS = (
         # A crash test exchanges the user's scenario with its own subprocess, in a folder that only this user can write.
         # `assert_deterministic` does so with the user's class.
         # A driver on Ray Client exchanges a call with its own task, whose argument and result Ray unpickles anyway.
+        # The rows of a map are such arguments and results too, and never come from the store.
         allowed_in=(
+            "kv/durable_actors/entities/rows.py",
             "kv/pickling/pickles.py",
             "kv/testing/determinism.py",
             "kv/testing/machine_runs.py",

@@ -17,7 +17,7 @@ from raft_actors.serve import AdapterConfig
 UNLIMITED_BY_DEFAULT = re.compile(
     r"(Async)?(Client\.(lock|semaphore|barrier)|Queue\.((put|get)(_async)?|join)|RateLimiter\.take)"
     r"|committed\.__init__"
-    r"|Entities\.prune"
+    r"|Entities\.prune|(Async)?Entities\.map"
 )
 """The calls that wait without a limit if the argument is omitted."""
 

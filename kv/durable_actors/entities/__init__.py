@@ -15,6 +15,7 @@ The files at the top run in both, and import from neither folder:
 
 - routes.py: finds the plan and the hosts, and replaces them. placement.py: chooses the nodes of new hosts.
 - envelopes.py: a call on its way to a host. order.py: keeps each caller's calls in order.
+- rows.py: the rows of a map, and their outcomes.
 - present_call.py: the call to which the running code belongs.
 - deletion.py: deletes an entity's state. task_ids.py: the ids by which a retry is recognised afterwards.
 """

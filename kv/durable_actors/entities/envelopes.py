@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from raft_actors.kv.durable_actors.entities.order import EarlierCalls
+from raft_actors.kv.durable_actors.entities.rows import PackedRow
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 
 
@@ -22,6 +24,8 @@ class CallEnvelope(NamedTuple):
     """Set if the call is forwarded. Otherwise the id is that of Ray's task."""
     callers: tuple[str, ...] = ()
     """The value of `EntityCall.callers`."""
+    rows: Sequence[PackedRow] = ()
+    """For a call that is part of a map: the entity's next rows. Such a call has no other arguments."""
 
     def send(self, host: Any, arguments: Arguments, *, is_stream: bool) -> Any:
         """Ray sends a list of plain values without pickling it, and most envelopes need no more."""

@@ -145,6 +145,7 @@ class OpenCalls:
     def _sweep(self) -> None:
         """Forgets the lines whose calls have all ended."""
         calls = {key: [*line.folded, *line.recent] for key, line in self._lines.items()}
-        unfinished = self._unfinished([reference for references in calls.values() for reference in references])
+        # A set, because `ray.wait` rejects a repeated reference, and a piece of a map is in several lines.
+        unfinished = self._unfinished({reference for references in calls.values() for reference in references})
         self._lines = {key: line for key, line in self._lines.items() if not unfinished.isdisjoint(calls[key])}
         self._sweep_at_count, self._sweep_at_s = 2 * len(self._lines) + SWEEP_LINES, time.monotonic() + SWEEP_S

@@ -40,13 +40,14 @@ from raft_actors.kv.durable_actors.collection_keys import (
 from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES
 from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope
-from raft_actors.kv.durable_actors.entities.order import OpenCalls
+from raft_actors.kv.durable_actors.entities.order import EarlierCalls, OpenCalls
 from raft_actors.kv.durable_actors.entities.present_call import present_callers
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.layout import ENTITIES, new_generation
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
 from raft_actors.kv.durable_actors.store import EncodedCommit, time_of_day_ms, timeout_of
+from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.protocol.conditions import MISSING
 
 REFRESH_S: Final = 2.0
@@ -109,6 +110,19 @@ class CollectionRoute(ABC):
             self._begin_read(REFRESH_TIMEOUT_S).add_done_callback(self._learn_if_read)
         if (plan := self._plan) is None:
             raise self.no_hosts()
+        return plan
+
+    def plan_for_call(self, method: str, *, is_fresh: bool) -> CollectionPlan:
+        """Like `plan`, but also raises unless the plan names hosts that can run this method."""
+        plan = self.plan(is_fresh=is_fresh)
+        if method not in plan.methods:  # the method may be newer than the cached plan
+            plan = self.plan(is_fresh=True)
+        if method not in plan.methods:
+            raise no_method(plan, method)
+        if not plan.hosts:
+            raise self.no_hosts()
+        if plan.protocol != PROTOCOL:
+            raise self.other_release()
         return plan
 
     def plan_for_message(self, method: str) -> CollectionPlan | None:
@@ -178,30 +192,38 @@ class CollectionRoute(ABC):
     def submit(self, plan: CollectionPlan, entity_id: str, method: str, arguments: Arguments) -> Any:
         """Begins a call, and returns what `.remote()` returns. Raises `DurableActorError` if its host is gone, and
         `PendingCallsLimitExceeded`."""
-        if plan.protocol != PROTOCOL:
-            raise self.other_release()
-        host, is_stream = self._host_of(plan, entity_id), plan.methods[method] == "stream"
+        host, is_stream = self.host_of(plan, entity_id), plan.methods[method] == "stream"
         envelope = CallEnvelope(entity_id, method, time_of_day_ms(self.store) / 1000, callers=present_callers())
         if plan.is_async and plan.max_pending_calls < 0:
             return envelope.send(host, arguments, is_stream=is_stream)
-        # A sync class runs one caller's calls in order, but a host is an async actor, for which Ray keeps no order. So
-        # each call carries references to the caller's unfinished calls of that entity, and the host waits for those. If
-        # the caller is itself an entity, its calls are ordered apart from those of other entities in this process.
-        # Otherwise its call could wait for another entity's call, which in turn waits for the calling entity.
-        caller = live_object_of(running_object())
-        calling_entity = caller.current.key if caller is not None and caller.current.key.startswith(ENTITIES) else None
-        line_key = calling_entity, entity_id
+        caller = calling_entity()
+        with self._lock:
+            envelope = envelope._replace(earlier=self.admit_call(plan, host, caller, entity_id))
+            answer = envelope.send(host, arguments, is_stream=is_stream)
+            self._open_calls.add((caller, entity_id), answer.completed() if is_stream else answer)
+        return answer
+
+    def admit_call(self, plan: CollectionPlan, host: Any, caller: str | None, entity_id: str) -> EarlierCalls:
+        """Returns what a new call has to wait for. `caller`: from `calling_entity`. Raises `PendingCallsLimitExceeded`.
+
+        A sync class runs one caller's calls in order, but a host is an async actor, for which Ray keeps no order. So
+        each call carries references to the caller's unfinished calls of that entity, and the host waits for those."""
+        line_key = caller, entity_id
         with self._lock:
             if plan.max_pending_calls > 0:
                 self._open_calls.require_below(line_key, plan.max_pending_calls, f"{entity_id!r} of {self.name!r}")
-            if not plan.is_async:
-                # `fold` is an empty task that waits for several calls. Its reference replaces theirs in a long list.
-                envelope = envelope._replace(earlier=self._open_calls.earlier(line_key, host.fold.remote))
-            answer = envelope.send(host, arguments, is_stream=is_stream)
-            self._open_calls.add(line_key, answer.completed() if is_stream else answer)
-        return answer
+            if plan.is_async:
+                return EarlierCalls()
+            # `fold` is an empty task that waits for several calls. Its reference replaces theirs in a long list.
+            return self._open_calls.earlier(line_key, host.fold.remote)
 
-    def _host_of(self, plan: CollectionPlan, entity_id: str) -> Any:
+    def note_open_piece(self, caller: str | None, entity_ids: Iterable[str], reference: Any) -> None:
+        """Counts a Ray call that an interrupted map has left open as an unfinished call of each of its entities."""
+        with self._lock:
+            for entity_id in entity_ids:
+                self._open_calls.add((caller, entity_id), reference)
+
+    def host_of(self, plan: CollectionPlan, entity_id: str) -> Any:
         """Returns the handle of the entity's host. A cached handle is looked up again after `HANDLE_S`, because the
         host may have been killed, and `kv.entities` then starts a new actor under the same name."""
         index = plan.host_of(entity_id)
@@ -350,6 +372,20 @@ class CollectionRoute(ABC):
     @abstractmethod
     def _kill(self, handle: Any) -> None:
         """Ends a host permanently."""
+
+
+def calling_entity() -> str | None:
+    """Returns the key of the entity whose code is running, if any. Its calls are ordered apart from those of the other
+    entities in this process. Otherwise its call could wait for another entity's call, which in turn waits for it."""
+    caller = live_object_of(running_object())
+    return caller.current.key if caller is not None and caller.current.key.startswith(ENTITIES) else None
+
+
+def no_method(plan: CollectionPlan, method: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"the deployed {plan.class_name} has no method {method!r}, so nothing was done: correct the name, or "
+        "deploy the newer class with kv.entities(..., replace=True)"
+    )
 
 
 def _decoded(read: Future[Any]) -> CollectionPlan | None:

@@ -109,6 +109,8 @@ def _values(classes: dict[str, type]) -> list[Any]:
         make("EntityMethod", make("Entity", make("Entities", "jobs", "chat"), "ann"), "say")
     if "DurableMessage" in classes:  # since 2.1
         make("DurableMessage", "key", "s/t/idle", "remind", "idle", None, NOON, True, 2, 1, "KeyError", (("a",), {}))
+    if "AsyncEntities" in classes:  # since 2.2
+        make("AsyncEntities", make("Entities", "jobs", "chat"))
     make("BarrierResult", 1, 2)
     make("Change", "key", "put", [1], 8, 7, True)
     make("Committed", failed=None, versions={"key": 8})

@@ -24,11 +24,10 @@ from raft_actors.kv.durable_actors.collection_keys import (
     MethodKind,
     state_prefix,
 )
+from raft_actors.kv.durable_actors.entities.caller.entity_ids import ID_BYTES_MAX, is_valid_id
 from raft_actors.kv.durable_actors.entities.caller.handles import (
-    ID_BYTES_MAX,
     Entities,
     blocking,
-    is_valid_id,
     route_to,
 )
 from raft_actors.kv.durable_actors.entities.placement import checked_options

@@ -3,7 +3,7 @@
 Here `sessions` is an `Entities`, `sessions["ann"]` is an `Entity`, and its `say` is an `EntityMethod`. An entity is a
 durable object that is loaded by its id. The entities of a collection run in a few Ray actors, the hosts.
 
-A handle holds only names, so it can be pickled and saved in a state. Stored pickles name these three classes, so if
+A handle holds only names, so it can be pickled and saved in a state. Stored pickles name these classes, so if
 you move or rename one, add its old name to kv/pickling/renamed.py.
 
 Everything else is in the collection's route (routes.py), of which `route_to` keeps one in each process. The route has
@@ -25,14 +25,16 @@ from raft_actors.errors import IncompatibleVersion, RaftActorsError, Timeout
 from raft_actors.kv import stand_ins
 from raft_actors.kv.calls import run
 from raft_actors.kv.client import Client
-from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, state_prefix
+from raft_actors.kv.durable_actors.collection_keys import state_prefix
 from raft_actors.kv.durable_actors.commit.live import live_object_of
+from raft_actors.kv.durable_actors.entities.caller.entity_ids import checked_id
 from raft_actors.kv.durable_actors.entities.caller.in_memory import MemoryRoute
+from raft_actors.kv.durable_actors.entities.caller.mapping import Column, MapCall
 from raft_actors.kv.durable_actors.entities.caller.ray_route import RayRoute
 from raft_actors.kv.durable_actors.entities.deletion import delete_from_outside, is_unused
 from raft_actors.kv.durable_actors.entities.host.entity_object import EntityObject
 from raft_actors.kv.durable_actors.entities.host.host import host_of_this_thread
-from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
+from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, no_method
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, messages_prefix
 from raft_actors.kv.durable_actors.messages.addresses import Addressed
@@ -40,8 +42,8 @@ from raft_actors.kv.durable_actors.messages.backlog import wait_until_none_is_du
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
 from raft_actors.kv.durable_actors.scheduling.waiting import is_on_event_loop, submit_once
-from raft_actors.kv.durable_actors.store import deadline_of
-from raft_actors.kv.errors import InvalidArgument
+from raft_actors.kv.durable_actors.store import deadline_of, loop_waiter_of, thread_waiter_of
+from raft_actors.kv.errors import InvalidArgument, UseAio
 from raft_actors.kv.protocol.values import plain
 from raft_actors.network.actors import connection
 
@@ -63,8 +65,6 @@ if TYPE_CHECKING:
 
 
 T = TypeVar("T")
-
-ID_BYTES_MAX: Final = 200
 
 _ROUTES: Final[dict[tuple[str, str], tuple[object, CollectionRoute]]] = {}
 """By the names of the store and the collection: a pair of a setting and the route that was made in it. The setting is
@@ -128,20 +128,6 @@ def _notify_of_deletion(route: CollectionRoute, entity_id: str, version: int) ->
     blocking(lambda: route.notify(hosts, "note_deletion", entity_id, version))
 
 
-def is_valid_id(text: object) -> bool:
-    """Whether this is a str of 1 to `ID_BYTES_MAX` bytes that UTF-8 can encode without loss."""
-    return type(text) is str and 0 < len(data := text.encode(errors="ignore")) <= ID_BYTES_MAX and data.decode() == text
-
-
-def _checked_id(entity_id: str) -> str:
-    if not is_valid_id(entity_id := plain(entity_id)):
-        raise InvalidArgument(
-            f"{entity_id!r:.80} is no id of an entity, so nothing was done: pass a str of 1 to {ID_BYTES_MAX} bytes of "
-            "UTF-8"
-        )
-    return entity_id
-
-
 def _checked_age_s(unchanged_s: float) -> float:
     if type(unchanged_s := plain(unchanged_s)) not in (int, float) or not 0 <= unchanged_s < math.inf:
         raise InvalidArgument(f"unchanged_s={unchanged_s!r:.80} must be seconds, finite and at least 0")
@@ -171,7 +157,7 @@ class Entities:
         Raises:
             InvalidArgument: The id is no such str.
         """
-        return Entity(self, _checked_id(entity_id))
+        return Entity(self, checked_id(entity_id))
 
     def __contains__(self, entity_id: str) -> bool:
         """Returns whether the entity is stored, as in `"ann" in sessions`. Creates and activates nothing.
@@ -182,7 +168,7 @@ class Entities:
         Raises:
             InvalidArgument: The id is invalid, as the int 42 is, even if "42" is stored.
         """
-        store, key = self._route.store, MANIFESTS + state_prefix(self.name) + _checked_id(entity_id)
+        store, key = self._route.store, MANIFESTS + state_prefix(self.name) + checked_id(entity_id)
         return blocking(lambda: key in store)
 
     def __iter__(self) -> Iterator[str]:
@@ -192,6 +178,66 @@ class Entities:
         while page:
             yield from page
             page = self.ids(start_after=page[-1])
+
+    def map(
+        self,
+        method: str,
+        ids: Column,
+        *columns: Column,
+        timeout_s: float | None = None,
+        return_exceptions: bool = False,
+        on_progress: Callable[[str], None] | None = None,
+    ) -> list[Any]:
+        """Calls a method once for each row, and returns the results in the rows' order.
+
+        `accounts.map("credit", ["ann", "bob"], [5, 7])` calls Ann's `credit(5)` and Bob's `credit(7)`. Each entity's
+        rows take effect once and in their order, also through a host's crash or a deployment. Different entities are
+        not ordered. In a coroutine, await `accounts.aio.map`.
+
+        A row that raises keeps its changes, and later rows still run. Several rows of a sync entity may share a commit.
+        If that commit fails, each of those rows gets its error.
+
+        A timeout or Ctrl-C stops the sending, but rows that were sent still run.
+
+        The `DurableActorError`, `Timeout` or `KeyboardInterrupt` has two lists. `results` has each row's result or
+        exception, or None if it has neither. `statuses` has one of these for each row:
+
+        - "answered": the row has its result.
+        - "raised": its method has raised, and any changes are saved.
+        - "not_applied": the row has not taken effect, and never will.
+        - "unknown": the row may have taken effect, or may still do so.
+
+        Args:
+            method: The name of a method that is no generator.
+            ids: The entity of each row: a list, an array or a pandas column of str.
+            *columns: One such column for each positional argument of the method. Rows are matched by position, and not
+                by a pandas index. An array's numbers arrive as Python's own.
+            timeout_s: Seconds for the whole map, or None for no limit.
+            return_exceptions: Whether to return a row's exception in place of its result, instead of raising.
+            on_progress: Called every second, and at the end, with a line that ends like "250 of 1,200 rows". By
+                default, a map that takes over 3 s prints such lines to stderr.
+
+        Raises:
+            InvalidArgument: The columns differ in length or hold an `ObjectRef`, an id is invalid, or the method is
+                unknown or a generator. Nothing was sent.
+            DurableActorError: All rows have ended, and one has an error, which is the `__cause__`. Or, even with
+                `return_exceptions`, a host is not running, or this caller has reached `max_pending_calls`.
+            Timeout: The map has not ended within `timeout_s`.
+            UseAio: The call would block an event loop.
+        """
+        route = self._route
+        waiter = thread_waiter_of(route.store)
+        try:
+            waiter.require_may_wait()
+        except UseAio:
+            raise UseAio("map would block an event loop, so nothing was done: await the collection's aio.map") from None
+        call = MapCall(route, method, ids, columns)
+        return run(call.run(waiter, timeout_s, on_progress, return_exceptions=return_exceptions))
+
+    @property
+    def aio(self) -> AsyncEntities:
+        """Has `map` for coroutines: `await accounts.aio.map("credit", ids, amounts)`."""
+        return AsyncEntities(self)
 
     def ids(self, *, start_after: str | None = None, limit: int = 1000) -> list[str]:
         """Returns a page of the ids of the stored entities, in memory or not, in ascending order.
@@ -206,7 +252,7 @@ class Entities:
         if type(limit) is not int or limit < 1:
             raise InvalidArgument(f"limit={limit!r:.80} must be a whole number above 0")
         prefix = MANIFESTS + state_prefix(self.name)
-        after = None if start_after is None else prefix + _checked_id(start_after)
+        after = None if start_after is None else prefix + checked_id(start_after)
         found = self._route.store.scan_iter(prefix, start_after=after, limit=min(limit, KEYS_AT_ONCE))
         return blocking(lambda: [key.removeprefix(prefix) for key, _ in islice(found, limit)])
 
@@ -273,7 +319,7 @@ class Entities:
             Conflict: Activations, copies or other deletions have interrupted every attempt.
         """
         unchanged_s = None if unchanged_s is None else _checked_age_s(unchanged_s)
-        return delete_entity(self._route.store, self.name, _checked_id(entity_id), unchanged_s=unchanged_s)
+        return delete_entity(self._route.store, self.name, checked_id(entity_id), unchanged_s=unchanged_s)
 
     def prune(self, *, unchanged_s: float, timeout_s: float | None = None) -> int:
         """Deletes each entity that no call has changed for `unchanged_s`, as `delete` does, and returns their number.
@@ -344,6 +390,27 @@ class Entities:
 
 
 @dataclass(frozen=True)
+class AsyncEntities:
+    """The awaitable form of a collection's `map`, as `Entities.aio` returns it."""
+
+    _collection: Entities
+
+    async def map(
+        self,
+        method: str,
+        ids: Column,
+        *columns: Column,
+        timeout_s: float | None = None,
+        return_exceptions: bool = False,
+        on_progress: Callable[[str], None] | None = None,
+    ) -> list[Any]:
+        """Like `Entities.map`. A cancellation stops the sending, and its exception has `statuses` and `results`."""
+        route = self._collection._route
+        call = MapCall(route, method, ids, columns)
+        return await call.run(loop_waiter_of(route.store), timeout_s, on_progress, return_exceptions=return_exceptions)
+
+
+@dataclass(frozen=True)
 class Entity:
     """The handle of one entity. Its attributes are the public methods of the entity's class."""
 
@@ -392,12 +459,7 @@ class EntityMethod(Addressed):
 
     def _submit(self, arguments: Arguments, *, is_fresh: bool) -> Any:
         route = self._entity._collection._route
-        plan = route.plan(is_fresh=is_fresh)
-        # The method may be newer than the route's copy of the plan.
-        if self._name not in plan.methods and self._name not in (plan := route.plan(is_fresh=True)).methods:
-            raise self._no_method(plan)
-        if not plan.hosts:
-            raise route.no_hosts()
+        plan = route.plan_for_call(self._name, is_fresh=is_fresh)
         return route.submit(plan, self._entity._id, self._name, arguments)
 
     def _address(self) -> tuple[str, str, str]:
@@ -406,19 +468,13 @@ class EntityMethod(Addressed):
         collection = self._entity._collection
         plan = collection._route.plan_for_message(self._name)
         if plan is not None and self._name not in plan.methods:
-            raise self._no_method(plan)
+            raise no_method(plan, self._name)
         if plan is not None and plan.methods[self._name] != "call":
             raise InvalidArgument(
                 f"{self._name} is a generator or has @kv.resumable, and a message must take effect in one commit: send "
                 "the message to an ordinary method"
             )
         return collection.store, state_prefix(collection.name) + self._entity._id, self._name
-
-    def _no_method(self, plan: CollectionPlan) -> InvalidArgument:
-        return InvalidArgument(
-            f"the deployed {plan.class_name} has no method {self._name!r}, so nothing was done: correct the name, or "
-            "deploy the newer class with kv.entities(..., replace=True)"
-        )
 
     def __repr__(self) -> str:
         return f"{self._entity!r}.{self._name}"

@@ -109,9 +109,13 @@ class Activations:
 
     # -- calls and messages. Each raises `Deactivated` ----------------------------------------------------------------
 
-    async def call(self, entity_id: str, call: EntityCall, arguments: Arguments) -> Any:
-        """Returns the method's result, or raises its exception."""
+    async def call(
+        self, entity_id: str, call: EntityCall, arguments: Arguments, adapt: Callable[[Method], Method] | None = None
+    ) -> Any:
+        """Returns the method's result, or raises its exception. `adapt` returns what runs in place of the method."""
         method = self._method(call.method, is_stream=False)
+        if adapt is not None:
+            method = adapt(method)
         async with self._using(entity_id, call) as activation:
             return (await activation.call(call, method, arguments)).unwrap()
 

@@ -28,7 +28,7 @@ class Arrival:
     def trying(self) -> Iterator[EntityCall]:
         """Wraps one try. If the entity is deactivated meanwhile, the block ends without an exception, unless the call
         must not be tried again."""
-        entity_id, method, sent_s, _, call_id, callers = self.envelope
+        entity_id, method, sent_s, _, call_id, callers, _ = self.envelope
         call = EntityCall(method, call_id, sent_s if self._may_be_retry else None, callers)
         spare = copy_arguments(self.arguments, may_pickle=True)  # the method may change the originals
         try:

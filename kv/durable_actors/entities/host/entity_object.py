@@ -91,6 +91,10 @@ class EntityObject(LiveObject):
 
     # -- self-deletion ------------------------------------------------------------------------------------------------
 
+    @property
+    def is_deletion_pending(self) -> bool:
+        return bool(self._deleters)
+
     def delete_at_end_of_call(self, *, if_unchanged: bool) -> bool:
         """Makes the last commit of the running call delete the entity. Returns False, and does nothing, if
         `if_unchanged` is set and that call has made a change."""

@@ -36,7 +36,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextvars import Context
 from functools import partial
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TypeAlias
 
 from raft_actors.client.timeouts import finite_s
 from raft_actors.errors import HeadUnreachable
@@ -49,8 +49,10 @@ from raft_actors.kv.durable_actors.entities.host.context import Cause
 from raft_actors.kv.durable_actors.entities.host.entity_object import DeletionPending
 from raft_actors.kv.durable_actors.entities.host.plan_reader import PLAN_TIMEOUT_S, PlanReader
 from raft_actors.kv.durable_actors.entities.host.reporting import HostReporter
+from raft_actors.kv.durable_actors.entities.host.row_group import outcomes_of, run_rows
 from raft_actors.kv.durable_actors.entities.order import EarlierCalls
-from raft_actors.kv.durable_actors.entities.present_call import EntityCall
+from raft_actors.kv.durable_actors.entities.present_call import EntityCall, SeparateResult
+from raft_actors.kv.durable_actors.entities.rows import RowOutcome
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.layout import messages_prefix
 from raft_actors.kv.durable_actors.messages.dispatcher import Dispatcher, is_waiting
@@ -75,6 +77,9 @@ SLOT_S: Final = 0.25
 """Seconds after which such an activation no longer counts."""
 FORWARD_S: Final = 60.0
 """Seconds without an open call after which a replaced host ends."""
+
+_OnAnswer: TypeAlias = Callable[[SeparateResult], None]
+"""Gets the stored result of a call whose answer is ready for its caller (answered_results.py)."""
 
 _THREAD: Final = threading.local()
 
@@ -144,10 +149,26 @@ class Host(ABC):
     async def call(self, _kv_envelope: Sequence[Any], *args: Any, **kwargs: Any) -> Any:
         """Runs a call of an entity's method here, or forwards it to another host. The odd name `_kv_envelope` cannot
         collide with a keyword argument of the user's method."""
-        with self._counting(_kv_envelope[0]):
-            arrival = await self._receive(envelope := CallEnvelope(*_kv_envelope), (args, kwargs), is_stream=False)
+        return await self._serve(CallEnvelope(*_kv_envelope), (args, kwargs), self._activations.shared.results.add)
+
+    async def map(self, envelopes: Sequence[CallEnvelope]) -> list[list[RowOutcome]]:
+        """Serves a piece of `Entities.map`: one call of each of several entities (row_group.py)."""
+        answered: list[SeparateResult] = []
+        calls = [self._serve(envelope, ((), {}), answered.append) for envelope in envelopes]
+        endings = await asyncio.gather(*calls, return_exceptions=True)
+        outcomes = [outcomes_of(ending, len(each.rows)) for ending, each in zip(endings, envelopes, strict=True)]
+        for result in answered:  # only now, because a retry needs each result until the slowest call has ended
+            self._activations.shared.results.add(result)
+        return outcomes
+
+    async def _serve(self, envelope: CallEnvelope, arguments: Arguments, on_answer: _OnAnswer) -> Any:
+        with self._counting(envelope.entity_id):
+            arrival = await self._receive(envelope, arguments, is_stream=False)
+            is_forwarded = envelope.call_id is not None
             while (other := await self._destination_of(arrival)) is None:
-                with arrival.trying() as call, self._answering(call, is_forwarded=envelope.call_id is not None):
+                with arrival.trying() as call, self._answering(call, on_answer, is_forwarded=is_forwarded):
+                    if envelope.rows:
+                        return await run_rows(self._activations, envelope.entity_id, call, envelope.rows)
                     return await self._activations.call(envelope.entity_id, call, arrival.arguments)
             forwarded = arrival.envelope.send(other, arrival.arguments, is_stream=False)
             # If this call is cancelled, cancel the forwarded call, and still wait for its end. The caller's next call
@@ -368,7 +389,7 @@ class Host(ABC):
         slot.callback(self._loop.call_later(SLOT_S, slot.close).cancel)
 
     @contextlib.contextmanager
-    def _answering(self, call: EntityCall, *, is_forwarded: bool) -> Iterator[None]:
+    def _answering(self, call: EntityCall, on_answer: _OnAnswer, *, is_forwarded: bool) -> Iterator[None]:
         """Lists the call's result as answered if the block's result or exception goes to the caller.
 
         A call that is cancelled, or will be tried again, has no answer. The answer of a forwarded call only reaches
@@ -382,7 +403,7 @@ class Host(ABC):
             raise
         finally:
             if is_answered and not is_forwarded and call.result is not None:
-                self._activations.shared.results.add(call.result)
+                on_answer(call.result)
 
     @contextlib.contextmanager
     def _failing_the_stream(self) -> Iterator[None]:

@@ -1,0 +1,24 @@
+"""Checks the ids of entities."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raft_actors.kv.errors import InvalidArgument
+from raft_actors.kv.protocol.values import plain
+
+ID_BYTES_MAX: Final = 200
+
+
+def is_valid_id(text: object) -> bool:
+    """Whether this is a str of 1 to `ID_BYTES_MAX` bytes that UTF-8 can encode without loss."""
+    return type(text) is str and 0 < len(data := text.encode(errors="ignore")) <= ID_BYTES_MAX and data.decode() == text
+
+
+def checked_id(entity_id: str) -> str:
+    if not is_valid_id(entity_id := plain(entity_id)):
+        raise InvalidArgument(
+            f"{entity_id!r:.80} is no id of an entity, so nothing was done: pass a str of 1 to {ID_BYTES_MAX} bytes of "
+            "UTF-8"
+        )
+    return entity_id

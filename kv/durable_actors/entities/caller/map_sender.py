@@ -1,0 +1,252 @@
+"""Sends the rows of one `Entities.map` to the hosts, and notes what becomes of each row.
+
+A *piece* is one Ray call. It has an envelope for each of several entities, with the next rows of that entity. The host
+runs each envelope as one durable call (host/row_group.py).
+
+One rule keeps the order: an entity is in at most one open piece. Suppose that Ann has the rows 0, 4 and 7, and the host
+answers 0 and 4. Only that answer makes row 7 *ready* for a later piece.
+"""
+
+from __future__ import annotations
+
+import queue
+import threading
+from array import array
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import Any, Final
+
+from raft_actors.errors import IncompatibleVersion
+from raft_actors.kv.durable_actors.collection_keys import CollectionPlan
+from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope
+from raft_actors.kv.durable_actors.entities.present_call import present_callers
+from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, calling_entity
+from raft_actors.kv.durable_actors.entities.rows import (
+    PackedRow,
+    RowFailure,
+    RowOutcome,
+    RowStatus,
+    cannot_travel,
+    pack,
+    packed_bytes,
+    unpack,
+)
+from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.store import time_of_day_ms
+from raft_actors.kv.errors import InvalidArgument
+
+OPEN_PIECES_MAX: Final = 4
+"""For each host. With `PIECE_ENTITIES_MAX`, this bounds the work that other callers find ahead of them."""
+PIECE_ENTITIES_MAX: Final = 64
+PIECE_ROWS_MAX: Final = 2048
+PIECE_BYTES_MAX: Final = 1024 * 1024
+"""A piece takes no further row once its arguments have this size."""
+ENTITY_ROWS_MAX: Final = 256
+"""The most rows of one entity in a piece."""
+_NO_ROW: Final = -1
+
+
+@dataclass(eq=False)
+class _Piece:
+    host_index: int
+    rows: dict[str, dict[int, PackedRow]] = field(default_factory=dict)
+    """By the entity's id, and then by the row's position in the map."""
+    row_count: int = 0
+    size_bytes: int = 0
+    reference: Any = None
+    """The `ObjectRef` of the Ray call."""
+
+    @property
+    def is_full(self) -> bool:
+        return self.row_count >= PIECE_ROWS_MAX or self.size_bytes >= PIECE_BYTES_MAX
+
+
+class MapSender:
+    """The map's caller creates this object, and may `stop` it. Another thread calls `run`, so that Ctrl-C never
+    interrupts the bookkeeping, and a slow look-up of a host blocks no event loop."""
+
+    _plan: CollectionPlan
+    """The plan by which `_ready` is divided."""
+
+    def __init__(self, route: CollectionRoute, method: str, ids: Sequence[str], columns: Sequence[list[Any]]) -> None:
+        self.statuses: Final[list[RowStatus]] = ["not_applied"] * len(ids)
+        self.results: Final[list[Any]] = [None] * len(ids)
+        self.ended_count = 0
+        """The number of rows that have their result or error."""
+        self.failure: Exception | None = None
+        """Why a whole piece has failed, or could not be sent. No further piece is sent then, because a call that a dead
+        host had forwarded may still run, and could be overtaken."""
+        self._route = route
+        self._method = method
+        self._ids = ids
+        self._columns = columns
+        self._callers = present_callers()
+        self._calling_entity = calling_entity()
+        self._next_row = array("q", [_NO_ROW]) * len(ids)
+        """For each row, the position of the same entity's next row."""
+        self._ready: list[deque[int]] = []
+        """For each host, the next row of each entity that is in no open piece."""
+        self._open: dict[Future[Any], _Piece] = {}
+        self._ended = queue.SimpleQueue[Future[Any] | None]()
+        """The keys of `_open` that are done. None stands for a `stop`."""
+        self._lock = threading.Lock()
+        """Held to send a piece and to note outcomes, so that neither happens after `stop`."""
+        self._is_stopped = False
+
+    def run(self) -> None:
+        """Returns when all rows have ended, at a `stop`, or when no piece is open after a `failure`. Raises only
+        before anything is sent."""
+        self._with_plan(self._require_ordinary_method)
+        self._link_rows()
+        while True:
+            try:
+                if self.failure is None and any(self._ready):
+                    self._with_plan(self._send_ready_rows)
+            except Exception as failure:
+                self.failure = failure
+            if not self._open:
+                return
+            answer = self._ended.get()
+            with self._lock:
+                if answer is None or self._is_stopped:
+                    return
+                self._receive(answer)
+
+    def stop(self) -> None:
+        """Makes `statuses` and `results` final. The open pieces run on, ahead of this caller's later calls."""
+        with self._lock:
+            self._is_stopped = True
+            self._ended.put(None)
+            for piece in self._open.values():
+                self._route.note_open_piece(self._calling_entity, piece.rows, piece.reference)
+
+    def _link_rows(self) -> None:
+        first_rows = deque[int]()
+        last_rows: dict[str, int] = {}
+        for position, entity_id in enumerate(self._ids):
+            if entity_id in last_rows:
+                self._next_row[last_rows[entity_id]] = position
+            else:
+                first_rows.append(position)
+            last_rows[entity_id] = position
+        self._ready = [first_rows]
+
+    # -- sending ------------------------------------------------------------------------------------------------------
+
+    def _with_plan(self, step: Callable[[CollectionPlan], None]) -> None:
+        """Tries the cached plan first. If that plan's hosts are gone, newer hosts may have started."""
+        try:
+            step(self._route.plan_for_call(self._method, is_fresh=False))
+        except (DurableActorError, IncompatibleVersion):
+            step(self._route.plan_for_call(self._method, is_fresh=True))
+
+    def _require_ordinary_method(self, plan: CollectionPlan) -> None:
+        if plan.methods[self._method] == "stream":
+            raise InvalidArgument(
+                f"{self._method} is a generator, and a map has one result for each row, so nothing was done: call it "
+                "with .remote(), or map a method that returns a list"
+            )
+
+    def _send_ready_rows(self, plan: CollectionPlan) -> None:
+        self._plan = plan
+        if len(self._ready) != plan.hosts:
+            positions = chain(*self._ready)
+            self._ready = [deque() for _ in range(plan.hosts)]
+            for position in positions:
+                self._ready[plan.host_of(self._ids[position])].append(position)
+        open_counts = Counter(piece.host_index for piece in self._open.values())
+        for host_index, ready in enumerate(self._ready):
+            while ready and open_counts[host_index] < OPEN_PIECES_MAX and not self._is_stopped:
+                host = self._route.host_of(plan, self._ids[ready[0]])  # first, so that its error loses no row
+                piece = _Piece(host_index)
+                while ready and len(piece.rows) < PIECE_ENTITIES_MAX and not piece.is_full:
+                    self._add_rows(piece, ready.popleft())
+                if piece.rows:
+                    self._send(piece, host)
+                    open_counts[host_index] += 1
+
+    def _add_rows(self, piece: _Piece, position: int) -> None:
+        """Adds one entity's rows from this position on, as far as they fit."""
+        entity_id = self._ids[position]
+        shares_commits = not self._plan.is_async and self._plan.methods[self._method] == "call"
+        rows_max = ENTITY_ROWS_MAX if shares_commits else 1
+        rows: dict[int, PackedRow] = {}
+        while position != _NO_ROW and len(rows) < rows_max and not piece.is_full:
+            try:
+                rows[position] = [pack(column[position]) for column in self._columns]
+            except Exception as cause:  # the value's own methods may raise anything
+                if rows:  # the row gets its error only once, when it is the entity's next
+                    break
+                self._reject_row(position, cause)
+            else:
+                piece.row_count += 1
+                piece.size_bytes += sum(map(packed_bytes, rows[position]))
+            position = self._next_row[position]
+        if rows:
+            piece.rows[entity_id] = rows
+
+    def _reject_row(self, position: int, cause: Exception) -> None:
+        error = InvalidArgument(
+            f"an argument of row {position} cannot be pickled ({cause!r}), so the row was not sent: pass another value"
+        )
+        with self._lock:
+            if not self._is_stopped:
+                self.results[position] = error
+                self.ended_count += 1
+
+    def _send(self, piece: _Piece, host: Any) -> None:
+        sent_s = time_of_day_ms(self._route.store) / 1000
+        envelopes = []
+        for entity_id, rows in piece.rows.items():
+            earlier = self._route.admit_call(self._plan, host, self._calling_entity, entity_id)
+            envelopes.append(
+                CallEnvelope(entity_id, self._method, sent_s, earlier, callers=self._callers, rows=list(rows.values()))
+            )
+        with self._lock:
+            if self._is_stopped:
+                return
+            piece.reference = host.map.remote(envelopes)
+            for position in chain(*piece.rows.values()):
+                self.statuses[position] = "unknown"
+            answer = piece.reference.future()
+            self._open[answer] = piece
+        answer.add_done_callback(self._ended.put)
+
+    # -- receiving ----------------------------------------------------------------------------------------------------
+
+    def _receive(self, answer: Future[list[list[RowOutcome]]]) -> None:
+        piece = self._open.pop(answer)
+        try:
+            outcomes_by_entity = answer.result()
+        except Exception as failure:
+            self.failure = self.failure or failure
+            return
+        for (entity_id, rows), outcomes in zip(piece.rows.items(), outcomes_by_entity, strict=True):
+            positions = list(rows)
+            for position, outcome in zip(positions, outcomes, strict=False):
+                self._note_outcome(position, outcome)
+            for position in positions[len(outcomes) :]:
+                self.statuses[position] = "not_applied"
+            self.ended_count += len(outcomes)
+            next_row = self._next_row[positions[len(outcomes) - 1]]
+            if next_row != _NO_ROW:  # at the front, so that the entity is still in its host's memory
+                self._ready[self._plan.host_of(entity_id)].appendleft(next_row)
+
+    def _note_outcome(self, position: int, outcome: RowOutcome) -> None:
+        status: RowStatus = "answered"
+        traceback = ""
+        if isinstance(outcome, RowFailure):
+            status, outcome, traceback = outcome
+        try:
+            value = unpack(outcome)
+        except Exception as cause:  # as for a class that only the hosts can import
+            value = cannot_travel(cause)
+            if status == "answered":
+                status = "raised"
+        if traceback:
+            value.add_note(traceback)
+        self.statuses[position] = status
+        self.results[position] = value

@@ -1,0 +1,145 @@
+"""Runs `Entities.map` for its caller: checks the columns, waits for the rows, and returns or raises.
+
+map_sender.py sends the rows, in another thread.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from typing import Any, Protocol, TypeAlias
+
+from raft_actors.cluster.caller.progress import printed_progress
+from raft_actors.errors import RaftActorsError, Timeout
+from raft_actors.kv.calls import Late, Waiter
+from raft_actors.kv.durable_actors.entities.caller.entity_ids import checked_id
+from raft_actors.kv.durable_actors.entities.caller.in_memory import LocalAnswer
+from raft_actors.kv.durable_actors.entities.caller.map_sender import MapSender
+from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
+from raft_actors.kv.durable_actors.errors import MapFailed
+from raft_actors.kv.durable_actors.scheduling.waiting import submit_once
+from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.kv.errors import InvalidArgument
+
+
+class _Array(Protocol):
+    def __array__(self) -> Any: ...
+
+
+Column: TypeAlias = Sequence[Any] | _Array
+
+
+class MapCall:
+    """One call of `map`. `Entities.map` describes the arguments and the errors."""
+
+    def __init__(self, route: CollectionRoute, method: object, ids: Column, columns: Sequence[Column]) -> None:
+        if not isinstance(method, str) or method.startswith("_"):
+            raise InvalidArgument(f'{method!r:.80} must be the name of a public method, as in map("credit", ids)')
+        self._route = route
+        self._method = method
+        self._ids = _as_list(ids)
+        self._columns = [_as_list(column) for column in columns]
+        for column in self._columns:
+            if len(column) != len(self._ids):
+                raise InvalidArgument(
+                    f"map has got {len(self._ids):,} ids and a column of {len(column):,} values, so nothing was done: "
+                    "give each column one value for each id"
+                )
+        self._sender = MapSender(route, method, self._ids, self._columns)
+        self._name = f"the map of {method} over the entities {route.name!r}"
+
+    async def run(
+        self,
+        waiter: Waiter,
+        timeout_s: float | None,
+        on_progress: Callable[[str], None] | None,
+        *,
+        return_exceptions: bool,
+    ) -> list[Any]:
+        sender = self._sender
+        until_s = waiter.calls.until_s(timeout_s)
+        try:
+            with printed_progress(self._route.store.group, on_progress, self._progress(), self._progress) as report:
+                sending: Future[None] = submit_once(self._check_and_send)
+                await waiter.result(sending, until_s, check=lambda: report(self._progress()))
+                report(self._progress())
+        except Late:
+            sender.stop()
+            raise self._error(Timeout, f"has not ended within {timeout_s:g} s") from None
+        except BaseException as interruption:  # such as Ctrl-C, or a cancellation
+            sender.stop()
+            # Our own errors pickle only their details.
+            attributes = interruption.details if isinstance(interruption, RaftActorsError) else vars(interruption)
+            attributes.update(statuses=sender.statuses, results=sender.results)
+            if self._may_have_effect():
+                interruption.add_note(f"{self._name} has stopped. {self._summary()}")
+            raise
+        if sender.failure is not None:
+            raise self._error(MapFailed, f"has stopped at an error ({sender.failure})") from sender.failure
+        if not return_exceptions:
+            self._raise_first_error()
+        return sender.results
+
+    def _check_and_send(self) -> None:
+        """Runs in the sender's thread, because checking a million rows would stall an event loop."""
+        self._ids[:] = [checked_id(entity_id) for entity_id in self._ids]
+        for column in self._columns:
+            _reject_references(column)
+        self._sender.run()
+
+    def _progress(self) -> str:
+        return f"{self._name}: {self._sender.ended_count:,} of {len(self._ids):,} rows"
+
+    def _raise_first_error(self) -> None:
+        for position, status in enumerate(self._sender.statuses):
+            if status != "answered":
+                cause = self._sender.results[position]
+                what = f"has its first error at row {position}, of {self._ids[position]!r} ({cause!r:.500})"
+                raise self._error(MapFailed, what) from cause
+
+    def _error(self, cls: type[Timeout | MapFailed], what: str) -> Exception:
+        return cls(
+            f"{self._name} {what}. {self._summary()}",
+            outcome="unknown" if self._may_have_effect() else "not_done",
+            statuses=self._sender.statuses,
+            results=self._sender.results,
+        )
+
+    def _may_have_effect(self) -> bool:
+        return self._sender.statuses.count("not_applied") < len(self._ids)
+
+    def _summary(self) -> str:
+        counts = ", ".join(f"{count:,} {status}" for status, count in Counter(self._sender.statuses).items())
+        return (
+            f"Rows: {counts or 'none'}. This exception's `statuses` and `results` have each row: map the not_applied "
+            "rows again, and read the entity's state before you repeat an unknown row"
+        )
+
+
+def _as_list(column: Any) -> list[Any]:
+    """Returns a column's values by position. An array's numbers become Python's, so that no `numpy.int8` gets into an
+    entity's balance, and overflows there."""
+    is_sequence = isinstance(column, Sequence) and not isinstance(column, (str, bytes, bytearray))
+    is_array = hasattr(column, "__array__") and getattr(column, "ndim", 1) > 0
+    is_table = hasattr(type(column), "columns")
+    if is_table or not (is_sequence or is_array):
+        raise InvalidArgument(
+            f"a {type(column).__name__} is no column of a map, so nothing was done: pass a list, an array or a pandas "
+            "column, such as [value] * len(ids)"
+        )
+    if hasattr(type(column), "to_pylist"):  # Arrow
+        return list(column.to_pylist())
+    # `tolist` would turn NumPy's times into ints, its records into tuples, and a matrix's rows into lists.
+    has_plain_values = getattr(getattr(column, "dtype", None), "kind", None) not in ("M", "m", "V")
+    if has_plain_values and getattr(column, "ndim", None) == 1 and hasattr(column, "tolist"):
+        return list(column.tolist())
+    return list(column)
+
+
+def _reject_references(column: list[Any]) -> None:
+    """`.remote()` gives the method the value of an `ObjectRef`, so a map must not silently pass the reference."""
+    one_of_each_type = {type(value): value for value in column}
+    for value in one_of_each_type.values():
+        if isinstance(value, LocalAnswer) or kind_of(value) is TypeKind.REFERENCE:
+            raise InvalidArgument("a column of this map has an ObjectRef, so nothing was done: pass ray.get(column)")

@@ -1,0 +1,175 @@
+"""Runs one entity's rows of `Entities.map` as one durable call.
+
+Suppose that a host receives 25 rows of `credit` for Ann. The call's body invokes `credit` 25 times, and returns the 25
+results or exceptions. So the rows share one dirty check, one commit and one record, and a retry gets all 25 from there.
+
+The body may stop early, as after 10 slow rows, to let other callers in. It then returns 10 results, and the caller
+sends the other 15 rows again (caller/map_sender.py). The host never goes on by itself: a call without changes has no
+record, so after a crash it would run again, behind the later rows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import traceback
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any, Final, TypeAlias
+
+from raft_actors.errors import RaftActorsError
+from raft_actors.kv.durable_actors.calls import nested
+from raft_actors.kv.durable_actors.calls.progress import ObjectDiscarded
+from raft_actors.kv.durable_actors.commit.live import live_object_of
+from raft_actors.kv.durable_actors.entities.host.activation import Deactivated
+from raft_actors.kv.durable_actors.entities.host.activations import Activations
+from raft_actors.kv.durable_actors.entities.host.entity_object import EntityObject
+from raft_actors.kv.durable_actors.entities.present_call import EntityCall
+from raft_actors.kv.durable_actors.entities.rows import (
+    PackedRow,
+    RowFailure,
+    RowOutcome,
+    cannot_travel,
+    pack,
+    packed_bytes,
+    unpack,
+)
+from raft_actors.kv.durable_actors.errors import Interrupted, StateRejected
+from raft_actors.kv.durable_actors.settings import Method
+
+# A call begins no further row once it has reached one of these three limits.
+RUN_S_MAX: Final = 0.1
+OUTPUT_BYTES_MAX: Final = 32 * 1024
+"""For the results, messages and queue items together."""
+OUTGOING_MAX: Final = 100
+"""For the number of messages and queue items, which all have to fit into one commit."""
+
+_Endings: TypeAlias = list[list[Any]]
+"""What the call returns and records: a list of each row's result or exception, and a list of the positions that have
+raised. Plain lists, because a class with `allow_pickle=False` can record nothing else."""
+
+
+async def run_rows(
+    activations: Activations, entity_id: str, call: EntityCall, rows: Sequence[PackedRow]
+) -> list[RowOutcome]:
+    """Returns the outcomes of the first rows, and of at least one. The others have not run. Raises `Deactivated`."""
+    group = _RowGroup(rows)
+    try:
+        values, raised_positions = await activations.call(entity_id, call, ((), {}), adapt=group.as_method)
+    except Deactivated:
+        raise
+    except Exception as error:  # from the load or the commit, because the body returns its rows' exceptions
+        text = traceback.format_exc()
+        if group.begun_count and isinstance(error, RaftActorsError) and error.outcome == "not_done":
+            return [RowFailure.of("not_applied", error, text)] * group.begun_count
+        # An earlier attempt may have committed, and may have run more rows than this one.
+        return [RowFailure.of("unknown", error, text)] * len(rows)
+    outcomes: list[RowOutcome] = [pack(value) for value in values]
+    for position in raised_positions:
+        outcomes[position] = RowFailure.of("raised", values[position], group.tracebacks.get(position, ""))
+    return outcomes
+
+
+def outcomes_of(ending: list[RowOutcome] | BaseException, row_count: int) -> list[RowOutcome]:
+    """`ending`: what `run_rows` has returned, here or in another host, or why a host has given the call up.
+
+    Raises an error that concerns more than this entity, such as the end of the hosts. That stops the whole map."""
+    if isinstance(ending, list):
+        return ending
+    error = getattr(ending, "cause", ending)  # Ray wraps the error of a forwarded call
+    if isinstance(error, asyncio.CancelledError):  # the method has awaited a cancelled task
+        error = Interrupted("the method has raised CancelledError: read the entity's state before you call again")
+    if isinstance(error, (Interrupted, StateRejected)):
+        return [RowFailure.of("unknown", error)] * row_count
+    raise ending
+
+
+class _RowGroup:
+    """The body of the call. It runs again from the first row if another call's failed commit has undone it."""
+
+    _method: Method
+
+    def __init__(self, rows: Sequence[PackedRow]) -> None:
+        self._rows = rows
+        self._reset()
+
+    def _reset(self) -> None:
+        self.begun_count = 0
+        self.tracebacks: dict[int, str] = {}
+        """By the position of each row that has raised."""
+        self._values: list[object] = []
+        self._values_bytes = 0
+
+    def as_method(self, method: Method) -> Method:
+        """Returns the method that runs in place of the user's. The call has the id of its Ray task even with `kv.once`,
+        whose ids are checked row by row, as for a method that another method invokes."""
+        self._method = method
+        body = self._run_first_row if method.is_async else self._run_rows
+        return replace(method, function=body, once_by=None, is_exclusive=method.is_all_or_nothing)
+
+    def _run_rows(self, actor: object) -> _Endings:
+        live = self._begin(actor)
+        until_s = time.monotonic() + RUN_S_MAX
+        for row in self._rows:
+            self.begun_count += 1
+            try:
+                result = nested.run_sync(live, self._method, tuple(map(unpack, row)), {})
+            except Exception as error:
+                if _undo_if_needed(live, error):
+                    raise
+                self._capture_error(error)
+            else:
+                self._capture(result)
+            if time.monotonic() >= until_s or not self._may_add_row(live):
+                break
+        return [self._values, list(self.tracebacks)]
+
+    async def _run_first_row(self, actor: object) -> _Endings:
+        """An async method may commit midway, and a partial record does not say how many rows have run."""
+        live = self._begin(actor)
+        self.begun_count = 1
+        try:
+            result = await nested.run_async(live, self._method, tuple(map(unpack, self._rows[0])), {})
+        except Exception as error:
+            if _undo_if_needed(live, error):
+                raise
+            self._capture_error(error)
+        else:
+            self._capture(result)
+        return [self._values, list(self.tracebacks)]
+
+    def _begin(self, actor: object) -> EntityObject:
+        self._reset()
+        live = live_object_of(actor)
+        if not isinstance(live, EntityObject):  # the host has dropped the object since the call began
+            raise ObjectDiscarded
+        return live
+
+    def _may_add_row(self, live: EntityObject) -> bool:
+        # A resumable call would begin at its first row again. And a deletion would erase the later rows' changes.
+        if self._method.is_resumable or live.is_deletion_pending or live.is_discarded:
+            return False
+        outgoing = live.unsent.items
+        output_bytes = self._values_bytes + sum(abs(item.size_bytes) for item in outgoing)
+        return len(outgoing) < OUTGOING_MAX and output_bytes < OUTPUT_BYTES_MAX
+
+    def _capture_error(self, error: Exception) -> None:
+        self.tracebacks[len(self._values)] = traceback.format_exc()
+        self._capture(error)
+
+    def _capture(self, value: object) -> None:
+        """Keeps a copy, because the value may be a part of the state, which the next row changes."""
+        try:
+            packed = pack(value)
+            self._values.append(unpack(packed))
+        except Exception as cause:  # the value's own methods may raise anything
+            self._capture_error(cannot_travel(cause))
+        else:
+            self._values_bytes += packed_bytes(packed)
+
+
+def _undo_if_needed(live: EntityObject, error: Exception) -> bool:
+    """Returns whether the whole call is undone. If a transfer cannot send its credit, its debit must not stay."""
+    if live.is_outgoing_error(error):
+        live.undo(live.scheduler.call, error)
+    return live.committer.is_closed

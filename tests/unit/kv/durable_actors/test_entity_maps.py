@@ -1,0 +1,467 @@
+"""`Entities.map`, with the hosts in memory."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import pickle
+import signal
+import threading
+from collections.abc import Iterator
+from concurrent.futures import Future
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pytest
+from ray.exceptions import PendingCallsLimitExceeded
+
+from raft_actors import kv
+from raft_actors.kv.durable_actors.entities.caller import map_sender
+from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope
+from raft_actors.kv.durable_actors.entities.host import row_group
+from raft_actors.kv.durable_actors.entities.host.host import Host
+from raft_actors.kv.durable_actors.errors import MapFailed
+from raft_actors.kv.durable_actors.scheduling.waiting import submit_once
+from raft_actors.kv.durable_actors.store import EncodedCommit
+from raft_actors.kv.testing import ManualClock
+from tests.support.kv.waiters import LONG_S, until
+
+EVENTS: dict[str, threading.Event] = {}
+"""The line "wait" sets "reached", and waits for "gate"."""
+
+
+@pytest.fixture(autouse=True)
+def pieces(kv_store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[dict[str, int]]]:
+    """For each Ray call that a host has received: the number of rows of each entity."""
+    received: list[dict[str, int]] = []
+    serve = Host.map
+
+    async def note_and_serve(host: Host, envelopes: list[CallEnvelope]) -> Any:
+        received.append({each.entity_id: len(each.rows) for each in envelopes})
+        return await serve(host, envelopes)
+
+    monkeypatch.setattr(Host, "map", note_and_serve)
+    monkeypatch.setattr(row_group, "RUN_S_MAX", math.inf)  # or a busy machine would decide which rows share a commit
+    EVENTS.update(gate=threading.Event(), reached=threading.Event())
+    yield received
+    EVENTS["gate"].set()
+
+
+class NeedsTwo(Exception):
+    """Can be pickled, but not unpickled."""
+
+    def __init__(self, first: int, second: int) -> None:
+        super().__init__(first + second)
+
+
+def wait_at_gate() -> None:
+    EVENTS["reached"].set()
+    EVENTS["gate"].wait(LONG_S)
+
+
+@kv.durable
+class Diary:
+    def __init__(self, name: str) -> None:
+        if name == "broken":
+            raise ValueError("no such user")
+        self.name = name
+        self.lines: list[Any] = []
+
+    def write(self, line: str) -> Any:
+        if line == "wait":
+            wait_at_gate()
+        return self._write(line)
+
+    def _write(self, line: str) -> Any:
+        if line == "not first" and not self.lines:
+            raise LookupError("no change")
+        self.lines.append(line)
+        if line == "raise":
+            raise KeyError(self.lines)
+        if line == "raise not_done":
+            raise kv.NoQuorum("of another store", outcome="not_done")
+        if line == "odd error":
+            raise NeedsTwo(1, 2)
+        if line == "cancel":
+            raise asyncio.CancelledError
+        if line == "unsaveable":
+            self.lines.append(each for each in "ab")
+            return None
+        if line == "bad message":
+            kv.send(self.write, "later", delay_s=math.nan)
+        if line == "leave":
+            kv.entities(type(self), "diaries").delete(self.name)
+        return threading.Lock() if line == "odd result" else self.lines
+
+    def read(self) -> list[Any]:
+        return self.lines
+
+    def echo(self, value: Any) -> Any:
+        return value
+
+    def pop_from(self, values: list[int]) -> int:
+        return values.pop()
+
+    def remind(self) -> None:
+        kv.send(self.read, delay_s=1000)
+
+    def each(self) -> Iterator[Any]:
+        yield from self.lines
+
+    def tell(self, names: list[str]) -> Any:
+        return kv.entities(type(self), "diaries").map("write", names, [self.name] * len(names))
+
+    @kv.once(by="number")
+    def write_once(self, number: int, line: str) -> Any:
+        return self._write(line)
+
+    @kv.resumable
+    def write_in_steps(self, line: str) -> None:
+        with kv.atomic(self):
+            if self.lines[-1:] != [line]:
+                self.lines.append(line)
+        if line == "wait":
+            wait_at_gate()
+
+
+class AsyncDiary(Diary):
+    async def write(self, line: str) -> Any:
+        if line == "wait":
+            await asyncio.to_thread(wait_at_gate)
+        await asyncio.sleep(0)
+        return self._write(line)
+
+    async def tell(self, names: list[str]) -> Any:
+        return await kv.entities(type(self), "diaries").aio.map("write", names, [self.name] * len(names))
+
+    @kv.once(by="number")
+    async def write_once(self, number: int, line: str) -> Any:
+        return await self.write(line)
+
+
+both_kinds = pytest.mark.parametrize("cls", [Diary, AsyncDiary])
+
+
+def start(cls: type = Diary, hosts: int = 1, **settings: Any) -> kv.types.Entities:
+    return kv.entities(cls, "diaries", hosts=hosts, **settings)
+
+
+def lines_of(diaries: kv.types.Entities, name: str = "ann") -> Any:
+    return diaries[name].read.remote().result(LONG_S)
+
+
+def failure_of(diaries: kv.types.Entities, ids: list[str], lines: list[Any]) -> MapFailed:
+    with pytest.raises(MapFailed) as raised:
+        diaries.map("write", ids, lines, timeout_s=LONG_S)
+    return raised.value
+
+
+def map_until_gate(diaries: kv.types.Entities, ids: list[str], lines: list[str], method: str = "write") -> Future[Any]:
+    mapping = submit_once(lambda: diaries.map(method, ids, lines, return_exceptions=True, timeout_s=LONG_S))
+    assert EVENTS["reached"].wait(LONG_S)
+    return mapping
+
+
+def the_host(diaries: Any) -> Any:
+    [actor] = diaries._route.actors.values()
+    return actor
+
+
+# -- rows and results -------------------------------------------------------------------------------------------------
+
+
+@both_kinds
+def test_each_result_is_captured_before_the_next_row_and_returned_in_order(cls: type) -> None:
+    diaries = start(cls, hosts=2)
+    assert diaries.map("write", ["ann", "bob", "ann"], ["a", "b", "c"]) == [["a"], ["b"], ["a", "c"]]
+    assert asyncio.run(diaries.aio.map("read", ("bob", "ann"))) == [["b"], ["a", "c"]]
+    assert diaries.map("write", [], []) == []
+    assert diaries.map("pop_from", ["ann"] * 2, [[1, 2]] * 2) == [2, 2]
+    assert diaries.map("tell", ["ann"], [["bob", "cy"]]) == [[["b", "ann"], ["ann"]]]
+
+
+@pytest.mark.parametrize(
+    ("column", "values"),
+    [
+        (range(2), [0, 1]),
+        (np.array([1, 2], dtype="int8"), [1, 2]),
+        (pd.Series([1.5, 2.5], index=[1, 0]), [1.5, 2.5]),
+        (pd.Series([1, None], dtype="Int64"), [1, pd.NA]),
+        (pd.Series(["a", "b"], dtype="category"), ["a", "b"]),
+        (pd.to_datetime(["2020", "2021"]), [pd.Timestamp("2020"), pd.Timestamp("2021")]),
+        (np.array([1, 2], dtype="datetime64[ns]"), [np.datetime64(1, "ns"), np.datetime64(2, "ns")]),
+        (np.eye(2), [np.array([1.0, 0.0]), np.array([0.0, 1.0])]),
+    ],
+)
+def test_a_column_gives_its_values_by_position(column: Any, values: list[Any]) -> None:
+    assert repr(start().map("echo", np.array(["ann", "bob"]), column)) == repr(values)
+
+
+def test_a_bad_call_raises_before_anything_is_sent(pieces: list[Any]) -> None:
+    diaries = start()
+    cases: list[tuple[Any, ...]] = [
+        ("one value for each id", "write", ["ann", "bob"], ["a"]),
+        ("is no id", "read", ["ann"] * 5000 + [7]),
+        ("is no id", "read", pd.Series(["ann", None])),
+        ("has no method", "missing", []),
+        ("is a generator", "each", ["ann"]),
+        ("public method", "_write", ["ann"], ["a"]),
+        ("public method", Diary.read, ["ann"]),
+        ("is no column", "read", "ann"),
+        ("is no column", "read", {"ann"}),
+        ("is no column", "write", ["ann"], np.int64(5)),
+        ("is no column", "read", pd.DataFrame({"user": ["ann"]})),
+        ("ObjectRef", "write", ["ann"], [diaries["bob"].read.remote()]),
+    ]
+    for message, *arguments in cases:
+        with pytest.raises(kv.errors.InvalidArgument, match=message):
+            diaries.map(*arguments)
+    assert not pieces
+
+
+def test_the_blocking_form_is_rejected_on_an_event_loop() -> None:
+    diaries = start()
+
+    async def call() -> None:
+        with pytest.raises(kv.errors.UseAio, match=r"aio\.map"):
+            diaries.map("write", ["ann"], ["a"])
+        assert await diaries.aio.map("write", ["ann"], ["a"]) == [["a"]]
+
+    asyncio.run(call())
+
+
+@both_kinds
+def test_a_once_id_applies_once_across_maps_and_calls(cls: type) -> None:
+    diaries = start(cls)
+    diaries["ann"].write_once.remote(1, "a").result(LONG_S)
+    for _ in range(2):
+        results = diaries.map("write_once", ["ann"] * 3, np.array([1, 2, 2]), np.array(["a", "b", "b"]))
+        assert results == [["a"], ["a", "b"], ["a", "b"]]
+    assert diaries["ann"].write_once.remote(2, "b").result(LONG_S) == lines_of(diaries) == ["a", "b"]
+
+
+# -- errors -----------------------------------------------------------------------------------------------------------
+
+
+@both_kinds
+@pytest.mark.parametrize("line", ["raise", "raise not_done", "odd error", "odd result"])
+def test_a_row_that_raises_keeps_its_changes_and_later_rows_run(cls: type, line: str) -> None:
+    diaries = start(cls)
+    failure = failure_of(diaries, ["ann"] * 3, ["a", line, "c"])
+    assert failure.__cause__ is failure.results[1]
+    assert "row 1, of 'ann'" in str(failure)
+    failure = pickle.loads(pickle.dumps(failure))
+    assert failure.statuses == ["answered", "raised", "answered"]
+    assert failure.results[2] == lines_of(diaries) == ["a", line, "c"]
+
+
+@both_kinds
+def test_a_returned_exception_is_a_copy_with_its_traceback(cls: type) -> None:
+    error, _ = start(cls).map("write", ["ann"] * 2, ["raise", "b"], return_exceptions=True)
+    assert repr(error) == "KeyError(['raise'])"
+    assert "raise KeyError(self.lines)" in error.__notes__[0]
+
+
+@both_kinds
+def test_a_row_that_cannot_be_sent_loaded_or_finished_spares_the_others(cls: type) -> None:
+    failure = failure_of(start(cls), ["ann", "ann", "ann", "broken", "cy"], ["a", threading.Lock(), "c", "d", "cancel"])
+    assert failure.statuses == ["answered", "not_applied", "answered", "unknown", "unknown"]
+    assert "no such user" in str(failure.results[3])
+
+
+@pytest.mark.parametrize(
+    ("cls", "line", "saved"),
+    [
+        (Diary, "unsaveable", ["d"]),
+        (Diary, "rejected", ["d"]),
+        (Diary, "bad message", ["c", "d"]),
+        *((AsyncDiary, line, ["a", "c", "d"]) for line in ("unsaveable", "rejected", "bad message")),
+    ],
+)
+def test_a_failed_commit_fails_only_its_own_rows(
+    cls: type, line: str, saved: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send = EncodedCommit.send
+
+    def send_or_reject(commit: EncodedCommit, *args: Any, **kwargs: Any) -> Any:
+        if b"rejected" in pickle.dumps(commit.changes):
+            raise kv.errors.StoreFull("the store is full")
+        return send(commit, *args, **kwargs)
+
+    monkeypatch.setattr(EncodedCommit, "send", send_or_reject)
+    monkeypatch.setattr(map_sender, "ENTITY_ROWS_MAX", 3)
+    diaries = start(cls)
+    lines = ["a", line, "c", "d"]
+    failure = failure_of(diaries, [*["ann"] * 4, "bob"], [*lines, "e"])
+    assert failure.statuses == [*("answered" if each in saved else "not_applied" for each in lines), "answered"]
+    assert [isinstance(each, Exception) for each in failure.results[:4]] == [each not in saved for each in lines]
+    assert lines_of(diaries) == saved
+
+
+# -- the life cycle ---------------------------------------------------------------------------------------------------
+
+
+@both_kinds
+def test_the_rows_after_a_self_deletion_create_the_entity_anew(cls: type) -> None:
+    diaries = start(cls)
+    assert diaries.map("write", ["ann"] * 3, ["a", "leave", "c"]) == [["a"], ["a", "leave"], ["c"]]
+    assert lines_of(diaries) == ["c"]
+
+
+@both_kinds
+def test_a_deletion_interrupts_only_the_running_rows_of_its_entity(cls: type) -> None:
+    diaries = start(cls)
+    mapping = map_until_gate(diaries, ["ann", "bob"], ["wait", "b"])
+    diaries.delete("ann")
+    interrupted, answered = mapping.result(LONG_S)
+    assert isinstance(interrupted, kv.Interrupted)
+    assert answered == ["b"]
+
+
+@both_kinds
+@pytest.mark.parametrize("event", ["crash", "deployment", "forced move"])
+@pytest.mark.parametrize("run_s", [0, math.inf])
+def test_rows_apply_once_and_in_order_through(
+    cls: type, event: str, run_s: float, monkeypatch: pytest.MonkeyPatch, kv_clock: ManualClock
+) -> None:
+    """Bob holds the piece open for over a minute, after which an answered result of Ann's size would be deleted. Cy's
+    first row has no record, and would succeed if it ran again after her second."""
+    monkeypatch.setattr(row_group, "RUN_S_MAX", run_s)
+    diaries = start(cls)
+    long = "a" * 1000
+    ids = ["ann", "ann", "bob", "bob", "cy", "cy"]
+    mapping = map_until_gate(diaries, ids, [long, "b", "wait", "c", "not first", "d"])
+    until(lambda: list(the_host(diaries).host._open_counts) == ["bob"])
+    kv_clock.advance(70)
+    if event == "crash":
+        the_host(diaries).restart()
+    else:
+        start(cls, hosts=3, replace=True)
+    if event == "forced move":
+        EVENTS["reached"].clear()
+        kv_clock.advance(70)
+        diaries["bob"].read.remote()
+        assert EVENTS["reached"].wait(LONG_S)
+    EVENTS["gate"].set()
+    results = mapping.result(LONG_S)
+    assert isinstance(results.pop(4), LookupError)
+    assert results == [[long], [long, "b"], ["wait"], ["wait", "c"], ["d"]]
+    assert diaries.map("read", ["ann", "bob", "cy"]) == [[long, "b"], ["wait", "c"], ["d"]]
+
+
+def test_a_resumable_row_resumes_without_the_rows_before_it() -> None:
+    diaries = start()
+    mapping = map_until_gate(diaries, ["ann"] * 3, ["a", "wait", "c"], "write_in_steps")
+    EVENTS["reached"].clear()
+    the_host(diaries).restart()
+    assert EVENTS["reached"].wait(LONG_S)
+    EVENTS["gate"].set()
+    assert mapping.result(LONG_S) == [None] * 3
+    assert lines_of(diaries) == ["a", "wait", "c"]
+
+
+def test_the_end_of_the_hosts_stops_the_map_even_with_return_exceptions() -> None:
+    diaries = start(AsyncDiary)
+    mapping = map_until_gate(diaries, ["ann"] * 3, ["a", "wait", "c"])
+    diaries.stop()
+    with pytest.raises(MapFailed, match=r"kv\.entities") as raised:
+        mapping.result(LONG_S)
+    assert raised.value.statuses == ["answered", "unknown", "not_applied"]
+    with pytest.raises(kv.errors.DurableActorError, match="no running host") as stopped:
+        diaries.map("write", ["ann"], ["c"])
+    assert pickle.loads(pickle.dumps(stopped.value)).statuses == ["not_applied"]
+    assert start(AsyncDiary).map("write", ["ann"], ["c"]) == [["a", "c"]]
+
+
+# -- timeouts and order -----------------------------------------------------------------------------------------------
+
+
+def press_ctrl_c(diaries: kv.types.Entities, *arguments: Any) -> None:
+    thread = threading.get_ident()
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)  # a job in the background ignores the signal
+    submit_once(lambda: EVENTS["reached"].wait(LONG_S) and signal.pthread_kill(thread, signal.SIGINT))
+    try:
+        diaries.map(*arguments)
+    finally:
+        signal.signal(signal.SIGINT, previous)
+
+
+def cancel(diaries: kv.types.Entities, *arguments: Any) -> None:
+    async def call() -> None:
+        mapping = asyncio.create_task(diaries.aio.map(*arguments))
+        await asyncio.to_thread(EVENTS["reached"].wait, LONG_S)
+        mapping.cancel()
+        await mapping
+
+    asyncio.run(call())
+
+
+def time_out(diaries: kv.types.Entities, *arguments: Any) -> None:
+    """The callback delays the timeout until the gate is reached, however slow the machine is."""
+
+    def wait_until_reached(_: str) -> None:
+        EVENTS["reached"].wait(LONG_S)
+
+    diaries.map(*arguments, timeout_s=0.01, return_exceptions=True, on_progress=wait_until_reached)
+
+
+@pytest.mark.parametrize(
+    ("interrupt", "error"),
+    [(press_ctrl_c, KeyboardInterrupt), (cancel, asyncio.CancelledError), (time_out, kv.Timeout)],
+)
+def test_an_interruption_stops_the_sending_and_marks_each_row(
+    interrupt: Any, error: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(map_sender, "ENTITY_ROWS_MAX", 1)
+    diaries = start()
+    lines = ["a", "raise", "wait", "d"]
+    with pytest.raises(error) as raised:
+        interrupt(diaries, "write", ["ann"] * 4, lines)
+    EVENTS["gate"].set()
+    assert lines_of(diaries) == lines[:3]
+    assert diaries.map("write", ["ann"], ["d"]) == [lines]
+    assert raised.value.statuses == ["answered", "raised", "unknown", "not_applied"]
+    assert raised.value.results[0] == ["a"]
+
+
+def test_an_interrupted_map_keeps_its_place_among_its_callers_calls(pieces: list[Any]) -> None:
+    diaries = start(max_pending_calls=3)
+    diaries["ann"].write.remote(diaries["bob"].write.remote("wait"))
+    with pytest.raises(kv.Timeout):
+        diaries.map("write", ["ann"], ["b"], timeout_s=0.2, on_progress=lambda _: until(lambda: pieces))
+    last = diaries["ann"].write.remote("c")
+    rejected = failure_of(diaries, ["ann"], ["d"])
+    assert isinstance(rejected.__cause__, PendingCallsLimitExceeded)
+    assert rejected.outcome == "not_done"
+    EVENTS["gate"].set()
+    assert last.result(LONG_S) == [["wait"], "b", "c"]
+
+
+# -- bounds -----------------------------------------------------------------------------------------------------------
+
+
+def test_many_rows_travel_in_bounded_pieces_with_progress(pieces: list[dict[str, int]]) -> None:
+    reports: list[str] = []
+    ids = [f"user-{number % 10}" for number in range(10_000)] + [str(number) for number in range(70)]
+    assert start().map("echo", ids, range(len(ids)), on_progress=reports.append) == list(range(len(ids)))
+    assert reports[-1] == "the map of echo over the entities 'diaries': 10,070 of 10,070 rows"
+    assert max(sum(piece.values()) for piece in pieces) == map_sender.PIECE_ROWS_MAX
+    assert max(map(len, pieces)) == map_sender.PIECE_ENTITIES_MAX
+    assert len(pieces) < 15
+
+
+def test_large_arguments_large_results_and_many_messages_end_a_call_early(pieces: list[dict[str, int]]) -> None:
+    diaries = start()
+    diaries.map("echo", ["ann"] * 3, [bytes(600_000)] * 3)
+    diaries.map("remind", ["ann"] * 130)
+    assert [piece["ann"] for piece in pieces] == [2, 2, 1, 130, 30]
+
+
+def test_another_caller_is_served_between_slow_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(row_group, "RUN_S_MAX", 0)
+    diaries = start()
+    mapping = map_until_gate(diaries, ["ann"] * 2, ["wait", "b"])
+    diaries["ann"].write.remote("other")
+    EVENTS["gate"].set()
+    assert mapping.result(LONG_S)[1] == ["wait", "other", "b"]
