@@ -82,6 +82,10 @@ class Occurrence:
     error: BaseException | None = None
     items: list[int] = field(default_factory=list)
     is_cancelled: bool = False
+    map: Occurrence | None = None
+    """For a "row": the operation to which it belongs."""
+    status: str | None = None
+    """For a "row": how its map has marked it."""
 
 
 @dataclass(eq=False)

@@ -13,7 +13,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from concurrent.futures import CancelledError
-from itertools import pairwise
+from itertools import combinations, pairwise
 from typing import NamedTuple
 
 from raft_actors import kv
@@ -72,6 +72,7 @@ class LedgerModel:
         for each in self._history.occurrences:
             self._check_call(each, each.errand) if each.errand else self._check_operation(each)
         self._check_order()
+        self._check_statuses()
         self._check_hooks()
         logged = sum(line.startswith("the deletion of") for _, line in self._history.log)
         lost = self._cases["message removed by delete"]
@@ -240,14 +241,22 @@ class LedgerModel:
         return any(began < call.ended and call.began < ended for began, ended in spans)
 
     def _check_order(self) -> None:
-        """One thread makes all calls, so a sync entity has to apply those that it answers in their order."""
+        """One thread makes all single calls, so a sync entity has to apply those that it answers in their order, and
+        before the rows of a later map. Any entity has to apply the rows of one map in their order."""
         positions = {effect.run.errand: position for position, effect in enumerate(self._committed)}
-        last: dict[str, Errand] = {}
-        for call in () if self._is_async else self._calls:
-            if (errand := call.errand) is not None and errand in positions and not call.is_cancelled:
-                earlier = last.get(errand.entity, errand)
-                assert positions[earlier] <= positions[errand], f"{errand.name} has overtaken {earlier.name}"
-                last[errand.entity] = errand
+        applied = [(x, x.errand) for x in self._calls if x.errand and x.errand in positions and not x.is_cancelled]
+        for (earlier_call, earlier), (later_call, later) in combinations(applied, 2):
+            is_ordered = not self._is_async if earlier_call.map is None else earlier_call.map is later_call.map
+            if is_ordered and earlier.entity == later.entity:
+                assert positions[earlier] < positions[later], f"{later.name} has overtaken {earlier.name}"
+
+    def _check_statuses(self) -> None:
+        applied = {effect.run.errand for effect in self._committed}
+        for row in (each for each in self._calls if each.map is not None):
+            name = f"the row {row.errand and row.errand.name}, which is marked as {row.status},"
+            assert _has_own_answer(row) == (row.status in ("answered", "raised")), f"{name} has got {row.error!r}"
+            assert row.status != "not_applied" or row.errand not in applied, f"{name} took effect"
+            self._cases[f"row marked as {row.status}"] += 1
 
     def _check_hooks(self) -> None:
         last: dict[str, int] = {}

@@ -24,8 +24,9 @@ from raft_actors import kv
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.durable_actors.calls import lifecycle
 from raft_actors.kv.durable_actors.commit import outside
+from raft_actors.kv.durable_actors.entities.caller import map_sender
 from raft_actors.kv.durable_actors.entities.caller.in_memory import LocalStream, MemoryActor, MemoryRoute
-from raft_actors.kv.durable_actors.entities.host import deactivation, host
+from raft_actors.kv.durable_actors.entities.host import deactivation, host, row_group
 from raft_actors.kv.durable_actors.messages import dispatcher
 from raft_actors.kv.durable_actors.scheduling import pool
 from raft_actors.kv.testing import ManualClock, memory_store
@@ -57,6 +58,8 @@ SHORTER_WAITS = (
 CALLS: list[list[Verb]] = [[], ["add"], ["send"], ["send"], ["send"], ["raise"], ["send", "raise"]]
 CALLS += [["pause"], ["pause", "add"], ["pause", "send"], ["add", "pause", "send"], ["raise at a repeat", "add"]]
 LEAVING_CALLS: list[list[Verb]] = [["send", "leave"], ["pause", "leave", "send"], ["leave", "pause", "send"]]
+ROWS: list[list[Verb]] = [*CALLS, ["raise at first", "add"], ["raise at first", "add"]]
+"""A row that has raised without a change has no record, and must not run again behind a later row."""
 STREAMS: list[list[Verb]] = [["add", "pause", "send"], ["pause", "pause"], ["add", "add", "raise"]]
 MESSAGES: list[list[Verb]] = [["add"], ["add"], ["add"], ["send"], ["pause", "add"]]
 MESSAGES += [["add", "raise"], ["raise at first", "add"]]
@@ -78,7 +81,7 @@ class LifeCycleWorld:
             faults = [self._restart, self._hold_and_restart, self._lose_write] * 2
             faults += [self._kill, self._stop, self._outage, self._let_records_expire]
             chosen += choose.sample(faults, choose.randint(1, 4))
-        self._events = [self._call] * 8 + [self._stream, self._advance, self._advance, *chosen]
+        self._events = [self._call] * 8 + [self._stream, self._map, self._map, self._advance, self._advance, *chosen]
         self._later: dict[int, list[Callable[[], object]]] = {}
         """By the number of an event: what ends or begins just before that event."""
         self._position = 0
@@ -104,6 +107,8 @@ class LifeCycleWorld:
     def _prepare(self, patch: pytest.MonkeyPatch) -> None:
         for module, name, seconds in SHORTER_WAITS:
             patch.setattr(module, name, seconds)
+        patch.setattr(map_sender, "PIECE_ENTITIES_MAX", self._random.choice((1, 2, 3)))
+        patch.setattr(row_group, "OUTGOING_MAX", self._random.choice((1, 3, 100)))  # so that hosts leave rows out
         if not self.is_calm:  # a deletion that meets an outage leaves its mark
             patch.setattr(outside, "ABANDONED_S", 0.05)
             patch.setattr(outside.HeadReader.__init__, "__defaults__", (0.05,))
@@ -175,6 +180,35 @@ class LifeCycleWorld:
     def _operate(self, kind: str, job: Callable[[], object], **details: Any) -> None:
         self.history.occurrences.append(operation := Occurrence(kind, self.history.tick(), **details))
         threading.Thread(target=self._note_end, args=(operation, job), daemon=True).start()
+
+    def _map(self) -> None:
+        """The model judges each row like a call that lasts as long as the map."""
+        choose = self._random
+        operation = Occurrence("map", self.history.tick())
+        rows = []
+        for entity in choose.choices(self._entities, k=choose.randint(2, 6)):
+            errand = self._errand(entity, choose.choice([*ROWS, *LEAVING_CALLS * self._may_leave]))
+            rows.append(Occurrence("row", operation.began, entity, errand, map=operation))
+        timeout_s = None if self.is_calm else choose.choice((None, None, None, 4 * COMMIT_S))
+        self.history.occurrences += [operation, *rows]
+        job = partial(self._run_map, rows, timeout_s)
+        threading.Thread(target=self._note_end, args=(operation, job), daemon=True).start()
+
+    def _run_map(self, rows: list[Occurrence], timeout_s: float | None) -> None:
+        labels = [labelled(row.errand.name) for row in rows if row.errand]
+        statuses = ["answered"] * len(rows)
+        try:
+            results = self._accounts.map("work", [row.entity for row in rows], labels, timeout_s=timeout_s)
+        except RaftActorsError as error:
+            statuses = error.statuses
+            results = [error if result is None else result for result in error.results]
+        for row, status, result in zip(rows, statuses, results, strict=True):
+            row.status = status
+            if status == "answered":
+                row.result = result
+            else:
+                row.error = result
+            row.ended = self.history.tick()
 
     def _delete(self) -> None:
         entity = self._random.choice(self._entities)
