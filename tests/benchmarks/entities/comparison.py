@@ -22,6 +22,7 @@ from tests.benchmarks.entities.workloads import (
     LARGE,
     LIVE,
     PLAIN,
+    SINGLE_CALLS,
     WAKING_LIVE_MAX,
     Activating,
     Calls,
@@ -29,6 +30,7 @@ from tests.benchmarks.entities.workloads import (
     Herd,
     Quotas,
     Reading,
+    Rows,
     Sizes,
     Starts,
 )
@@ -53,6 +55,8 @@ RESTATE: Final = "Restate"
 _ON_BOTH_SIDES: Final[dict[str, Callable[[str], object]]] = {
     "lone": partial(Calls, name="lone", count=1, open_max=1),
     "live": partial(Calls, name="live"),
+    "map-wide": partial(Rows, name="map-wide", count=1000, rows_each=1),
+    "map-deep": partial(Rows, name="map-deep", count=20, rows_each=25),
     "waking": partial(Calls, name="waking", live_max=WAKING_LIVE_MAX),
     "herd": Herd,
     "calls-quota": Quotas,
@@ -100,9 +104,14 @@ class _Measure(NamedTuple):
     title: str
     part: str
     measure: str
+    must: float = NO_WORSE
+    """How many times better than the base the working tree has to be."""
+    aim: float | None = None
 
 
 _MEASURES: Final = (
+    _Measure("rows a second, one for each of 1,000 entities", "map-wide", "per_s", must=2, aim=3),
+    _Measure("rows a second, 25 for each of 20 entities", "map-deep", "per_s", must=20, aim=50),
     _Measure("calls a second of live entities", "live", "per_s"),
     _Measure("CPU time of a live call, ms", "live", "cpu_ms"),
     _Measure("CPU time of a call that activates its entity, ms", "waking", "cpu_ms"),
@@ -152,6 +161,8 @@ def _measure(part: str, sides: Mapping[str, SideProcess], size: Size) -> dict[st
         if part in _QUOTA_FUNCTIONS:  # bytes do not depend on the machine's load
             turns = call_each(sides.values(), "turn", _QUOTA_FUNCTIONS[part], 0)
             return {label: [turn] for label, turn in zip(sides, turns, strict=True)}
+        if part.startswith("map-") and BASE in sides:
+            contenders[BASE] = Contender(sides[BASE], SINGLE_CALLS, LONG_TURN)
         if part == "herd":  # each turn starts new hosts, so nothing could be warmed up
             return alternate(contenders, size.turns, 0)
     elif part == "restate":
@@ -170,7 +181,7 @@ def _measure(part: str, sides: Mapping[str, SideProcess], size: Size) -> dict[st
 
 def result_rows(results: Results) -> list[dict[str, str]]:
     """Returns table rows: each metric's median in the working tree, and the throughput of a host and of Restate."""
-    rows = [(title, part, HERE, measure) for title, part, measure in _MEASURES]
+    rows = [(each.title, each.part, HERE, each.measure) for each in _MEASURES]
     rows += [
         ("calls a second with one host", "restate", HERE, "per_s"),
         ("calls a second of Restate, under the same load", "restate", RESTATE, "per_s"),
@@ -185,7 +196,7 @@ def result_rows(results: Results) -> list[dict[str, str]]:
 def factor_rows(results: Results) -> list[dict[str, str]]:
     """For each measure that has a base: the medians of both sides, and the median of the gains within each turn."""
     rows = []
-    for title, part, measure in (each for each in _MEASURES if BASE in results.get(each.part, {})):
+    for title, part, measure, must, aim in (each for each in _MEASURES if BASE in results.get(each.part, {})):
         here, base = ([turn[measure] for turn in results[part][name]] for name in (HERE, BASE))
         times = median(gain(measure, ours, theirs) for ours, theirs in zip(here, base, strict=True))
         rows.append(
@@ -194,8 +205,8 @@ def factor_rows(results: Results) -> list[dict[str, str]]:
                 BASE: short(median(base)),
                 HERE: short(median(here)),
                 "times better": short(times),
-                "must": f"{NO_WORSE:g}",
-                "reached": reached(times, NO_WORSE),
+                "must": f"{must:g}",
+                "reached": reached(times, must, aim),
             }
         )
     return rows

@@ -31,6 +31,7 @@ LIVE: Final = "live"
 INACTIVE: Final = "inactive"
 EMPTY: Final = "empty"
 LARGE: Final = "large"
+SINGLE_CALLS: Final = "single calls"
 FRAME: Final = "to_frame"
 EACH: Final = "read_durable"
 
@@ -171,6 +172,27 @@ class Calls:
 
     def turn(self, candidate: str, seconds: float) -> Turn:
         return timed(lambda: _call_each(self._sessions, during(seconds, self._ids), self._open_max))
+
+    def close(self) -> None:
+        self._sessions.stop()
+
+
+class Rows:
+    """Gives each of `count` entities in one host `rows_each` rows, again and again: by `map`, or by `SINGLE_CALLS`."""
+
+    def __init__(self, store: str, name: str, count: int, rows_each: int) -> None:
+        self._sessions = _sessions(store, name, hosts=1)
+        self._ids = [str(number) for number in range(count)] * rows_each
+        self._next_ids = itertools.cycle(range(count))
+        _call_each(self._sessions, range(count))
+
+    def turn(self, candidate: str, seconds: float) -> Turn:
+        if candidate == SINGLE_CALLS:
+            return timed(lambda: _call_each(self._sessions, during(seconds, self._next_ids)))
+        return timed(lambda: sum(self._map() for _ in during(seconds, itertools.count())))
+
+    def _map(self) -> int:
+        return len(self._sessions.map("call", self._ids))
 
     def close(self) -> None:
         self._sessions.stop()
