@@ -509,6 +509,44 @@ def test_a_scripts_client_is_rejected_and_works_in_a_module(name: str, tmp_path:
 
 
 @pytest.mark.slow_cluster
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_map_keeps_its_order_through_a_crash_and_a_deployment(is_async: bool, name: str, tmp_path: Path) -> None:
+    journals = kv.entities(journal_class(is_async=is_async), name, hosts=1)
+    pid = get(journals["a"].pid.remote())
+    count = 30 if is_async else 1000
+    gate = tmp_path / "gate"
+    gates: list[Path | None] = [None] * (3 * count)
+    gates[len(gates) // 2] = gate
+    with ThreadPoolExecutor(1) as thread:
+        mapping = thread.submit(journals.map, "add", list("abc") * count, range(3 * count), gates, timeout_s=PATIENCE_S)
+        eventually(lambda: len(journals.to_frame("lines").lines["a"]) >= count // 4)
+        os.kill(pid, signal.SIGKILL)
+        kv.entities(journal_class(is_async=is_async), name, hosts=2, replace=True)
+        gate.touch()
+        assert mapping.result() == [1 + row // 3 for row in range(3 * count)]
+    assert asyncio.run(journals.aio.map("read", list("abc"))) == [list(range(x, 3 * count, 3)) for x in range(3)]
+
+
+@pytest.mark.slow_cluster
+def test_a_map_carries_local_classes_and_references_and_precedes_later_calls(journals: Any, tmp_path: Path) -> None:
+    class Line:
+        def __init__(self) -> None:
+            self.reference = ray.put("text")
+
+    ids = [f"mapped-{number}" for number in range(100)]
+    gate = tmp_path / "gate"
+    with pytest.raises(kv.Timeout) as raised:
+        journals.map("add", ids, [Line()] * 100, [gate] * 100, timeout_s=3)
+    assert raised.value.statuses == ["unknown"] * 100
+    later = journals[ids[0]].add.remote("later")
+    gate.touch()
+    assert get(later) == 2
+    [line] = journals.map("read", ids)[-1]
+    assert isinstance(line, Line)
+    assert get(line.reference) == "text"
+
+
+@pytest.mark.slow_cluster
 def test_a_class_that_cannot_be_loaded_replaces_nothing(journals: Any) -> None:
     class Unloadable:
         def __reduce__(self) -> Any:

@@ -17,7 +17,8 @@ import ray
 
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.integration.libraries.guests import PROGRAM_S, check_program
-from tests.support.repository.blocks import DOCS, blocks
+from tests.support.cluster.programs import joining_environment
+from tests.support.repository.blocks import DOCS, blocks, each_block
 
 READING: Final = Path(__file__).parents[3] / "docs" / "examples" / "reading_a_run.ipynb"
 
@@ -46,6 +47,39 @@ def test_a_program_can_use_and_start_a_store(
     command: str, starts: tuple[str, ...], whole_ray: None, tmp_path: Path
 ) -> None:
     check_program(command.format(address=ray.get_runtime_context().gcs_address), starts, tmp_path / "programs")
+
+
+RAY_DATA_SCRIPT = """
+import os, pathlib, signal, ray
+from raft_actors import kv
+
+ray.init()
+{guide}
+credit_and_survive = credit_batch
+
+def credit_batch(batch):
+    answer = credit_and_survive(batch)
+    if not os.path.exists({killed!r}):
+        pathlib.Path({killed!r}).touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+    return answer
+
+payments = [dict(user=f"user-{{n % 3}}", payment_id=n, amount=1) for n in range(1500)]
+answers = credit_all(ray.data.from_items(payments, override_num_blocks=1)).take_all()
+print("balances", wallets.map("credit", ["user-0", "user-1", "user-2"], [0, 0, 0]))
+wallets.stop()
+assert [each["balance"] for each in answers] == [1 + n // 3 for n in range(1500)]
+"""
+
+
+def test_the_guides_ray_data_task_is_killed_and_credits_each_payment_once(whole_ray: None, tmp_path: Path) -> None:
+    guide = "".join(each for each in each_block(DOCS / "guide" / "entities.md", "python") if "credit_once" in each)
+    killed = tmp_path / "killed"
+    script = tmp_path / "script.py"
+    script.write_text(RAY_DATA_SCRIPT.format(guide=guide.replace('"tutorial"', '"running"'), killed=str(killed)))
+    printed = subprocess.check_output([sys.executable, script], env=joining_environment(), text=True, timeout=PROGRAM_S)
+    assert killed.exists()
+    assert "balances [500, 500, 500]" in printed
 
 
 def test_the_guides_test_on_ray_starts_a_ray_of_its_own(tmp_path: Path) -> None:
