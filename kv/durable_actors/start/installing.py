@@ -66,9 +66,9 @@ class StateInstaller:
             if any(kind_of(part) is TypeKind.PLACEMENT_GROUP for part in reachable([value], self._live.actor)):
                 warn_once(
                     "%s holds a placement group of __init__, which runs again each time that the entity is loaded. The "
-                    "saved group then replaces the new one, whose resources stay reserved: list the attribute in "
-                    "transient=, and unless other entities share the group, call ray.util.remove_placement_group in "
-                    "__ray_shutdown__",
+                    "saved one then replaces the new one, whose resources stay reserved: list the attribute in "
+                    "transient=, and call ray.util.remove_placement_group in __ray_shutdown__, unless other entities "
+                    "share that placement group",
                     f"{self._class_name}.{name}",
                 )
 

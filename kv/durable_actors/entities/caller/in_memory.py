@@ -213,16 +213,24 @@ class MemoryActor:
 
     def _begin(self, task_id: str, *, is_retry: bool) -> None:
         task, host = self._tasks[task_id], self.host
-        work = self._run(host, task, (task_id, is_retry))
+        # `_run` must not hold the task: an error's traceback would form a cycle, which keeps the entity's object alive.
+        method = partial(getattr(host, task.method), *task.first)
+        work = self._run(host, method, task.arguments, task.stream, (task_id, is_retry))
         # An empty context, because a calling entity's context would make the call a part of that entity's call.
         task.attempt = Context().run(asyncio.run_coroutine_threadsafe, work, host.loop)
         task.attempt.add_done_callback(partial(self._answer, host, task_id))
 
-    async def _run(self, host: Host, task: _MemoryTask, identity: tuple[str, bool]) -> Any:
+    async def _run(
+        self,
+        host: Host,
+        method: Callable[..., Any],
+        arguments: _SentArguments,
+        stream: LocalStream | None,
+        identity: tuple[str, bool],
+    ) -> Any:
         _PRESENT_TASK.set(identity)
-        args, kwargs = await task.arguments.receive()
-        invoke = partial(getattr(host, task.method), *task.first, *args, **kwargs)
-        stream = task.stream
+        args, kwargs = await arguments.receive()
+        invoke = partial(method, *args, **kwargs)
         if stream is None:
             return await invoke()
         position = 0
