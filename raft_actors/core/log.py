@@ -17,6 +17,9 @@ from collections.abc import Iterable, Sequence
 from raft_actors.core.entries import Entry
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, Term
 
+FREED_BYTES_MAX = 32 * 1024 * 1024
+"""`free_discarded` stops after this many bytes, because giving a gigabyte back to the system stalls the process too."""
+
 
 class Log:
     """Entries with consecutive indexes and terms that never fall."""
@@ -164,8 +167,11 @@ class Log:
 
     def free_discarded(self, count: int) -> bool:
         """Free up to `count` removed entries. Call periodically, and again soon if it returns True (more remain)."""
-        if self._forgotten:
-            del self._forgotten[-count:]
+        freed_bytes = 0
+        for _ in range(min(count, len(self._forgotten))):
+            freed_bytes += self._forgotten.pop().size_bytes
+            if freed_bytes >= FREED_BYTES_MAX:
+                break
         return bool(self._forgotten)
 
     def first_conflict(self, entries: Sequence[Entry]) -> int:

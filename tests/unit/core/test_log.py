@@ -230,3 +230,10 @@ class TestFreeingDiscardedEntries:
         ]
         log.append((entry(1, 8, Command(data=b"y")),))
         assert log.size_of_last(1) == log.entry_at(LogIndex(8)).size_bytes
+
+
+def test_large_entries_are_freed_a_few_at_a_time() -> None:
+    command = Command(data=bytes(8 * 2**20))
+    log = Log([entry(1, index, command) for index in range(1, 13)])
+    log.compact(LogIndex(12))
+    assert [log.free_discarded(2_000) for _ in range(3)] == [True, True, False]
