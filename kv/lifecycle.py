@@ -15,14 +15,13 @@ from typing import Any, Final
 
 from raft_actors.application.settings import is_of_own_class
 from raft_actors.client.discovery import RunningOptions
-from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, finite_s, limit_or_default_s, limit_s
+from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, finite_s, limit_or_default_s
 from raft_actors.cluster.caller.arguments import (
     binding_arguments,
     build_options,
     shared_arguments,
 )
 from raft_actors.cluster.caller.first_write import start_and_write
-from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
 from raft_actors.cluster.caller.lifecycle import ASK_TIMEOUT_S, Progress
 from raft_actors.cluster.caller.membership import Members
 from raft_actors.cluster.caller.old_arguments import accepts_old_arguments
@@ -30,7 +29,7 @@ from raft_actors.cluster.caller.ray_client import run_as_task, shut_down_as_task
 from raft_actors.cluster.caller.shutdown import stop_group
 from raft_actors.cluster.caller.start_configs import ArchiveConfig, RestoreConfig
 from raft_actors.cluster.caller.status import MemberStatus, archive_problem, group_report
-from raft_actors.cluster.deadline import start_limit_s
+from raft_actors.cluster.deadline import start_limit_s, total_limit_s
 from raft_actors.cluster.options import DYNAMIC_SETTINGS, GroupOptions
 from raft_actors.config import ARCHIVE_SETTINGS
 from raft_actors.errors import OperationError
@@ -133,8 +132,8 @@ def start(
         runtime_env: Ray runtime environment for the members. They do not inherit the runtime environment of this job.
             Nodes that lack raft-actors get this process's copy without it.
         start_timeout_s: Seconds that the start may take; None means no limit. Time spent waiting for the archive's
-            previous owner, or on a download that is making progress, is not included. The default is 60, plus the time
-            in which Ray installs packages for the members, up to Ray's own limit.
+            previous owner, or on a download that is making progress, is not included. By default, the start waits while
+            Ray installs packages or the members load their state, and gives up after 60 s without progress.
         on_progress: Called with a line such as "starting members: 2 of 3 ready" whenever the start advances.
             `raft_actors.Progress` lists the phases. By default, a start that takes over 3 s prints such lines to
             stderr.
@@ -183,7 +182,7 @@ def start(
         "allow_unsafe_data_dir": config,
         "record_bytes_max": config if record_dir else None,
     }
-    with head_timeout(start_limit_s(start_timeout_s)):
+    with head_timeout(total_limit_s(start_timeout_s)):
         began = start_and_write(options, passed, start_timeout_s, on_progress)
         client = connect(name, allow_pickle=allow_pickle, connect_timeout_s=start_limit_s(start_timeout_s))
     client.began = began
@@ -332,11 +331,12 @@ def shutdown(
     *,
     delete_data: bool = False,
     flush: bool = True,
-    flush_timeout_s: float | None = FLUSH_TIMEOUT_S,
+    flush_timeout_s: float | UseDefault | None = USE_DEFAULT,
 ) -> None:
     """Stops every member and the keeper cleanly.
 
-    A member with a long log first takes a snapshot, for at most 15 s, so that the next start is quick.
+    A member with a long log first takes a snapshot, so that the next start is quick. The shutdown waits while that
+    snapshot makes progress, and prints the progress to stderr after 3 s.
 
     Args:
         name: The store's name.
@@ -344,7 +344,8 @@ def shutdown(
         flush: Whether a store with a `storage_path` first stops accepting writes, uploads all acknowledged writes, and
             checks that the archive can be restored. With `delete_data`, the check also reads the newest state. Data
             that is missing from the archive is uploaded again.
-        flush_timeout_s: Seconds that this upload and check may take.
+        flush_timeout_s: Seconds that this upload and check may take; the snapshot may take as long again. By default,
+            each gives up only after 30 s without progress. None: the upload has no limit.
 
     Raises:
         FlushFailed: The last writes could not be uploaded. The members are stopped, and nothing is deleted.
@@ -360,4 +361,4 @@ def shutdown(
     if is_ray_client():
         shut_down_as_task(lambda: shutdown(name, delete_data=delete_data, flush=flush, flush_timeout_s=flush_timeout_s))
     else:
-        stop_group(name, delete_data=delete_data, flush=flush, flush_timeout_s=limit_s(flush_timeout_s))
+        stop_group(name, delete_data=delete_data, flush=flush, flush_timeout_s=flush_timeout_s)

@@ -40,10 +40,13 @@ UNNAMED_STARTS = ""
 
 
 def require_positive(settings: Any, *, or_zero: tuple[str, ...] = ()) -> None:
-    """Raises `ConfigError` unless every field of the dataclass is a positive integer. Fields in `or_zero` may be 0."""
+    """Raises `ConfigError` unless every field of the dataclass is a positive integer. Fields in `or_zero` may be 0,
+    and a field whose default is None may be None."""
     for setting in fields(settings):
         value = getattr(settings, setting.name)
         least, allowed = (0, "0 or ") if setting.name in or_zero else (1, "")
+        if value is None and setting.default is None:
+            continue
         if type(value) is not int or value < least:
             raise ConfigError(f"{setting.name}={value!r} must be {allowed}a whole number above 0")
 
@@ -91,7 +94,8 @@ class RaftConfig:
             while a snapshot is written. Default: 8 MiB.
         log_bytes_max: When the log after the newest snapshot reaches this size, writes that grow the state are rejected
             with `LogFull`. Deletes are accepted up to 1.5 times this size. The log grows so large only if snapshots
-            have failed for a long time. Default: 1,024 MiB.
+            have failed for a long time. Default: None, which means 1.5 times the state's size, and at least 1 GiB. A
+            number is a fixed limit: snapshots are then at most a quarter of it apart, however large the state is.
         segment_bytes_max: Size at which a log file is closed and a new file is started. Log compaction deletes only
             whole files. Default: 8 MiB.
         idle_mark_ms: The log records that a batch of writes was synced as part of the next batch. If no batch follows
@@ -123,7 +127,7 @@ class RaftConfig:
     reads_waiting_max: int = 10_000
     snapshot_log_bytes: int = 64 * MIB
     snapshot_slice_bytes_max: int = 8 * MIB
-    log_bytes_max: int = 1024 * MIB
+    log_bytes_max: int | None = None
     segment_bytes_max: int = 8 * MIB
     idle_mark_ms: int = 100
     application_absent_ms_max: int = 2000
@@ -157,7 +161,7 @@ class RaftConfig:
                 f"proposal_bytes_max={self.proposal_bytes_max} must not be above "
                 f"uncommitted_bytes_max={self.uncommitted_bytes_max}, or the largest proposal is always rejected"
             )
-        if self.snapshot_log_bytes * 2 > self.log_bytes_max:
+        if self.log_bytes_max is not None and self.snapshot_log_bytes * 2 > self.log_bytes_max:
             raise ConfigError(
                 f"log_bytes_max={self.log_bytes_max} must be at least twice snapshot_log_bytes="
                 f"{self.snapshot_log_bytes}, or writes are rejected before a snapshot could make the log smaller"
@@ -190,7 +194,7 @@ class RaftConfig:
             reads_waiting_max=self.reads_waiting_max,
         )
 
-    def to_dict(self) -> dict[str, int]:
+    def to_dict(self) -> dict[str, Any]:
         """Returns all settings by name, for a run's meta.json and for comparing two stores."""
         return asdict(self)
 

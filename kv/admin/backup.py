@@ -23,7 +23,7 @@ from raft_actors.application.settings import SessionLimits, decode_settings, is_
 from raft_actors.archive.location import is_uri
 from raft_actors.archive.transfers import downloaded, local_path, uploaded
 from raft_actors.client.discovery import RunningOptions, group_options
-from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_s
+from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.cluster.caller.arguments import (
     archive_options,
     data_root,
@@ -37,9 +37,10 @@ from raft_actors.cluster.caller.group import Group
 from raft_actors.cluster.caller.group import connect as connect_group
 from raft_actors.cluster.caller.lifecycle import Progress
 from raft_actors.cluster.caller.old_arguments import accepts_old_arguments
+from raft_actors.cluster.caller.progress import printed_progress
 from raft_actors.cluster.caller.start_configs import ArchiveConfig, to_options
 from raft_actors.cluster.compatibility import RECOVER_CALL, other_machine
-from raft_actors.cluster.deadline import start_limit_s
+from raft_actors.cluster.deadline import Deadline, start_limit_s, total_limit_s
 from raft_actors.cluster.options import NEWEST, GroupOptions
 from raft_actors.core.types import MemberId
 from raft_actors.errors import (
@@ -72,6 +73,7 @@ from raft_actors.storage.backups import BackupReader
 from raft_actors.storage.protection import in_ray_session
 
 SAVE_TIMEOUT_S: Final = 600.0
+"""Seconds without progress after which a backup fails. A user's `snapshot` may compute for long before it yields."""
 CONNECT_TIMEOUT_S: Final = 5.0
 
 
@@ -84,9 +86,10 @@ def save_snapshot(
     *,
     force: bool = False,
     storage_options: Mapping[str, str] | None = None,
-    timeout_s: float | None = SAVE_TIMEOUT_S,
+    timeout_s: float | UseDefault | None = USE_DEFAULT,
     begun: OnCount = lambda _: None,
     progress: OnCount = lambda _: None,
+    on_progress: Progress | None = None,
 ) -> Backup:
     """Writes a running store to a file that holds every write acknowledged before this call.
 
@@ -98,9 +101,12 @@ def save_snapshot(
         path: The file to write, or a URI such as `s3://bucket/backups/monday`.
         force: Whether to replace an existing file.
         storage_options: The bucket's `endpoint` and `region`.
-        timeout_s: Seconds that saving may take.
+        timeout_s: Seconds that saving may take; None means no limit. By default, the call gives up only after 600 s
+            without progress.
         begun: Called with the id of the member whose state is saved.
         progress: Called with the number of newly written bytes.
+        on_progress: Called with a line of text whenever the backup advances. By default, a backup that takes over 3 s
+            prints such lines to stderr.
 
     Returns:
         A description of the file.
@@ -116,9 +122,13 @@ def save_snapshot(
         HeadUnreachable: Ray's head does not answer in time.
     """
     stand_ins.reject_in_crash_test("kv.admin.save_snapshot")
-    timeout_s = limit_s(timeout_s)
-    with uploaded(path, storage_options, replace=force, timeout_s=timeout_s) as file, head_timeout(timeout_s):
-        saved = save_group(name, file, replace=force, timeout_s=timeout_s, begun=begun, on_bytes=progress)
+    deadline = Deadline(timeout_s, SAVE_TIMEOUT_S)
+    with (
+        printed_progress(name, on_progress, "", lambda: "saved") as report,
+        uploaded(path, storage_options, replace=force, timeout_s=total_limit_s(timeout_s), report=report) as file,
+        head_timeout(total_limit_s(timeout_s)),
+    ):
+        saved = save_group(name, file, replace=force, deadline=deadline, begun=begun, on_bytes=progress, report=report)
     if file == local_path(path) and (where := in_ray_session(os.path.realpath(file))):
         LOG.warning("store=%s was saved %s: save to a bucket, or to a path in your home directory", name, where)
     return replace(saved, path=path)
@@ -221,7 +231,14 @@ def restore_snapshot(
     if given["storage_options"] is None and storage_path is not None and local_path(os.fspath(storage_path)) is None:
         given["storage_options"] = storage_options
     own_archive = archive_options(storage_path, given["storage_options"], given, runtime_env)
-    with open_backup(path, storage_options) as reader, head_timeout(silence_s=start_limit_s(start_timeout_s)):
+    with (
+        # A caller with an `on_progress` follows this part through `verified` and `progress`.
+        printed_progress(
+            name, None if on_progress is None else lambda _: None, "reading the backup", lambda: "copied the backup"
+        ) as report,
+        open_backup(path, storage_options) as reader,
+        head_timeout(silence_s=start_limit_s(start_timeout_s)),
+    ):
         wanted = _config_with_saved_limits(config, reader, has_own_class=state_machine is not None)
         verified(reader.verify())
         options = store_options(
@@ -237,7 +254,7 @@ def restore_snapshot(
         )
         if state_machine is not None:
             options = replace(options, **code, settings=reader.snapshot_header.genesis.settings)
-        restore_group(reader, options, on_bytes=progress)
+        restore_group(reader, options, on_bytes=progress, report=report)
     client = _start_restored(options, allow_pickle, start_timeout_s, "restored", on_progress)
     if config is not None and isinstance(client, Client):
         warn_of_other_quota(client, config.limits)
@@ -278,7 +295,7 @@ def _start_restored(
     meantime, the start fails instead of creating an empty store.
     """
     start_options = replace(options, must_exist=True, take_over=False)
-    with head_timeout(start_limit_s(timeout_s)):
+    with head_timeout(total_limit_s(timeout_s)):
         note_change()  # the restored directory now exists
         start_and_write(start_options, {"data_dir": options.data_dir}, timeout_s, on_progress, rebuilt_as=rebuilt_as)
         return _connect(options, allow_pickle, timeout_s)

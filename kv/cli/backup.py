@@ -20,10 +20,9 @@ from raft_actors import kv
 from raft_actors.archive.transfers import uploaded
 from raft_actors.client.timeouts import USE_DEFAULT
 from raft_actors.cluster.caller.backup import Backup
-from raft_actors.cluster.deadline import START_TIMEOUT_S
 from raft_actors.config import MIB
 from raft_actors.errors import MembershipError
-from raft_actors.kv.admin.backup import SAVE_TIMEOUT_S, SavedStore, open_backup
+from raft_actors.kv.admin.backup import SavedStore, open_backup
 from raft_actors.kv.cli.input_files import dump_lines
 from raft_actors.kv.cli.options import (
     Commands,
@@ -90,14 +89,12 @@ def save(common: Common, file: str, force: bool, storage_options: dict[str, str]
 
 def _save(common: Common, file: str, **options: Any) -> Backup:
     with common.connected(), showing_progress() as on_progress:
-        transfer = _Transfer(on_progress)
         return kv.admin.save_snapshot(
             common.name,
             file,
             **options,
-            timeout_s=common.timeout or SAVE_TIMEOUT_S,
-            begun=lambda member: transfer.begin(f"saving store {common.name!r} from member {member}"),
-            progress=transfer.advance,
+            timeout_s=common.timeout or USE_DEFAULT,
+            on_progress=on_progress,
         )
 
 
@@ -309,9 +306,7 @@ def _wait_for_members(common: Common) -> None:
     """Waits until all members vote: a restored store starts with one voter. After a timeout the keeper continues."""
     try:
         with showing_progress() as on_progress:
-            kv.membership(common.name).wait_for_all(
-                timeout_s=common.timeout or START_TIMEOUT_S, on_progress=on_progress
-            )
+            kv.membership(common.name).wait_for_all(timeout_s=common.timeout or USE_DEFAULT, on_progress=on_progress)
     except MembershipError as late:
         say(
             "The store accepts requests, but not all members have joined yet. They will join automatically; until "
@@ -339,19 +334,17 @@ def _restore(common: Common, path: str, arguments: dict[str, Any]) -> int:
 
 
 class _Transfer:
-    """Turns the byte counts of a save or a restore into progress reports."""
+    """Turns the byte counts of a restore into progress reports."""
 
     def __init__(self, on_progress: Callable[[str], None]) -> None:
         self._on_progress = on_progress
         self._phase, self._done_bytes = "", 0
         self.total_bytes = 0
 
-    def begin(self, phase: str, total_bytes: int = 0) -> None:
-        """Begins counting. `total_bytes` is 0 for a save, whose size is known only at the end."""
+    def begin(self, phase: str, total_bytes: int) -> None:
         self._phase, self._done_bytes, self.total_bytes = phase, 0, total_bytes
         self.advance(0)
 
     def advance(self, more_bytes: int) -> None:
         self._done_bytes += more_bytes
-        of_total = f" of {self.total_bytes / MIB:.1f}" if self.total_bytes else ""
-        self._on_progress(f"{self._phase}: {self._done_bytes / MIB:.1f}{of_total} MiB")
+        self._on_progress(f"{self._phase}: {self._done_bytes / MIB:.1f} of {self.total_bytes / MIB:.1f} MiB")

@@ -21,11 +21,13 @@ from ray.exceptions import RayActorError, RayError
 from raft_actors import kv
 from raft_actors._version import __version__
 from raft_actors.analysis.exit_codes import NO, No, Question, Questions, preserve_exit_code
-from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
+from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.cluster.caller.lifecycle import KEEPER_TIMEOUT_S, groups, members_of
-from raft_actors.cluster.caller.membership import FILL_TIMEOUT_S, TIMEOUT_S, Members
+from raft_actors.cluster.caller.member_work import MemberWork
+from raft_actors.cluster.caller.membership import TIMEOUT_S, Members
 from raft_actors.cluster.caller.spreading import shared_machine
 from raft_actors.cluster.caller.status import MemberStatus, divergence, memory_problem, retention_warning
+from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.nodes import live_nodes
 from raft_actors.cluster.phases import RECOVERING
 from raft_actors.core.configuration import majority
@@ -221,7 +223,7 @@ def start(common: Common, **options: Any) -> None:
 
     If the store has data on the nodes' disks, it resumes with that data. Otherwise it is restored from the archive at
     --storage-path, or created empty. The command prints the members when the store accepts writes, and the store keeps
-    running after the command exits. Without --timeout, it waits for 60 seconds, and while Ray installs packages.
+    running after the command exits. Without --timeout, it gives up only after 60 seconds without progress.
 
     \b
     Examples:
@@ -380,13 +382,17 @@ def _restart(common: Common, member_id: int) -> MemberStatus:
 
 def _wait_for_restart(common: Common, before: MemberStatus) -> MemberStatus:
     """Returns the member's status once its new process is up, or on timeout."""
-    deadline_s = time.monotonic() + (common.timeout or RESTART_TIMEOUT_S)
-    while True:
-        after = _member_status(common.name, before.id)
-        settled = after.pid not in (None, before.pid) and after.state != "starting"
-        if settled or time.monotonic() > deadline_s:
-            return after
-        time.sleep(POLL_S)
+    deadline = Deadline(common.timeout or USE_DEFAULT, RESTART_TIMEOUT_S)
+    work = MemberWork(common.name, MemberId(before.id))
+    with showing_progress() as on_progress:
+        while True:
+            after = _member_status(common.name, before.id)
+            settled = after.pid not in (None, before.pid) and after.state != "starting"
+            if settled or deadline.has_passed:
+                return after
+            if line := work.poll(deadline):
+                on_progress(f"restarting: {line}")
+            time.sleep(POLL_S)
 
 
 def _member_status(name: str, member_id: int) -> MemberStatus:
@@ -411,8 +417,8 @@ def _member_status(name: str, member_id: int) -> MemberStatus:
 def shutdown(common: Common, delete_data: bool, no_flush: bool, yes: bool) -> None:
     """Stop a store and keep its data.
 
-    `raft-kv start` resumes the store later. A store with an archive first uploads its latest writes, which may take up
-    to 30 seconds unless --timeout is given.
+    `raft-kv start` resumes the store later. A store with an archive first uploads its latest writes. Without
+    --timeout, that upload and the members' last snapshot give up only after 30 seconds without progress.
     """
     if delete_data and not yes:
         click.confirm(
@@ -420,7 +426,7 @@ def shutdown(common: Common, delete_data: bool, no_flush: bool, yes: bool) -> No
         )
     with common.connected():
         kv.shutdown(
-            common.name, delete_data=delete_data, flush=not no_flush, flush_timeout_s=common.timeout or FLUSH_TIMEOUT_S
+            common.name, delete_data=delete_data, flush=not no_flush, flush_timeout_s=common.timeout or USE_DEFAULT
         )
     say(f"Store {common.name!r} is shut down. Its data was {'deleted' if delete_data else 'kept'}.")
 
@@ -470,10 +476,12 @@ def add(common: Common, member_id: int | None, node: str | None) -> None:
     and the command returns when it has become a voter. Keep the number of voters odd: 4 tolerate no more failures than
     3.
 
-    The command waits for 300 seconds unless --timeout is given. If it is interrupted, the change continues; follow it
+    Without --timeout, the command gives up only after 300 seconds without progress.
+
+    If it is interrupted, the change continues; follow it
     with `raft-kv member list`.
     """
-    added = _change(common, _with_progress(Members.add), member_id, FILL_TIMEOUT_S, node=node)
+    added = _change(common, _with_progress(Members.add), member_id, USE_DEFAULT, node=node)
     say(f"Added member {added} to store {common.name!r} as a voter.")
 
 
@@ -513,14 +521,16 @@ def replace(common: Common, member_id: int, node: str | None) -> None:
     Member ID gets a new, empty data directory and receives the store's data from the leader. If its old directory still
     exists, that directory is quarantined (renamed to ID.aside). The command returns when the member votes again.
 
-    The command waits for 300 seconds unless --timeout is given. If it is interrupted, the replacement continues; follow
+    Without --timeout, the command gives up only after 300 seconds without progress.
+
+    If it is interrupted, the replacement continues; follow
     it with `raft-kv member list`.
 
     \b
     Example:
       raft-kv member replace 2 --node 10.0.0.7
     """
-    _change(common, _with_progress(Members.replace), member_id, FILL_TIMEOUT_S, node=node)
+    _change(common, _with_progress(Members.replace), member_id, USE_DEFAULT, node=node)
     say(f"Replaced member {member_id} of store {common.name!r}. It is a voter again, with a new data directory.")
 
 
@@ -533,12 +543,14 @@ def rebalance(common: Common) -> None:
     store has started on a lone head, and workers have joined. A member that moves gets a new id, and keeps its new node
     from being scaled down.
 
-    The command waits for 300 seconds unless --timeout is given. If it is interrupted, the moves continue; follow them
+    Without --timeout, the command gives up only after 300 seconds without progress.
+
+    If it is interrupted, the moves continue; follow them
     with `raft-kv member list`.
     """
     with common.connected(), showing_progress() as on_progress:
         members = kv.membership(common.name)
-        machines = members.rebalance(timeout_s=common.timeout or FILL_TIMEOUT_S, on_progress=on_progress)
+        machines = members.rebalance(timeout_s=common.timeout or USE_DEFAULT, on_progress=on_progress)
         rows = _rows(common, members)
     common.show(rows, MEMBER_COLUMNS)
     more = " Add machines to give each member its own." if machines < len(rows) else ""
@@ -576,7 +588,11 @@ def _with_progress(change: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _change(
-    common: Common, change: Callable[..., Any], member_id: int | None, timeout_s: float = TIMEOUT_S, **options: Any
+    common: Common,
+    change: Callable[..., Any],
+    member_id: int | None,
+    timeout_s: float | UseDefault = TIMEOUT_S,
+    **options: Any,
 ) -> Any:
     """Makes a membership change and prints the resulting members. The user's --timeout overrides `timeout_s`."""
     with common.connected():

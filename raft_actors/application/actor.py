@@ -143,6 +143,8 @@ class ServerRow(TypedDict):
     attached: bool
     restoring: bool
     """Whether the application is reading a snapshot."""
+    restoring_bytes: int
+    """How much of that snapshot it has read."""
     machine_version: int | None
     """The `version` of a user's class; None for the store."""
     applied_index: int
@@ -746,6 +748,7 @@ class ApplicationActor:
             "member_id": int(self._member_id),
             "attached": host is not None and host.epoch is not None,
             "restoring": self._is_restoring,
+            "restoring_bytes": self._snapshots.restoring_bytes,
             "machine_version": None if self._versions is None else self._versions.own,
             "applied_index": host.applied_index if host is not None else 0,
             "state_hash": host.state_hash.hex() if host is not None else None,

@@ -163,6 +163,8 @@ class SnapshotTransfer:
         self._slow_calls = SlowCalls(self._subject, perf_counter)
         self._logged: str | None = None
         """The last failure whose traceback was logged. Retries do not log it again."""
+        self.restoring_bytes = 0
+        """The bytes that the state machine has taken of the snapshot that it is restoring; 0 without one."""
 
     def peer_gone(self) -> None:
         """Drop the transfer and the handle: the next peer is a new process, and starts over."""
@@ -288,7 +290,20 @@ class SnapshotTransfer:
                 "this member's peer actor is not registered in the Ray cluster yet, so its snapshot cannot be read: "
                 "the server retries by itself"
             )
-        return await asyncio.to_thread(_restored, make_host, peer, restore)
+        return await asyncio.to_thread(self._restored, make_host, peer, restore)
+
+    def _restored(self, make_host: Callable[[], ApplicationHost], peer: Any, restore: Restore) -> ApplicationHost:
+        def counted_chunks() -> Iterator[memoryview]:
+            for chunk in read_snapshot(peer, restore):
+                self.restoring_bytes += len(chunk)
+                yield chunk
+
+        host = make_host()
+        try:
+            host.restore(counted_chunks())
+        finally:
+            self.restoring_bytes = 0
+        return host
 
     async def meet_peer(self) -> None:
         """Look up the peer before serving clients: its actor class takes a tenth of a second to load."""
@@ -311,9 +326,3 @@ class SnapshotTransfer:
             except (ValueError, RayError):
                 return None
         return self._peer
-
-
-def _restored(make_host: Callable[[], ApplicationHost], peer: Any, restore: Restore) -> ApplicationHost:
-    host = make_host()
-    host.restore(read_snapshot(peer, restore))
-    return host

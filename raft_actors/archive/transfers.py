@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import os
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -55,11 +55,17 @@ def downloaded(path: str, options: Mapping[str, str] | None) -> Iterator[str]:
 
 @contextmanager
 def uploaded(
-    path: str, options: Mapping[str, str] | None, *, replace: bool, timeout_s: float = math.inf
+    path: str,
+    options: Mapping[str, str] | None,
+    *,
+    replace: bool,
+    timeout_s: float = math.inf,
+    report: Callable[[str], None] = lambda _: None,
 ) -> Iterator[str]:
     """Yields a local file for the `with` block to write. If the block succeeds, uploads the file to `path` atomically.
 
-    If `path` is local, it is yielded unchanged, and the block itself must avoid overwriting it.
+    If `path` is local, it is yielded unchanged, and the block itself must avoid overwriting it. `report` gets a line
+    after each part of a large upload.
 
     Raises `AlreadyExists` if the object exists and `replace` is false, if possible before the block runs. Also raises
     `ConfigError`, `BucketError`, `StorageFailed`.
@@ -82,8 +88,11 @@ def uploaded(
             size_bytes = os.fstat(source.fileno()).st_size
             if size_bytes > PART_BYTES:
                 upload = cloud.begin_upload(name, max(PART_BYTES, math.ceil(size_bytes / PARTS_MAX)))
+                sent_bytes = 0
                 while part := source.read(PART_BYTES):
                     calls.run(partial(upload.write, part))
+                    sent_bytes += len(part)
+                    report(f"uploading: {sent_bytes >> 20} of {size_bytes >> 20} MiB")
                 reject_what_exists()  # obstore cannot make the completion of a multipart upload conditional
                 calls.run(upload.complete)
             elif replace:

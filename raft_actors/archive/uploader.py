@@ -170,6 +170,8 @@ class Uploader:
             error=self._scheduler.latest_error() or self._integrity.loss,
             ended=self._heartbeats.has_ended and self._may_end(),
             snapshot_pending=self._snapshot_due_s() < inf,
+            uploading_bytes=self._snapshots.written_bytes,
+            verified_bytes=self._integrity.verified_bytes(self._tail, self._demand),
             snapshot_floor=self._snapshots.floor or 0,
             snapshot_index=0 if self._tail is None else self._tail.snapshot_index,
         )

@@ -186,7 +186,7 @@ def withdrawn() -> OperationError:
 
 def no_space(operation: Operation, *, is_disk: bool, why: str) -> OperationError:
     """The error when no majority has free space for the command. `why` names the members that lack space."""
-    advice = "raise log_bytes_max, or see in `raft-kv status` why no snapshot is taken"
+    advice = "see in `raft-kv status` why no snapshot is taken, or raise log_bytes_max if you have set it"
     if is_disk:
         is_growth = operation.kind is OperationKind.COMMAND and not operation.is_exempt
         advice = "delete data, or free space on those disks" if is_growth else "free space on those disks"

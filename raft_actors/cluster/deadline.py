@@ -1,14 +1,19 @@
-"""The deadline of a call to `start`: `start_timeout_s` from now, extended by the waits that do not count.
+"""The deadline of a call whose duration grows with the state: a start, a shutdown, a backup or a new member.
 
-For example, Ray takes two minutes to install a `runtime_env` on the nodes. With the default timeout of 60 s, the start
-does not fail, because `installing` moves the deadline by that time. The keeper reports similar waits of its own, which
-`excuse` adds.
+A timeout that the caller has set limits the whole call. A default timeout limits only the time without progress. For
+example, a member needs three minutes to load its snapshot. The start passes the loaded bytes to `note`, and each higher
+number begins the default 60 s anew. If the member crashes at 900 MB and begins again, only a number above 900 MB is
+progress, so a member that keeps crashing cannot make the start wait for ever.
+
+A start also has waits that do not count. For example, Ray takes two minutes to install a `runtime_env` on the nodes,
+and `installing` moves the deadline by that time. The keeper reports similar waits of its own, which `excuse` adds.
 """
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
@@ -22,20 +27,49 @@ def start_limit_s(timeout_s: float | UseDefault | None) -> float:
     return limit_or_default_s(timeout_s, START_TIMEOUT_S)
 
 
+def total_limit_s(timeout_s: float | UseDefault | None) -> float:
+    """Returns the seconds that the whole call may take: `math.inf`, unless the caller has set a timeout."""
+    return limit_or_default_s(timeout_s, math.inf)
+
+
 class Deadline:
-    """The time at which a start gives up, on the monotonic clock.
+    """The time at which a call gives up, on the monotonic clock.
 
     The keeper reports time that does not count towards the timeout (`StartProgress.excused_s`). The deadline is
     extended by as much of that time as passes while this start is polling the keeper.
     """
 
-    def __init__(self, timeout_s: float | UseDefault | None) -> None:
-        self.timeout_s = start_limit_s(timeout_s)
+    def __init__(self, timeout_s: float | UseDefault | None, default_s: float | None = None) -> None:
+        """`timeout_s` is the caller's argument. `default_s` is the call's default, if the call is not a start."""
+        self.timeout_s = limit_or_default_s(timeout_s, default_s or START_TIMEOUT_S)
         self.is_default = isinstance(timeout_s, UseDefault)
-        """Whether the caller gave no `start_timeout_s`."""
+        """Whether the caller gave no timeout."""
         self.at_s = time.monotonic() + self.timeout_s
         self._excused_s: float | None = None
         """The total that `excuse` received last; None before its first call."""
+        self._highest: dict[Hashable, float] = {}
+        """The highest amount that each step has reached."""
+        self._advanced_s = time.monotonic()
+
+    def note(self, step: Hashable, amount: float) -> None:
+        """Notes how far a step has got. An amount above all earlier ones of that step is progress."""
+        if amount <= self._highest.get(step, -math.inf):
+            return
+        self._highest[step] = amount
+        self._advanced_s = time.monotonic()
+        if self.is_default:
+            self.at_s = max(self.at_s, self._advanced_s + self.timeout_s)
+
+    @property
+    def stalled_s(self) -> float:
+        """Seconds since the last progress."""
+        return time.monotonic() - self._advanced_s
+
+    def describe(self) -> str:
+        """Returns the limit for an error message, such as "within 60 s of its last progress"."""
+        if self.is_default and self._highest:
+            return f"within {self.timeout_s:.0f} s of its last progress"
+        return f"within {self.timeout_s:.0f} s"
 
     def excuse(self, total_s: float) -> None:
         """Extends the deadline. `total_s` is the keeper's running total, which resets when Ray restarts the keeper."""

@@ -26,6 +26,7 @@ import xxhash
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raft_actors._version import __version__
+from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.packages import supply, with_packages
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import RaftActorsError, StorageFailed
@@ -35,7 +36,8 @@ from raft_actors.network.actors import answers_of, inherited_environment, this_n
 from raft_actors.network.head import ask_head
 from raft_actors.network.priority import with_priority
 from raft_actors.preflight import require_calls
-from raft_actors.storage.files import Files
+from raft_actors.process import repeating
+from raft_actors.storage.files import Files, ReadCounter
 from raft_actors.storage.inspection import (
     HOME_VARIABLE,
     Holds,
@@ -57,6 +59,9 @@ from raft_actors.system import boot_id
 T = TypeVar("T")
 
 PROBE_TIMEOUT_S: Final = 20.0
+READ_REPORT_S: Final = 1.0
+"""Seconds between two reports of a task that reads data directories."""
+_ALL_NODES: Final = "all"
 NOT_READ: Final = "the member's data directory was not read within"
 """The start of the message for a directory that could not be read in time. Such a directory may well be intact."""
 NO_ANSWER: Final = "a test write to its disk has not returned"
@@ -432,35 +437,81 @@ def begin_quarantine(
 def contents_of(
     held: Sequence[tuple[RayNode, FoundDirectory]],
     group: str,
-    timeout_s: float,
+    deadline: Deadline,
     read: Callable[..., Holds] = inspect_directory,
 ) -> list[Holds | str]:
     """Reads directories that are not in use. Returns each directory's content, or why it could not be read in time."""
-    return _read_each(held, group, timeout_s, read)
+    return _read_each(held, group, deadline, read)
 
 
 def settings_in(held: Sequence[tuple[RayNode, FoundDirectory]], group: str, timeout_s: float) -> list[bytes]:
     """Returns the settings of the genesis in each of these directories that has one and could be read in time."""
-    return [each for each in _read_each(held, group, timeout_s, read_settings) if isinstance(each, bytes)]
+    return [each for each in _read_each(held, group, Deadline(timeout_s), read_settings) if isinstance(each, bytes)]
 
 
 def _read_each(
-    held: Sequence[tuple[RayNode, FoundDirectory]], group: str, timeout_s: float, read: Callable[..., T]
+    held: Sequence[tuple[RayNode, FoundDirectory]], group: str, deadline: Deadline, read: Callable[..., T]
 ) -> list[T | str]:
     """Calls `read` for each directory, on the directory's node. Returns each result, or a message that says why not."""
     by_node: dict[str, tuple[RayNode, list[FoundDirectory]]] = {}
     for node, found in held:  # one task for each node: a worker takes longer to start than a directory to read
         by_node.setdefault(node.node_id, (node, []))[1].append(found)
-    refs = {node_id: run_on(node, _read_all, group, each, read) for node_id, (node, each) in by_node.items()}
-    answers = answers_of(refs, timeout_s, {})  # by node id and path; empty for a node that did not answer
-    late = f"{NOT_READ} {timeout_s:.0f} s"
+    refs = {
+        node_id: run_on(node, _read_and_report, group, each, read, _reading_key(group, node_id))
+        for node_id, (node, each) in by_node.items()
+    }
+    _wait_for_readers(group, refs, deadline)
+    answers = answers_of(refs, 0, {})  # by node id and path; empty for a node that did not answer
+    late = f"{NOT_READ} {deadline.timeout_s:.0f} s"
     for node_id, ref in refs.items():
         if not answers[node_id]:
             ray.cancel(ref, force=True)  # the task holds a directory's lock, which a member may need next
     return [answers[node.node_id].get(found.path, late) for node, found in held]
 
 
+def _wait_for_readers(group: str, tasks: Mapping[str, object], deadline: Deadline) -> None:
+    """Waits for each node's task. A task cannot be asked how far it is, so it reports that in a key on Ray's head."""
+
+    def have_ended() -> bool:
+        return len(wait_for_all(list(tasks.values()), min(READ_REPORT_S, deadline.left_s))) == len(tasks)
+
+    if have_ended():
+        return  # before any report
+    try:
+        while not have_ended():
+            read_bytes = sum(bytes_being_read(group, node_id) for node_id in tasks)
+            if read_bytes:
+                deadline.note("read", read_bytes)
+                ray_internals.write_to_head(_reading_key(group, _ALL_NODES), str(read_bytes))
+            if deadline.has_passed:
+                return
+    finally:
+        for node_id in (*tasks, _ALL_NODES):
+            ray_internals.delete_from_head(_reading_key(group, node_id))
+
+
+def bytes_being_read(group: str, node_id: str = _ALL_NODES) -> int:
+    """Returns how many bytes a slow call of `contents_of`, in any process, has read so far; 0 without such a call."""
+    return int(ray_internals.read_from_head(_reading_key(group, node_id)) or 0)
+
+
+def _reading_key(group: str, node_id: str) -> str:
+    return f"reading:{group}:{node_id}"
+
+
 @TASK
+def _read_and_report(
+    group: str, directories: list[FoundDirectory], read: Callable[..., T], key: str
+) -> dict[str, T | str]:
+    counter = ReadCounter()
+
+    def report() -> None:
+        ray_internals.write_to_head(key, str(counter.read_bytes))
+
+    with counter.counting(), repeating(report, every_s=READ_REPORT_S, thread_name="report reading"):
+        return _read_all(group, directories, read)
+
+
 def _read_all(group: str, directories: list[FoundDirectory], read: Callable[..., T]) -> dict[str, T | str]:
     contents: dict[str, T | str] = {}
     for found in directories:

@@ -104,6 +104,9 @@ class UploadProgress:
     """Whether the archive records a clean shutdown."""
     needs_snapshot: bool = False
     """Whether a snapshot has yet to be uploaded."""
+    uploading_bytes: int = 0
+    verified_bytes: int = 0
+    """How far the upload of a snapshot has got, and a shutdown's verification."""
     snapshot_floor: int = 0
     """The index that the next snapshot has to cover."""
     snapshot_index: int = 0
@@ -116,6 +119,8 @@ class ArchiveRow(TypedDict, total=False):
     archive_path: str
     archive_owner: int | None
     archive_index: int
+    archive_uploading_bytes: int
+    archive_verified_bytes: int
     archive_lag_s: float
     archive_error: str | None
     archive_loss: str | None
@@ -169,6 +174,8 @@ class ArchiveControl:
         restore would return to an earlier generation."""
         self._snapshot_floor = 0
         """The index that the next uploaded snapshot has to cover, as of the last step."""
+        self._uploading_bytes = 0
+        self._verified_bytes = 0
         self.snapshot_index = 0
         """The index of the snapshot with which a restore would begin, as of the last step; 0 if it is unknown."""
         self.wanted_snapshot_index = 0
@@ -267,6 +274,8 @@ class ArchiveControl:
                 self.flushed_index,
                 self.error,
             )
+            row["archive_uploading_bytes"] = self._uploading_bytes
+            row["archive_verified_bytes"] = self._verified_bytes
             if (settings := self._settings) is not None:
                 row["archive_settings"], row["upload_every_s"] = settings.fields(), settings.upload_every_s
                 row["retain_s"], row["retain_bytes_max"] = settings.retain_s, settings.retain_bytes_max
@@ -403,6 +412,8 @@ class ArchiveControl:
         self._owner, self._snapshot_floor = progress.owner, progress.snapshot_floor
         self._settings = progress.settings
         self.snapshot_index = progress.snapshot_index
+        self._uploading_bytes = progress.uploading_bytes
+        self._verified_bytes = progress.verified_bytes
         self._last_loss = progress.last_loss or self._last_loss
         if progress.retention_warning and self._retention_warning is None:
             self._retention_warning = progress.retention_warning

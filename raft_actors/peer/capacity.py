@@ -4,7 +4,7 @@ A member frees space by taking a snapshot, which itself needs space. So as space
 (`WriteClass`) are rejected one after the other. The *reserve* is disk space that the member has allocated in advance.
 
     class      for example      disk space that it must leave       limit of the log after the newest snapshot
-    ordinary   a put            the next snapshot and 3 reserves    `log_bytes_max`
+    ordinary   a put            the next snapshot and 3 reserves    `log_bytes_max`, or its default (log_size.py)
     exempt     a delete         half of a reserve                   1.5 times that
     urgent     a lease renewal  3/8 of a reserve                    twice that, plus `uncommitted_bytes_max`
 
@@ -126,10 +126,7 @@ class Capacity:
     """A member's free space and pressure, as of the last `update`."""
 
     def __init__(self, config: RaftConfig, member_id: MemberId, node: str) -> None:
-        limit = config.log_bytes_max
-        self._log_limits = limit, limit * 3 // 2, 2 * limit + config.uncommitted_bytes_max
-        """The log's limits for ordinary, exempt and urgent writes. The last allows for the uncommitted entries of a
-        deposed leader, which no snapshot can cover."""
+        self._uncommitted_bytes_max = config.uncommitted_bytes_max
         self._entry_bytes_max = config.proposal_bytes_max
         self._ample_bytes = config.uncommitted_bytes_max + config.proposal_bytes_max
         """Free space that is enough for all uncommitted entries and one more proposal."""
@@ -146,6 +143,7 @@ class Capacity:
     def update(
         self,
         *,
+        limit: int,
         log_bytes: int,
         unwritten: int,
         since_snapshot: int,
@@ -156,6 +154,7 @@ class Capacity:
         """Recomputes `free_space`, `pressure` and `ample_while`. All numbers are bytes.
 
         Args:
+            limit: The log's limit for ordinary writes.
             log_bytes: The size of the log's files.
             unwritten: The entries that are in memory and not yet in those files.
             since_snapshot: The part of `log_bytes` after the newest snapshot.
@@ -163,9 +162,12 @@ class Capacity:
             declined: The entry that this member last declined for lack of space; 0 if none.
             snapshot_error: Why the last snapshot failed, for the message.
         """
-        limit, logged = self._log_limits[_ORDINARY], since_snapshot + unwritten
+        logged = since_snapshot + unwritten
+        # The limits for ordinary, exempt and urgent writes. The last allows for the uncommitted entries of a deposed
+        # leader, which no snapshot can cover.
+        log_limits = limit, limit * 3 // 2, 2 * limit + self._uncommitted_bytes_max
         # A log below a limit takes any one entry, which may be larger than the limit.
-        free_bytes = [each - logged + self._entry_bytes_max if logged < each else 0 for each in self._log_limits]
+        free_bytes = [each - logged + self._entry_bytes_max if logged < each else 0 for each in log_limits]
         pressure = _pressure(
             is_low=4 * logged >= 3 * limit, is_short=not free_bytes[_ORDINARY], is_full=not free_bytes[_URGENT]
         )
@@ -182,12 +184,13 @@ class Capacity:
         spare_bytes = free_bytes[_ORDINARY] - self._ample_bytes if pressure is Pressure.OK else 0
         self.ample_while = range(log_bytes, log_bytes + spare_bytes // 2)  # empty without spare bytes
         if pressure is not Pressure.OK or free_bytes[_ORDINARY] < self._ample_bytes:
+            cause = self._disk_cause() if is_disk else self._log_cause(logged, limit, snapshot_error)
             self.free_space = FreeSpace(
                 ordinary_bytes=max(0, free_bytes[_ORDINARY]),
                 exempt_bytes=max(0, free_bytes[_EXEMPT]),
                 urgent_bytes=max(0, free_bytes[_URGENT]),
                 is_disk=is_disk,
-                cause=(self._disk_cause() if is_disk else self._log_cause(logged, snapshot_error))[:CAUSE_CHARS_MAX],
+                cause=cause[:CAUSE_CHARS_MAX],
             )
 
     @property
@@ -207,12 +210,12 @@ class Capacity:
             f"{_mib(self.usage.total_bytes)}, and growth must leave {_mib(self.disk.needed)}"
         )
 
-    def _log_cause(self, logged: int, snapshot_error: str | None) -> str:
+    def _log_cause(self, logged: int, limit: int, snapshot_error: str | None) -> str:
         path = "" if self.usage is None else f" ({self.usage.path})"
         why = "" if snapshot_error is None else f" (the last snapshot failed: {snapshot_error})"
         return (
             f"the log of {self._member}{path} has {_mib(logged)} after its newest snapshot, and log_bytes_max is "
-            f"{_mib(self._log_limits[_ORDINARY])}{why}"
+            f"{_mib(limit)}{why}"
         )
 
 

@@ -195,6 +195,7 @@ class PeerEngine:
     def measured(self, usage: DiskUsage) -> None:
         """Record a measurement of the disk."""
         self.capacity.usage = usage
+        self.snapshots.measured(usage.snapshot_bytes)
         self._update_free_space()
 
     def compacted(self, log_bytes: int) -> None:
@@ -390,8 +391,10 @@ class PeerEngine:
     def _update_free_space(self) -> None:
         """Recompute this member's free space, and tell the core. On a disk that is low, drop the older snapshot."""
         state, capacity, snapshots = self.state, self.capacity, self.snapshots
-        pressure_before, snapshots.space.size_bytes = capacity.pressure, self.feed.state_bytes
+        pressure_before = capacity.pressure
+        snapshots.follow_state(self.feed.state_bytes, self.log_bytes)
         capacity.update(
+            limit=snapshots.log_limit_bytes,
             log_bytes=self.log_bytes,
             unwritten=state.log.size_of_last(state.log.last.index - state.durable_index),
             since_snapshot=snapshots.bytes_since_snapshot(self.log_bytes),

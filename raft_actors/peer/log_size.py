@@ -4,6 +4,15 @@ For example, with a target size of 64 MiB, a snapshot is due after every 32 MiB 
 from the second newest snapshot on, so they stay near the target. An idle log that is still above the target gets one
 more snapshot, or is compacted up to the newest one.
 
+A snapshot writes the whole state, so for a larger state both the target and the log's limit follow the state's size.
+Suppose that the newest snapshot has 2 GiB:
+
+    the new entries       the next snapshot is due after    the state then has    the limit is then
+    replace old values    1 GiB                             2 GiB                 3 GiB
+    only add data         2 GiB                             4 GiB                 6 GiB
+
+Either way, snapshots write two bytes for each byte of the log.
+
 Throughout, `log_bytes` is the current size of the log's files.
 """
 
@@ -23,6 +32,8 @@ REPLAY_BYTES_MIN: Final = 1024 * 1024
 """A log up to this size is applied in a tenth of a second."""
 REPLAY_COST: Final = 16
 """Applying a byte of small commands takes about as long as writing this many bytes of state."""
+LIMIT_BYTES_MIN: Final = 1024 * 1024 * 1024
+"""The default limit of the log, for a small state."""
 
 
 class LogSize:
@@ -37,8 +48,18 @@ class LogSize:
             self._covered_bytes = max(0, log_bytes - state.log.size_of_last(entries_after_snapshot))
         self._being_covered_bytes = 0
         """Approximate number of log bytes that the snapshot in progress will cover."""
-        self._state_bytes = 0
-        """Size of the newest snapshot that this process wrote; 0 before the first."""
+        self._snapshot_bytes = 0
+        """Size of the newest snapshot; 0 if there is none, or the storage has not reported it."""
+        self._has_stored = False
+        """Whether this process has written a snapshot."""
+        self._growth_bytes = 0
+        """By how much a large state has grown since the newest snapshot."""
+        self._grown_limit_bytes = 0
+        """The highest limit that the state's size has justified since the newest snapshot."""
+        if state.snapshot is not None:
+            # The state's size is known only after the log is applied, which takes an entry of a new leader. So the
+            # limit must leave space for that entry beside the log that the last process has accepted.
+            self._grown_limit_bytes = self.bytes_since_snapshot(log_bytes)
         self._newest_write: tuple[WriteSeq, int] | None = None
         """The number of the newest write to the log, and the time at which `note_writes` first saw it."""
         self._unfinished_compactions = 0
@@ -51,11 +72,51 @@ class LogSize:
         if self._newest_write is None or self._newest_write[0] != self._state.write_seq:
             self._newest_write = self._state.write_seq, now_ms
 
+    def snapshot_measured(self, file_bytes: int) -> None:
+        """Note the size of the newest snapshot's file. Only this tells a restarted member how large its state is."""
+        if not self._has_stored:
+            self._snapshot_bytes = file_bytes
+
+    def follow_state(
+        self, log_bytes: int, *, size_bytes: int | None, size_at_snapshot_bytes: int | None, is_failing: bool
+    ) -> None:
+        """Adapt the target and the limit to the state's size.
+
+        Args:
+            log_bytes: The size of the log's files.
+            size_bytes: The size that the state machine reports, if any.
+            size_at_snapshot_bytes: What it reported at the newest snapshot, if this process has taken that.
+            is_failing: Whether the last snapshot has failed. The limit then stays, so that a growing log reaches it.
+        """
+        self._growth_bytes = 0
+        if size_bytes is not None and self._snapshot_bytes > SMALL_STATE_BYTES:
+            reported_bytes = size_bytes - (size_at_snapshot_bytes or self._snapshot_bytes)
+            # The reported size is that in memory, which for small keys is many times their size in a snapshot.
+            self._growth_bytes = max(0, min(reported_bytes, self.bytes_since_snapshot(log_bytes)))
+        if not is_failing:
+            # A snapshot is due at half of the state's size. While it is written, the log may grow as fast as its file.
+            self._grown_limit_bytes = max(self._grown_limit_bytes, self._state_bytes * 3 // 2)
+
+    @property
+    def limit_bytes(self) -> int:
+        """The size of the log after the newest snapshot at which writes that grow the state are rejected."""
+        if self._config.log_bytes_max is not None:
+            return self._config.log_bytes_max
+        return max(LIMIT_BYTES_MIN, 2 * self._config.snapshot_log_bytes, self._grown_limit_bytes)
+
+    @property
+    def _state_bytes(self) -> int:
+        """The estimated size of a snapshot that would be taken now."""
+        return self._snapshot_bytes + self._growth_bytes
+
     def taking_snapshot(self, log_bytes: int) -> None:
         self._being_covered_bytes = log_bytes
 
     def snapshot_stored(self, state_bytes: int, log_bytes: int, *, was_fetched: bool) -> None:
-        self._state_bytes = state_bytes
+        self._snapshot_bytes = state_bytes
+        self._has_stored = True
+        self._growth_bytes = 0
+        self._grown_limit_bytes = 0
         self._covered_bytes = log_bytes if was_fetched else self._being_covered_bytes
 
     def compacting(self, to: LogIndex) -> None:
@@ -76,8 +137,8 @@ class LogSize:
         log, snapshot = self._state.log, self._state.snapshot
         if snapshot is None or not self._files_base < snapshot.last.index == log.last.index:
             return False  # the files hold nothing that the snapshot covers, or a newer snapshot is possible
-        # The target depends on the state's size, which a process learns from its first snapshot.
-        return self._state_bytes > 0 and self._is_idle_and_too_large(log_bytes, now_ms)
+        # After a restart, the older snapshot and its log stay until the next snapshot, as a spare.
+        return self._has_stored and self._is_idle_and_too_large(log_bytes, now_ms)
 
     def is_replay_long(self, log_bytes: int, reported_state_bytes: int | None) -> bool:
         """Whether a snapshot now takes less time than the next start would need for the log that it covers."""
@@ -96,7 +157,11 @@ class LogSize:
         """Returns the log's target size. Snapshots are half of it apart: the log begins at the one before the newest.
 
         The target is `snapshot_log_bytes`, or the state's size if that is larger and not small: a snapshot writes the
-        whole state, so snapshots then write about twice as much as the log. It is capped so that the log never fills.
+        whole state, so snapshots then write about twice as much as the log. A fixed limit caps the target, so that
+        the log never fills.
         """
         large_state_bytes = self._state_bytes if self._state_bytes > SMALL_STATE_BYTES else 0
-        return min(max(self._config.snapshot_log_bytes, large_state_bytes), self._config.log_bytes_max // 2)
+        target_bytes = max(self._config.snapshot_log_bytes, large_state_bytes)
+        if self._config.log_bytes_max is None:
+            return target_bytes
+        return min(target_bytes, self._config.log_bytes_max // 2)

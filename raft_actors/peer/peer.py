@@ -72,6 +72,7 @@ from raft_actors.protocol.entries import CodecError, decode_genesis
 from raft_actors.protocol.peer_messages import Hello, decode_join, encode_hello
 from raft_actors.protocol.slices import Slice
 from raft_actors.retry import Backoff
+from raft_actors.storage.files import ReadCounter
 from raft_actors.storage.interface import Storage
 
 LOCK_RETRY_S: Final = (0.05, 0.3)
@@ -135,6 +136,7 @@ class Peer:
         self._kill_done = threading.Event()
         self._failure_cleanup: threading.Thread | None = None
         """The thread that stops what a failure left running."""
+        self._opening_reads = ReadCounter()
         self._write_watch = WriteWatch()
         self._write_watch.start(lambda kind: self.journal.note(kind, {}, level=logging.WARNING))
         self._bring_up = threading.Thread(target=self._run_bring_up, name="bring-up", daemon=True)
@@ -209,7 +211,7 @@ class Peer:
         return storage
 
     def _open(self) -> None:
-        with self._write_watch:
+        with self._write_watch, self._opening_reads.counting():
             storage = self._open_storage()
         with self._lock:
             if self._kill_requested.is_set():
@@ -636,6 +638,8 @@ class Peer:
         running: RunningRow = {} if runtime is None else status_of_running(runtime)
         if self._dropped_archive is not None:
             running["dropped_archive"] = self._dropped_archive
+        if opening_bytes := self._opening_reads.read_bytes:
+            running["opening_bytes"] = opening_bytes
         return {**self.describe(), **running}
 
     # -- inside -------------------------------------------------------------------------------------------------------

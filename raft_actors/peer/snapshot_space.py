@@ -25,7 +25,7 @@ class SpacePolicy:
         self.disk: DiskBudget | None = None
         self.size_bytes: int | None = None
         """The size that the application reports for its state, if any. The engine keeps this and `disk` current."""
-        self._stored_size_bytes: int | None = None if has_snapshot else 0
+        self.stored_size_bytes: int | None = None if has_snapshot else 0
         """`size_bytes` at the newest snapshot. 0 without a snapshot; None if this process did not take it."""
         self._taking_size_bytes: int | None = None
         """`size_bytes` when the snapshot that is being taken began."""
@@ -40,7 +40,7 @@ class SpacePolicy:
         self._taking_size_bytes = self.size_bytes
 
     def snapshot_stored(self, began_ms: int, now_ms: int, *, was_fetched: bool) -> None:
-        self._stored_size_bytes = None if was_fetched else self._taking_size_bytes
+        self.stored_size_bytes = None if was_fetched else self._taking_size_bytes
         self._failed_with = None
         self._paused_until_ms = now_ms + SHRUNK_PAUSE_MS + 2 * (now_ms - began_ms)
 
@@ -54,9 +54,9 @@ class SpacePolicy:
 
     def _shrunk_bytes(self) -> int | None:
         """Returns by how many bytes the state's reported size fell since the newest snapshot; None if unknown."""
-        if self.size_bytes is None or self._stored_size_bytes is None:
+        if self.size_bytes is None or self.stored_size_bytes is None:
             return None
-        return self._stored_size_bytes - self.size_bytes
+        return self.stored_size_bytes - self.size_bytes
 
     def needs_snapshot(self, new_log_bytes: int, now_ms: int) -> bool:
         """Whether the disk needs a snapshot now. A state of unknown size may have shrunk with any entry."""

@@ -138,6 +138,13 @@ class SnapshotManager:
         job = self._job
         return None if job is None or job.is_abandoned else job.describe()
 
+    def received_bytes(self, *, is_fetched: bool) -> int:
+        """Returns the bytes so far of the fetched or the local snapshot in progress; 0 without one. Thread-safe."""
+        job = self._job
+        if job is None or is_fetched != (job.source is not None):
+            return 0
+        return job.received
+
     @property
     def awaits_application(self) -> bool:
         """Whether a local snapshot lacks slices, so that the application may be busy in `snapshot()`. Thread-safe."""
@@ -222,7 +229,7 @@ class SnapshotManager:
                 self.error = "the disk is too full for a snapshot: delete data, or free space on that disk"
                 self._not_saved(self.error)
                 return
-            self._log_size.taking_snapshot(log_bytes)
+            self._log_size.taking_snapshot(log_bytes - self._backlog_bytes(applied_index))
             self.space.taking_snapshot()
             self._begin(None, now_ms)
 
@@ -239,7 +246,15 @@ class SnapshotManager:
             return True  # only another attempt shows whether a failing disk has recovered
         is_wanted = any(index <= applied_index for index in self._wanted.values())
         frees_space = self.space.needs_snapshot(self.bytes_since_snapshot(log_bytes), now_ms)
-        return is_wanted or frees_space or self._log_size.needs_snapshot(log_bytes, now_ms)
+        applied_bytes = log_bytes - self._backlog_bytes(applied_index)
+        return is_wanted or frees_space or self._log_size.needs_snapshot(applied_bytes, now_ms)
+
+    def _backlog_bytes(self, applied_index: LogIndex) -> int:
+        """Returns the size of the committed entries on our disk that the application has yet to apply. A snapshot that
+        begins now does not cover them, and after a crash they may be gigabytes."""
+        log = self._state.log
+        end_index = min(self._state.commit_index, self._state.durable_index)
+        return max(0, log.size_of_last(log.last.index - applied_index) - log.size_of_last(log.last.index - end_index))
 
     def _begin(self, offer: FetchSnapshot | None, now_ms: int) -> None:
         self._last_job_number += 1
@@ -355,6 +370,24 @@ class SnapshotManager:
             self._ports.save_ended(number, NotSaved(why=why))
 
     # -- the log's size -----------------------------------------------------------------------------------------------
+
+    def measured(self, snapshot_bytes: int) -> None:
+        """The newest snapshot's file has this size."""
+        self._log_size.snapshot_measured(snapshot_bytes)
+
+    def follow_state(self, size_bytes: int | None, log_bytes: int) -> None:
+        """Note the size that the application reports for its state, if any."""
+        self.space.size_bytes = size_bytes
+        self._log_size.follow_state(
+            log_bytes,
+            size_bytes=size_bytes,
+            size_at_snapshot_bytes=self.space.stored_size_bytes,
+            is_failing=self.error is not None,
+        )
+
+    @property
+    def log_limit_bytes(self) -> int:
+        return self._log_size.limit_bytes
 
     def compacting(self, to: LogIndex) -> None:
         """A compaction up to this entry was ordered; `compacted` follows."""

@@ -193,6 +193,11 @@ class RunningRow(Gauges, ArchiveRow, total=False):
     snapshot_index: int
     snapshot: str | None
     """The snapshot being taken or fetched, and how much of it has arrived."""
+    taking_bytes: int
+    fetching_bytes: int
+    """The bytes so far of the snapshot that is being taken, or fetched; 0 without one."""
+    opening_bytes: int
+    """While the peer opens its directory, this field alone is set: the bytes that the present attempt has read."""
     snapshot_error: str | None
     divergence: str | None
     """Why this leader is in doubt (state_hash.py), and what to do."""
@@ -328,6 +333,9 @@ def status_of_running(runtime: Runtime) -> RunningRow:
         "log_bytes": runtime.engine.log_bytes,
         "snapshot_index": 0 if state.snapshot is None else state.snapshot.last.index,
         "snapshot": snapshots.progress(),
+        "opening_bytes": 0,
+        "taking_bytes": snapshots.received_bytes(is_fetched=False),
+        "fetching_bytes": snapshots.received_bytes(is_fetched=True),
         "snapshot_error": snapshots.error,
         "divergence": runtime.engine.state_hashes.divergence(),
         "application": feed.epoch is not None,

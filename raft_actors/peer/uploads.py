@@ -200,6 +200,8 @@ class Uploads:
             settings=status.settings,
             has_ended=status.ended,
             needs_snapshot=status.snapshot_pending,
+            uploading_bytes=status.uploading_bytes,
+            verified_bytes=status.verified_bytes,
             snapshot_floor=status.snapshot_floor,
             snapshot_index=status.snapshot_index,
         )

@@ -10,8 +10,10 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -19,6 +21,8 @@ from raft_actors.system import allocate, filesystem_type, open_unnamed, sync, sy
 
 CREATE_NEW: Final = os.O_RDWR | os.O_CREAT | os.O_EXCL
 OPEN_OR_CREATE: Final = os.O_RDWR | os.O_CREAT
+LARGE_FILE_BYTES: Final = 256 * 1024 * 1024
+"""A file of this size takes a noticeable time to free."""
 READ: Final = os.O_RDONLY
 READ_WRITE: Final = os.O_RDWR
 
@@ -156,7 +160,21 @@ class Files:
         os.link(old, new, src_dir_fd=directory, dst_dir_fd=directory, follow_symlinks=False)
 
     def unlink(self, directory: int, name: str) -> None:
-        os.unlink(name, dir_fd=directory)
+        """Removes the name. A large file's space becomes free a little later, unless the disk needs that space.
+
+        Freeing takes about half a second for each GB, during which the caller could write no log entry. The system
+        frees a file when its last descriptor is closed, so another thread closes that descriptor.
+        """
+        descriptor = None
+        with suppress(OSError):  # the file is then freed at once
+            size_bytes = os.stat(name, dir_fd=directory, follow_symlinks=False).st_size
+            if size_bytes >= LARGE_FILE_BYTES and self.space(directory).free > 3 * size_bytes:
+                descriptor = os.open(name, os.O_RDONLY | os.O_CLOEXEC, dir_fd=directory)
+        try:
+            os.unlink(name, dir_fd=directory)
+        finally:
+            if descriptor is not None:
+                _close_in_background(descriptor)
 
     def lock(self, descriptor: int) -> bool:
         """Acquires the file's exclusive lock until the descriptor closes. Returns False at once if it is taken."""
@@ -188,6 +206,34 @@ def closed_after(files: Files, descriptor: int) -> Iterator[int]:
         files.close(descriptor)
 
 
+def _close_in_background(descriptor: int) -> None:
+    try:
+        threading.Thread(target=os.close, args=(descriptor,), name="free a file", daemon=True).start()
+    except RuntimeError:  # the process may start no more threads
+        os.close(descriptor)
+
+
+class ReadCounter:
+    """Counts the bytes that one thread reads, so that another thread can report the progress."""
+
+    def __init__(self) -> None:
+        self.read_bytes = 0
+        """The bytes read so far within `counting`; 0 outside of it."""
+
+    @contextmanager
+    def counting(self) -> Iterator[None]:
+        """Counts this thread's calls of `read_all` during the block."""
+        token = _read_counter.set(self)
+        try:
+            yield
+        finally:
+            _read_counter.reset(token)
+            self.read_bytes = 0
+
+
+_read_counter: Final[ContextVar[ReadCounter | None]] = ContextVar("read counter", default=None)
+
+
 def read_all(files: Files, descriptor: int, size: int, offset: int = 0) -> bytes:
     """`size` bytes of a file from `offset`, or fewer if it ends before. Raises OSError."""
     parts: list[bytes] = []
@@ -195,6 +241,8 @@ def read_all(files: Files, descriptor: int, size: int, offset: int = 0) -> bytes
     while at < end and (part := files.read(descriptor, end - at, at)):
         parts.append(part)
         at += len(part)
+    if (counter := _read_counter.get()) is not None:
+        counter.read_bytes += at - offset
     return b"".join(parts)
 
 

@@ -47,6 +47,12 @@ class Integrity:
         """Whether a shutdown asks for a verification, and an object of the newest restore point is still unread."""
         return demand.ending is EndCheck.VERIFIED and tail is not None and not self._intact.issuperset(tail.sizes_bytes)
 
+    def verified_bytes(self, tail: Tail | None, demand: Demand) -> int:
+        """How much of the newest restore point a shutdown's verification has found intact; 0 without one."""
+        if demand.ending is not EndCheck.VERIFIED or tail is None:
+            return 0
+        return sum(size_bytes for name, size_bytes in tail.sizes_bytes.items() if name in self._intact)
+
     async def verify_batch(self, tail: Tail) -> bool:
         """Returns False if an object is missing or damaged."""
         if isinstance(read := await tail.read_batch(self._context.bucket, self._intact, self._context.limits), Flaw):

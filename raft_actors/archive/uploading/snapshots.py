@@ -35,6 +35,7 @@ class _SnapshotUpload:
         self._count = 0  # the objects written so far
         self._next: tuple[Name, bytes] | None = None  # the object that is encoded but not yet written
         self.follows_a_gap = False
+        self.written_bytes = 0
 
     def next_object(self, archived_index: int) -> tuple[Name, bytes]:
         """Returns the name and content of the next object to write.
@@ -78,6 +79,11 @@ class SnapshotUploader:
         """The last index of the snapshot that is being uploaded, or 0."""
         return 0 if self._upload is None else self._upload.upload.index
 
+    @property
+    def written_bytes(self) -> int:
+        """The bytes so far of the snapshot that is being uploaded, or 0."""
+        return 0 if self._upload is None else self._upload.written_bytes
+
     def due_s(self, tail: Tail | None, demand: Demand) -> float:
         """`tail` is None if the archive has no intact restore point that the leader's log continues."""
         limits = self._context.limits
@@ -117,6 +123,7 @@ class SnapshotUploader:
             if self._context.clock() - upload.progress_s > self._context.limits.snapshot_stall_s:
                 self.close()
             raise
+        upload.written_bytes += len(data)
         upload.advance(self._context.clock())
         if not isinstance(name, ManifestName):
             return None

@@ -37,3 +37,7 @@ class UploadStatus:
     snapshot_index: int = 0
     """The index of the snapshot with which a restore would begin; 0 if it is unknown."""
     uploaded_bytes: int = 0
+    uploading_bytes: int = 0
+    """The bytes so far of the snapshot that is being uploaded."""
+    verified_bytes: int = 0
+    """The bytes that a shutdown's verification has found intact so far."""

@@ -20,17 +20,20 @@ from functools import partial
 from itertools import chain
 from typing import Any, Final
 
-from ray.exceptions import GetTimeoutError, RayError, RayTaskError
+from ray.exceptions import GetTimeoutError, RayError
 
 from raft_actors.application.snapshot_transfer import read_snapshot
-from raft_actors.client.timeouts import finite_s
 from raft_actors.cluster.actors import MemberAnswers, peers_of
 from raft_actors.cluster.caller.disaster_recovery import confirmed_membership
 from raft_actors.cluster.caller.lifecycle import member_rows, members_of
+from raft_actors.cluster.caller.member_work import MemberWork
 from raft_actors.cluster.caller.restoring import RESTORER_TIMEOUT_S, STEP_TIMEOUT_S, ask_restorer, restorer_of
+from raft_actors.cluster.caller.shutdown import SNAPSHOT_S_MAX
+from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.nodes import live_nodes, pin_to_labels, survey, there
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import takes
+from raft_actors.config import MIB
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.errors import (
     AlreadyExists,
@@ -43,7 +46,16 @@ from raft_actors.errors import (
     SnapshotGone,
 )
 from raft_actors.failures import last_line
-from raft_actors.network.actors import answer_of, answers_of, begin, find_actor, get, require_ray, unknown_store
+from raft_actors.network.actors import (
+    answer_of,
+    answers_of,
+    begin,
+    find_actor,
+    get,
+    require_ray,
+    unknown_store,
+    wait_for_all,
+)
 from raft_actors.network.names import check_group, keeper_name, peer_name, server_name
 from raft_actors.protocol.application_messages import SNAPSHOT_RAISED, AskSlice, ClusterId, Restore
 from raft_actors.protocol.codec import Malformed
@@ -60,8 +72,6 @@ _Source = tuple[MemberId, SnapshotHeader, Iterator[memoryview]]
 FOLLOWERS_S: Final = 2.0
 """Seconds to wait for a follower to apply the leader's commit index. After that, the leader may take the snapshot."""
 POLL_S: Final = 0.05
-SAVE_CALL_S: Final = 30.0
-"""Timeout of one call to a member. The snapshot continues after a timeout, and the call is retried."""
 ASK_TIMEOUT_S: Final = 5.0
 ENDING_S: Final = 10.0
 """Seconds to wait for Ray to free the names of killed actors."""
@@ -86,7 +96,16 @@ class Backup:
 # -- into a file ----------------------------------------------------------------------------------------------------
 
 
-def save_group(group: str, path: str, *, replace: bool, timeout_s: float, begun: OnCount, on_bytes: OnCount) -> Backup:
+def save_group(
+    group: str,
+    path: str,
+    *,
+    replace: bool,
+    deadline: Deadline,
+    begun: OnCount,
+    on_bytes: OnCount,
+    report: Callable[[str], None],
+) -> Backup:
     """Writes the group's state to `path`. The file holds every write acknowledged before this call.
 
     `begun` receives the source member's id at the start of each attempt. Raises `AlreadyExists` if the file exists and
@@ -94,23 +113,32 @@ def save_group(group: str, path: str, *, replace: bool, timeout_s: float, begun:
     """
     require_ray()
     check_group(group)
-    deadline_s = time.monotonic() + timeout_s
     if not members_of(group):
         raise unknown_store(group)
-    view = confirmed_membership(group, min(ASK_TIMEOUT_S, timeout_s))
+    view = confirmed_membership(group, min(ASK_TIMEOUT_S, deadline.timeout_s))
     if view is None:
         raise NoQuorum(
             f"store {group!r} has no leader that a majority confirms, so nothing was saved: check the members with "
             "`raft-kv status`, then try again"
         )
+    work = MemberWork(group)
+
+    def on_poll() -> None:
+        if line := work.poll(deadline):
+            report(f"taking a snapshot: {line}")
+
     error: Exception | None = None
-    while time.monotonic() < deadline_s:
-        member, header, chunks = _state_covering(group, view.commit_index, deadline_s)
+    while not deadline.has_passed:
+        member, header, chunks = _state_covering(group, view.commit_index, deadline, on_poll)
         begun(member)
         writer = BackupWriter(path, header, replace=replace)
         try:
             for chunk in chunks:
                 writer.write(chunk)
+                deadline.note("copied", writer.size)
+                if deadline.has_passed:
+                    raise SnapshotFailed(f"member {member} had sent only {writer.size / MIB:.1f} MiB of its snapshot")
+                report(f"saving store {group!r} from member {member}: {writer.size / MIB:.1f} MiB")
                 on_bytes(len(chunk))
             writer.commit()
         except _TRANSFER_FAILURES as failure:  # a newer snapshot replaced this one, or its member is gone
@@ -121,21 +149,22 @@ def save_group(group: str, path: str, *, replace: bool, timeout_s: float, begun:
         at = header.meta.last
         return Backup(path=path, member=member, index=at.index, term=at.term, state_bytes=writer.size)
     raise BackupError(
-        f"nothing was saved within {timeout_s:.0f} s from store {group!r} "
+        f"nothing was saved {deadline.describe()} from store {group!r} "
         f"({error or 'no member finished sending its snapshot'}): try again, with a longer timeout if the state is "
         "large"
     )
 
 
-def _state_covering(group: str, index: LogIndex, deadline_s: float) -> _Source:
+def _state_covering(group: str, index: LogIndex, deadline: Deadline, on_poll: Callable[[], None]) -> _Source:
     """Returns a member's state that covers `index`. The member takes a snapshot if needed."""
     ask_leader_at_s = time.monotonic() + FOLLOWERS_S
     reason: object = "no member has applied all committed entries"
     raised: dict[MemberId, str] = {}
-    while time.monotonic() < deadline_s:
+    while not deadline.has_passed:
+        on_poll()
         for row in _members_that_applied(group, index, leader_too=time.monotonic() >= ask_leader_at_s):
             try:
-                header = _snapshot_of(group, row.member_id, deadline_s)
+                header = _snapshot_of(group, row.member_id, deadline, on_poll)
             except HeadUnreachable:
                 raise
             except (OperationError, RayError, ValueError) as failure:
@@ -145,7 +174,7 @@ def _state_covering(group: str, index: LogIndex, deadline_s: float) -> _Source:
                     continue
                 # "not_done": the member has given up on the snapshot, for example because its disk is full.
                 is_rejected = isinstance(failure, OperationError) and failure.outcome == "not_done"
-                if is_rejected and (source := _state_in_memory(group, row.member_id, index, deadline_s)) is not None:
+                if is_rejected and (source := _state_in_memory(group, row.member_id, index, deadline)) is not None:
                     return source
                 continue
             if header is not None and header.meta.last.index >= index:
@@ -182,24 +211,22 @@ def _members_that_applied(group: str, index: LogIndex, *, leader_too: bool) -> l
     return sorted(able, key=lambda row: (is_leader(row), -applied(row)))
 
 
-def _snapshot_of(group: str, member: MemberId, deadline_s: float) -> SnapshotHeader | None:
+def _snapshot_of(
+    group: str, member: MemberId, deadline: Deadline, on_poll: Callable[[], None]
+) -> SnapshotHeader | None:
     """Makes the member snapshot everything that it has applied, if it has not yet. Returns the snapshot's header."""
     peer = find_actor(peer_name(group, member))
     if peer is None:
         return None
-    while True:
-        left_s = max(POLL_S, min(SAVE_CALL_S, deadline_s - time.monotonic()))
-        try:
-            get(peer.save_snapshot.remote(left_s), left_s + ASK_TIMEOUT_S)
-        except (RayTaskError, GetTimeoutError) as failure:
-            cause = failure.cause if isinstance(failure, RayTaskError) else None
-            # After a timeout the outcome is "unknown": the snapshot continues, and the next call waits for it again.
-            is_rejected = isinstance(cause, OperationError) and cause.outcome != "unknown"
-            if is_rejected or time.monotonic() >= deadline_s:
-                raise
-        else:
-            record = get(peer.snapshot_header.remote(), ASK_TIMEOUT_S)
-            return None if record is None else header_of(record)
+    # Ask only once. Each request wants all entries committed so far, so under load a second one needs a new snapshot.
+    saved = peer.save_snapshot.remote(SNAPSHOT_S_MAX if deadline.is_default else min(SNAPSHOT_S_MAX, deadline.left_s))
+    while not wait_for_all([saved], POLL_S):
+        on_poll()
+        if deadline.has_passed:
+            raise GetTimeoutError(f"member {member} did not finish its snapshot {deadline.describe()}")
+    get(saved, ASK_TIMEOUT_S)
+    record = get(peer.snapshot_header.remote(), ASK_TIMEOUT_S)
+    return None if record is None else header_of(record)
 
 
 def _state_of(group: str, member: MemberId, header: SnapshotHeader) -> Iterator[memoryview]:
@@ -217,14 +244,14 @@ def _state_of(group: str, member: MemberId, header: SnapshotHeader) -> Iterator[
     return read_snapshot(peer, wanted)
 
 
-def _state_in_memory(group: str, member: MemberId, index: LogIndex, deadline_s: float) -> _Source | None:
+def _state_in_memory(group: str, member: MemberId, index: LogIndex, deadline: Deadline) -> _Source | None:
     """Reads the state from the server's memory, which needs no free disk space. Returns None if that fails."""
     peer, server = find_actor(peer_name(group, member)), find_actor(server_name(group, member))
     if peer is None or server is None:
         return None
 
     def read(asked: AskSlice) -> tuple[Slice, bytes]:
-        wait_s = max(SAVE_CALL_S, finite_s(deadline_s - time.monotonic()))  # a retry would repeat a slow `snapshot()`
+        wait_s = max(POLL_S, deadline.left_s)  # a retry would repeat a slow `snapshot()`
         found: tuple[Slice, bytes] | None = get(server.read_state.remote(asked), wait_s)
         if found is None:
             raise SnapshotGone(f"the server of member {member} discarded the state before all of it was read")
@@ -252,7 +279,9 @@ def _state_in_memory(group: str, member: MemberId, index: LogIndex, deadline_s: 
 # -- from a file ----------------------------------------------------------------------------------------------------
 
 
-def restore_group(reader: BackupReader, options: GroupOptions, *, on_bytes: OnCount) -> None:
+def restore_group(
+    reader: BackupReader, options: GroupOptions, *, on_bytes: OnCount, report: Callable[[str], None]
+) -> None:
     """Bootstraps the first data directory of a new group from a verified backup. The caller then starts the group.
 
     The group gets `options.members` slots, of which all but the first are empty.
@@ -273,6 +302,7 @@ def restore_group(reader: BackupReader, options: GroupOptions, *, on_bytes: OnCo
         what, header = f"restoring {reader.path}", encode_header(reader.snapshot_header)[0]
         ask_restorer(lambda: restorer.open_backup.remote(header), STEP_TIMEOUT_S, what)
         restored = restorer.restore.remote()
+        copied_bytes = 0
         try:
             # None tells the restorer that the file is complete. By then the reader has verified the whole file.
             for chunk in chain(reader.chunks(), [None]):
@@ -280,6 +310,8 @@ def restore_group(reader: BackupReader, options: GroupOptions, *, on_bytes: OnCo
                     break
                 if chunk is not None:
                     on_bytes(len(chunk))
+                    copied_bytes += len(chunk)
+                    report(f"restoring from the backup: {copied_bytes / MIB:.1f} MiB")
         except BaseException:
             begin(restorer, "release")
             answer_of(restored, RESTORER_TIMEOUT_S)  # the restorer removes the unfinished directory

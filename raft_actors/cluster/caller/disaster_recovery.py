@@ -14,10 +14,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from raft_actors.client.timeouts import USE_DEFAULT
 from raft_actors.cluster.actors import ask_membership, peers_of
 from raft_actors.cluster.caller.lifecycle import member_rows
 from raft_actors.cluster.caller.restoring import STEP_TIMEOUT_S, ask_restorer, restorer_of
 from raft_actors.cluster.caller.shutdown import stop_group
+from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode, contents_of, live_nodes, survey, there
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import directories_by_member
@@ -245,7 +247,8 @@ def _holdings(group: str, reports: Sequence[NodeReport]) -> tuple[Holding, ...]:
                 commit_index=row["commit_index"],
             )
         )
-    for (node, each), holds in zip(idle, contents_of(idle, group, INSPECT_TIMEOUT_S), strict=True):
+    contents = contents_of(idle, group, Deadline(USE_DEFAULT, INSPECT_TIMEOUT_S))
+    for (node, each), holds in zip(idle, contents, strict=True):
         if isinstance(holds, str):
             holdings.append(Holding(member=each.member_id, node=node.address, problem=holds))
             continue

@@ -20,7 +20,9 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final
 
 from raft_actors.application.actor import ServerRow
-from raft_actors.cluster.caller.flushing import CLOSED_S
+from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
+from raft_actors.cluster.caller.flushing import CLOSED_S, FLUSH_TIMEOUT_S
+from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.placement import members_named
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
@@ -43,27 +45,17 @@ class _StepFailed(Exception):
     """The message says why."""
 
 
-class _Stall:
-    """Measures the time since a step's progress last had a new value."""
-
-    def __init__(self) -> None:
-        self._progress: dict[object, object] = {}
-        self._since_s = time.monotonic()
-
-    def seconds(self, progress: Mapping[Any, object]) -> float:
-        """A key that is missing from `progress` keeps its value: a member that answers now and then gets no further."""
-        if not progress.items() <= self._progress.items():
-            self._progress.update(progress)
-            self._since_s = time.monotonic()
-        return time.monotonic() - self._since_s
-
-
 class FinalSnapshot:
     """One shutdown's final snapshot. It uses only the given handles, so it never touches a later group of this name."""
 
     def __init__(
-        self, group: str, peers: Mapping[MemberId, Any], servers: Mapping[MemberId, Any], on_poll: Callable[[], object]
+        self,
+        group: str,
+        peers: Mapping[MemberId, Any],
+        servers: Mapping[MemberId, Any],
+        on_poll: Callable[[Deadline], object],
     ) -> None:
+        """`on_poll` is called many times a second, and notes the members' progress in the current step's deadline."""
         self._group, self._peers, self._servers, self._on_poll = group, peers, servers, on_poll
         self._index: int | None = None
         """The index at which the state hashes were equal."""
@@ -72,7 +64,7 @@ class FinalSnapshot:
         self._stopped: set[MemberId] = set()
         """The members whose peers said at the last poll that they have failed."""
 
-    def take(self, upload_s: float | None) -> None:
+    def take(self, upload_s: float | UseDefault | None) -> None:
         """Runs the steps. `upload_s` limits the upload to the archive, in seconds; None skips the upload."""
         try:
             self._index, members = self._agree()
@@ -94,10 +86,10 @@ class FinalSnapshot:
 
     def _agree(self) -> tuple[int, list[MemberId]]:
         """Returns the index of the log's last entry, and the members that have the same state hash there."""
-        stall, first_index = _Stall(), 0
-        progress: dict[MemberId, int] = {}
+        deadline = Deadline(USE_DEFAULT, SNAPSHOT_STALL_S)
+        first_index = 0
         while True:
-            logs = self._poll()
+            logs = self._poll(deadline)
             voters = frozenset().union(*(log.voters for log in logs.values())) or frozenset(self._peers)
             self._expected = self._peers.keys() & voters.union(*(log.others for log in logs.values()))
             needed = majority(len(voters))
@@ -111,12 +103,11 @@ class FinalSnapshot:
             if is_agreed and self._expected - self._stopped <= hashes.keys():  # also a member that is still starting
                 return index, sorted(hashes)
             # Each election adds entries. Applying those is no progress, or endless elections would never end this loop.
-            # Nor is a server's restart, after which it applies the same entries again.
             for each, row in rows.items():
-                progress[each] = max(progress.get(each, 0), min(row["applied_index"], first_index))
+                deadline.note(each, min(row["applied_index"], first_index))
             is_busy = any(log.snapshot_progress for log in logs.values())
             is_busy = is_busy or any(row["restoring"] for row in rows.values())
-            if stall.seconds(progress) > (SNAPSHOT_STALL_S if is_busy else STALL_S):
+            if deadline.has_passed or (not is_busy and deadline.stalled_s > STALL_S):
                 if is_agreed:
                     return index, sorted(hashes)
                 states = {(row["applied_index"], row["state_hash"]) for row in rows.values() if row["applied_index"]}
@@ -127,13 +118,13 @@ class FinalSnapshot:
 
     def _save(self, index: int, members: Collection[MemberId]) -> None:
         """Has each member write a snapshot that covers `index`, and warns of those that do not."""
-        waiting, stall = set(members), _Stall()
+        waiting = set(members)
+        deadline = Deadline(USE_DEFAULT, SNAPSHOT_STALL_S)
         answered_s = dict.fromkeys(waiting, time.monotonic())
         while waiting:
             answers = _ask({each: self._peers[each] for each in waiting}, "save_final_snapshot", index)
-            logs = self._poll()
+            logs = self._poll(deadline)
             answered_s |= dict.fromkeys(logs, time.monotonic())
-            stalled_s = stall.seconds({each: log.snapshot_progress for each, log in logs.items() if each in waiting})
             for member_id in sorted(waiting):
                 match answers.get(member_id):
                     case Saved():
@@ -142,31 +133,32 @@ class FinalSnapshot:
                         self._warn(f"member {member_id} took no snapshot: {why}")
                     case _ if time.monotonic() - answered_s[member_id] > STALL_S:
                         self._warn(f"member {member_id} stopped answering")
-                    case _ if stalled_s > SNAPSHOT_STALL_S:
+                    case _ if deadline.has_passed:
                         self._warn(f"the snapshot of member {member_id} made no progress for {SNAPSHOT_STALL_S:.0f} s")
                     case _:
                         continue
                 waiting.remove(member_id)
             time.sleep(POLL_S)
 
-    def _upload(self, index: int, timeout_s: float) -> None:
+    def _upload(self, index: int, timeout_s: float | UseDefault) -> None:
         """Waits until a restore from the archive would begin with a snapshot that covers `index`."""
-        began_s = led_s = time.monotonic()
+        deadline = Deadline(timeout_s, FLUSH_TIMEOUT_S)
+        led_s = time.monotonic()
         while True:
-            logs = self._poll(archive_index=index).values()
+            logs = self._poll(deadline, archive_index=index).values()
             if any(log.archived_snapshot_index >= index for log in logs):
                 return
             now_s = time.monotonic()
             error = next(filter(None, (log.archive_error for log in logs)), None)
             if error is None and any(log.final_index for log in logs):
                 led_s = now_s
-            if now_s - began_s > timeout_s or now_s - led_s > SNAPSHOT_STALL_S:
+            if deadline.has_passed or now_s - led_s > SNAPSHOT_STALL_S:
                 raise _StepFailed(f"the archive did not get the snapshot: {error or 'flush_timeout_s has passed'}")
             time.sleep(POLL_S)
 
-    def _poll(self, archive_index: int = 0) -> dict[MemberId, ClosedLog]:
+    def _poll(self, deadline: Deadline, archive_index: int = 0) -> dict[MemberId, ClosedLog]:
         """Keeps the logs closed, and returns the answers of the running peers."""
-        self._on_poll()
+        self._on_poll(deadline)
         answers = _ask(self._peers, "close_log", CLOSED_S, archive_index)
         self._stopped = {each for each, answer in answers.items() if answer is False}
         return {each: answer for each, answer in answers.items() if isinstance(answer, ClosedLog)}

@@ -29,6 +29,7 @@ from raft_actors.cluster.caller.lifecycle import (
     members_of,
     start_group,
 )
+from raft_actors.cluster.caller.member_work import MemberWork
 from raft_actors.cluster.caller.membership import change_settings
 from raft_actors.cluster.caller.progress import progress_of_start
 from raft_actors.cluster.caller.status import (
@@ -94,7 +95,7 @@ def start_and_write(
             began = start_group(options, given, deadline, phases)
             how = how if began == "running" else began  # a repetition keeps what an earlier round has done
             phases.report(AWAITING_LEADER)
-            index = _committed_write(options.group, deadline.at_s, deadline.timeout_s, phases)
+            index = _committed_write(options.group, deadline, phases)
         if settings := {option: float(given[option]) for option in DYNAMIC_SETTINGS if option in given}:
             change_settings(options.group, settings, deadline.at_s)
         if of_archive := {option: passed[option] for option in ARCHIVE_SETTINGS if option in given}:
@@ -156,12 +157,13 @@ def _warn(options: GroupOptions, began: Began) -> None:
         LOG.warning("store=%s %s", options.group, sentence)
 
 
-def _committed_write(group: str, deadline_s: float, timeout_s: float, phases: PhaseReporter) -> int | None:
+def _committed_write(group: str, deadline: Deadline, phases: PhaseReporter) -> int | None:
     """Commits one entry without commands, and returns its index. Raises `StartFailed`, `StartTimeout`, `Superseded`.
 
     Returns None if the keeper reports that the group has lost its majority, so that the start must follow its recovery.
     """
     blocked = Blocked()
+    work = MemberWork(group)
     diagnose_at_s = time.monotonic() + DIAGNOSE_S
     ask_keeper_at_s = diagnose_at_s
     while True:
@@ -178,19 +180,19 @@ def _committed_write(group: str, deadline_s: float, timeout_s: float, phases: Ph
                 begin_named(keeper_name(group), "wake")
                 rows = group_status(group, DIAGNOSE_S)
                 errors = each_reason_once({row.id: row.error for row in rows if row.error})
-                phases.report(AWAITING_LEADER, reasons=errors or archive_problem(rows) or "")
+                phases.report(AWAITING_LEADER, work.poll(deadline), reasons=errors or archive_problem(rows) or "")
                 # `Blocked` raises only after `evidence` has changed. Members that have stopped retrying count no
                 # failures, so the time then serves as a value that changes at every check.
                 evidence = sum(row.failure_count for row in rows) or diagnose_at_s
                 blocked.raise_if_lasting(blocked_by(group, rows), evidence)
                 diagnose_at_s = time.monotonic() + DIAGNOSE_S
-        if time.monotonic() > deadline_s:
+        if deadline.has_passed:
             rows = group_status(group)
             waiting_for = {row.id: row.error for row in rows if row.error}
             why = each_reason_once(waiting_for) or archive_problem(rows) or "no member reports a cause"
             cure = (rows and rows[0].advice) or f"run {shell_command(group, 'doctor')}, fix the cause, and start again"
             raise StartTimeout(
-                f"store {group!r} has members, but committed no write within {timeout_s:.0f} s ({why}); the members "
+                f"store {group!r} has members, but committed no write {deadline.describe()} ({why}); the members "
                 f"keep trying; {cure}",
                 waiting_for=waiting_for,
             )

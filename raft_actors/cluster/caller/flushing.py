@@ -15,16 +15,19 @@ from typing import Any, Final
 import ray
 from ray.exceptions import RayError, RayTaskError
 
-from raft_actors.client.timeouts import finite_s
+from raft_actors.client.timeouts import UseDefault
+from raft_actors.cluster.deadline import Deadline
 from raft_actors.core.types import MemberId
 from raft_actors.errors import FlushFailed, Superseded
 from raft_actors.network.actors import ANSWERED_S, begin
 
 FLUSH_TIMEOUT_S: Final = 30.0
-"""The default timeout of the final flush, in seconds."""
+"""Seconds without progress after which the final flush fails, unless the caller has set a timeout."""
 ROUND_S: Final = 30.0
 """The maximum length of one round of requests to the members. If a shutdown is interrupted, its last request therefore
 expires soon and the members accept writes again, however long the shutdown's timeout was."""
+ROUND_S_MIN: Final = 2.0
+"""Under the default timeout no round is shorter, so that the leader has time to name the cause of a failure."""
 CLOSED_S: Final = 60.0
 """Seconds after the end of a round for which the members still reject writes. A shutdown stops them much sooner."""
 ERROR_GRACE_S: Final = 1.0
@@ -34,8 +37,8 @@ POLL_S: Final = 0.05
 
 def end_archive(
     peers: Mapping[MemberId, Any],
-    timeout_s: float,
-    on_round: Callable[[], object] = lambda: None,
+    timeout_s: float | UseDefault | None,
+    on_poll: Callable[[Deadline], object] = lambda _: None,
     *,
     verifies: bool = False,
 ) -> None:
@@ -44,29 +47,34 @@ def end_archive(
     Before the leader records the clean shutdown in the archive, it lists the objects that a restore needs, and also
     reads them if `verifies` is set. The leader replaces any that are lost.
 
-    A long timeout is split into rounds, and `on_round` is called after each round except the last. The rounds have
-    equal length, so that the last round is long enough to learn the cause of a failure.
+    A long wait is split into rounds. The rounds have equal length, so that the last round is long enough to learn the
+    cause of a failure. `on_poll` is called many times a second, and notes the upload's progress in the deadline.
 
     Call this only for a group that has an archive, and while its servers are running. Raises `FlushFailed` or
     `Superseded`.
     """
-    deadline_s = time.monotonic() + finite_s(timeout_s)
+    deadline = Deadline(timeout_s, FLUSH_TIMEOUT_S)
     while True:
-        left_s = deadline_s - time.monotonic()
-        rounds_left = math.ceil(left_s / ROUND_S)
-        if rounds_left <= 1:  # only the last round's `FlushFailed` is raised
-            return _round(peers, left_s, verifies)
-        with contextlib.suppress(FlushFailed):
-            return _round(peers, left_s / rounds_left, verifies)
-        on_round()
+        until_s = deadline.at_s
+        rounds_left = max(1, math.ceil(deadline.left_s / ROUND_S))
+        round_s = deadline.left_s / rounds_left
+        if deadline.is_default:
+            round_s = max(round_s, ROUND_S_MIN)
+        try:
+            return _round(peers, round_s, verifies, lambda: on_poll(deadline))
+        except FlushFailed:
+            was_extended = deadline.at_s > until_s
+            if rounds_left == 1 and not was_extended:
+                raise
 
 
-def _round(peers: Mapping[MemberId, Any], timeout_s: float, verifies: bool) -> None:
+def _round(peers: Mapping[MemberId, Any], timeout_s: float, verifies: bool, on_poll: Callable[[], object]) -> None:
     """Asks every peer, since any may be the leader, and asks again until one has ended the archive. After the deadline
     no request is sent, and those in flight (`asked`) get `ERROR_GRACE_S` to answer."""
     deadline_s = time.monotonic() + timeout_s
     asked: dict[Any, MemberId] = {}
     while (left_s := deadline_s - time.monotonic()) > -ERROR_GRACE_S and (asked or left_s > 0):
+        on_poll()
         to_ask = set(peers).difference(asked.values()) if left_s > 0 else ()
         for member_id in to_ask:
             if (ref := begin(peers[member_id], "end_archive", left_s, left_s + CLOSED_S, verifies)) is not None:

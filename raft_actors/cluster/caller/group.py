@@ -21,7 +21,7 @@ from raft_actors.client.operation import FlushRequest, Request
 from raft_actors.client.operation_rows import Records
 from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.client.shared_client import Requester, shared_caller
-from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_or_default_s, limit_s
+from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_or_default_s
 from raft_actors.closing import Closing
 from raft_actors.cluster.caller.arguments import (
     binding_arguments,
@@ -29,7 +29,6 @@ from raft_actors.cluster.caller.arguments import (
     shared_arguments,
 )
 from raft_actors.cluster.caller.first_write import start_and_write
-from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
 from raft_actors.cluster.caller.lifecycle import (
     Progress,
     members_of,
@@ -43,7 +42,7 @@ from raft_actors.cluster.caller.status import (
     MemberStatus,
     group_status,
 )
-from raft_actors.cluster.deadline import start_limit_s
+from raft_actors.cluster.deadline import total_limit_s
 from raft_actors.cluster.options import Began
 from raft_actors.config import RaftConfig
 from raft_actors.errors import ConfigError, WrongArgumentType
@@ -132,8 +131,8 @@ def start(
         runtime_env: Ray runtime environment for the members. They do not inherit the runtime environment of this job.
             Nodes that lack raft-actors or the state machine's package get this process's copy without it.
         start_timeout_s: Seconds that the start may take; None means no limit. Time spent waiting for the archive's
-            previous owner, or on a download that is making progress, is not included. The default is 60, plus the time
-            in which Ray installs packages for the members, up to Ray's own limit.
+            previous owner, or on a download that is making progress, is not included. By default, the start waits while
+            Ray installs packages or the members load their state, and gives up after 60 s without progress.
         on_progress: Called with a line such as "starting members: 2 of 3 ready" whenever the start advances.
             `raft_actors.Progress` lists the phases. By default, a start that takes over 3 s prints such lines to
             stderr.
@@ -187,7 +186,7 @@ def start(
         "allow_unsafe_data_dir": allow_unsafe_data_dir or None,
         "record_bytes_max": record_bytes_max,
     }
-    with head_timeout(start_limit_s(start_timeout_s)):
+    with head_timeout(total_limit_s(start_timeout_s)):
         began = start_and_write(options, passed, start_timeout_s, on_progress)
         group = connect(name)
     group.began = began
@@ -372,7 +371,7 @@ class Group(Closing):
         return Members(self.name)
 
     def shutdown(
-        self, *, delete_data: bool = False, flush: bool = True, flush_timeout_s: float | None = FLUSH_TIMEOUT_S
+        self, *, delete_data: bool = False, flush: bool = True, flush_timeout_s: float | UseDefault | None = USE_DEFAULT
     ) -> None:
         """Stops every member cleanly, and closes this handle.
 
@@ -383,7 +382,8 @@ class Group(Closing):
             delete_data: Whether to also delete the members' data directories. An archive at `storage_path` is kept.
             flush: Whether a group with a `storage_path` first stops accepting writes and uploads all acknowledged
                 writes.
-            flush_timeout_s: Seconds that this upload may take. The upload of the snapshot may take as long again.
+            flush_timeout_s: Seconds that this upload may take. The upload of the snapshot may take as long again. By
+                default, each upload gives up only after 30 s without progress.
 
         Raises:
             FlushFailed: The last writes could not be uploaded. The members are stopped, and nothing is deleted.
@@ -392,9 +392,7 @@ class Group(Closing):
             ConfigError: `flush_timeout_s` is invalid. Nothing was stopped.
         """
         self.close()
-        stop = partial(
-            stop_group, self.name, delete_data=delete_data, flush=flush, flush_timeout_s=limit_s(flush_timeout_s)
-        )
+        stop = partial(stop_group, self.name, delete_data=delete_data, flush=flush, flush_timeout_s=flush_timeout_s)
         if is_ray_client():
             shut_down_as_task(stop)
         else:

@@ -34,6 +34,7 @@ from raft_actors.cluster.actors import (
     peers_were_made_with,
 )
 from raft_actors.cluster.caller.keeper_creation import could_not_be_made, create_keeper
+from raft_actors.cluster.caller.member_work import MemberWork
 from raft_actors.cluster.caller.shutdown import end_keeper
 from raft_actors.cluster.caller.unused_arguments import unused_code, unused_requests
 from raft_actors.cluster.deadline import Deadline
@@ -136,6 +137,7 @@ def _start_or_attach(
     first: StartProgress | None = None  # the keeper's first answer to this caller
     progress: StartProgress | None = None
     blocked, saw_recovery = Blocked(), False
+    work = MemberWork(options.group)
 
     def ask(method: str) -> Any:
         return _within(getattr(keeper, method).remote(), deadline.at_s, options.group)
@@ -176,7 +178,7 @@ def _start_or_attach(
         is_retrying = progress["stuck"] or set(progress["failed"]) - {*progress["stopped"], *progress["crashes"]}
         evidence = progress["failure_count"] if is_retrying else progress["rounds"]
         blocked.raise_if_lasting(_why_blocked(options.group, progress), evidence)
-        _report(phases, progress)
+        _report(phases, progress, work.poll(deadline))
         if deadline.has_passed:
             raise _timed_out(options.group, deadline, progress)
         time.sleep(POLL_S)
@@ -211,7 +213,7 @@ def _next_progress(keeper: Any, group: str, deadline: Deadline, last: StartProgr
 
 def _timed_out(group: str, deadline: Deadline, progress: StartProgress) -> StartTimeout:
     return StartTimeout(
-        f"store {group!r} did not start within {deadline.timeout_s:.0f} s ({how_far(progress)}); it keeps "
+        f"store {group!r} did not start {deadline.describe()} ({how_far(progress)}); it keeps "
         "trying: fix the cause, or shut it down",
         waiting_for=dict(progress["waiting_for"]),
     )
@@ -331,11 +333,11 @@ def _within(ref: Any, deadline_s: float, group: str, *, made_here: bool = False)
         raise _KeeperEnded(last_line(failure)) from failure
 
 
-def _report(phases: PhaseReporter, progress: StartProgress) -> None:
+def _report(phases: PhaseReporter, progress: StartProgress, work: str = "") -> None:
     # This caller is still waiting: for the members' settings, or for the keeper that follows a stopped one.
     phase = {SUPERVISING: STARTING_MEMBERS, STOPPED: STARTING_KEEPER}.get(progress["phase"], progress["phase"])
     ready = "{} of {} ready".format(*progress["ready"]) if phase == STARTING_MEMBERS else None
-    detail = "; ".join(filter(None, (ready, progress["problem"])))
+    detail = "; ".join(filter(None, (ready, progress["problem"], work)))
     phases.report(phase, detail, reasons=each_reason_once(progress["waiting_for"]))
 
 

@@ -27,9 +27,12 @@ from functools import partial, wraps
 from typing import Any, Final, NoReturn, ParamSpec, TypeVar, cast
 
 from raft_actors.client.discovery import group_options
-from raft_actors.client.timeouts import limit_s
+from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_s
 from raft_actors.cluster.actors import ask_members, ask_membership, members_with_actors, peers_of
 from raft_actors.cluster.annotations import Annotations
+from raft_actors.cluster.caller.member_work import MemberWork
+from raft_actors.cluster.caller.progress import printed_progress
+from raft_actors.cluster.deadline import Deadline, total_limit_s
 from raft_actors.cluster.nodes import live_nodes, survey
 from raft_actors.cluster.options import MEMBERS_MAX
 from raft_actors.cluster.placement import names
@@ -96,10 +99,11 @@ NOT_PERSISTENT: Final = (
     "mount a volume there, or start the store with a storage_path"
 )
 """Why no member may move to a node. It is formatted with the node's `NodeReport`."""
+_NO_KEEPER: Final = "the keeper, which creates members, is not running; call kv.start to restart the keeper"
 
 TIMEOUT_S: Final = 10.0
 FILL_TIMEOUT_S: Final = 300.0
-"""Default timeout for a new member to become a voter. It is long because the member must receive the whole state."""
+"""Seconds without progress after which the wait for a new member fails. Ray may first have to launch a machine."""
 ASK_TIMEOUT_S: Final = 2.0
 POLL_S: Final = 0.1
 FILL_POLL_S: Final = 0.3
@@ -138,7 +142,7 @@ def _within_timeout(method: Callable[P, T]) -> Callable[P, T]:
 
     @wraps(method)
     def bounded(*arguments: P.args, **options: P.kwargs) -> T:
-        with head_timeout(limit_s(cast("float | None", options.get("timeout_s", default_s)))):
+        with head_timeout(total_limit_s(cast("float | UseDefault | None", options.get("timeout_s", default_s)))):
             return method(*arguments, **options)
 
     return bounded
@@ -180,7 +184,7 @@ class Members:
         member_id: int | None = None,
         *,
         node: str | None = None,
-        timeout_s: float | None = FILL_TIMEOUT_S,
+        timeout_s: float | UseDefault | None = USE_DEFAULT,
         on_progress: Progress | None = None,
     ) -> int:
         """Adds a member, and waits until it votes.
@@ -188,8 +192,9 @@ class Members:
         Args:
             member_id: The new member's id; by default the lowest free one.
             node: Where to place the member: an address, a node id or LABEL=VALUE. By default the keeper chooses.
-            timeout_s: Seconds that the call may take.
+            timeout_s: Seconds that the call may take. By default, it gives up only after 300 s without progress.
             on_progress: Called with a line such as "replicating to member 3: 120 entries behind" when progress changes.
+                By default, a call that takes over 3 s prints such lines to stderr.
 
         Returns:
             The member's id.
@@ -198,7 +203,7 @@ class Members:
             MembershipError: The id is already in use, or `timeout_s` has passed. After a timeout the keeper continues
                 to add the member: call `add` again with the member's id to keep waiting.
         """
-        deadline_s, change_deadline_s = self._deadlines(limit_s(timeout_s))
+        deadline, change_deadline_s = self._deadlines(timeout_s)
         self._require_node(node)
         wanted: list[int] = []  # empty, or the id that `change` has chosen last
 
@@ -224,41 +229,47 @@ class Members:
             return AddMember(member=Member(member_id=MemberId(new), directory_id=EMPTY_SLOT, voter=False))
 
         self._change(change, change_deadline_s)
-        self._fill(MemberId(wanted[0]), node, deadline_s, on_progress)
+        self._fill(MemberId(wanted[0]), node, deadline, on_progress)
         return wanted[0]
 
     @_within_timeout
-    def wait_for_all(self, *, timeout_s: float | None = FILL_TIMEOUT_S, on_progress: Progress | None = None) -> None:
+    def wait_for_all(
+        self, *, timeout_s: float | UseDefault | None = USE_DEFAULT, on_progress: Progress | None = None
+    ) -> None:
         """Waits until every slot has a voter. Use it after a restore or a recovery, while the keeper fills the slots.
 
         Args:
-            timeout_s: Seconds that the call may take.
+            timeout_s: Seconds that the call may take. By default, it gives up only after 300 s without progress.
             on_progress: Called with a line such as "replicating to member 3: 120 entries behind" when progress changes.
+                By default, a call that takes over 3 s prints such lines to stderr.
 
         Raises:
             MembershipError: `timeout_s` has passed. The keeper continues to fill the slots.
         """
-        deadline_s = time.monotonic() + limit_s(timeout_s)
+        deadline = Deadline(timeout_s, FILL_TIMEOUT_S)
         while True:
-            view = self._view(deadline_s)
+            view = self._view(deadline.at_s)
             moving = {member_id for move in view.moves for member_id in move}
             unfilled = [
                 member.member_id for member in view.members if not member.voter and member.member_id not in moving
             ]
             if not unfilled:
                 return
-            self._fill(unfilled[0], None, deadline_s, on_progress)
+            self._fill(unfilled[0], None, deadline, on_progress)
 
     @_within_timeout
-    def rebalance(self, *, timeout_s: float | None = FILL_TIMEOUT_S, on_progress: Progress | None = None) -> int:
+    def rebalance(
+        self, *, timeout_s: float | UseDefault | None = USE_DEFAULT, on_progress: Progress | None = None
+    ) -> int:
         """Moves members that share a machine to machines without a member, while the store serves requests.
 
         Use this method after a store has started on a small Ray cluster, such as a lone head, and workers have joined.
         A member that moves gets a new id, and keeps its new node from being scaled down.
 
         Args:
-            timeout_s: Seconds that the call may take.
+            timeout_s: Seconds that the call may take. By default, it gives up only after 300 s without progress.
             on_progress: Called with a line such as "replicating to member 3: 120 entries behind" when progress changes.
+                By default, a call that takes over 3 s prints such lines to stderr.
 
         Returns:
             The number of machines that the members are on afterwards.
@@ -267,28 +278,38 @@ class Members:
             MembershipError: The store has a `placement`. Or the free machines cannot run a member, or their disks are
                 lost with their containers. Or `timeout_s` has passed; the keeper then continues.
         """
-        deadline_s, change_deadline_s = self._deadlines(limit_s(timeout_s))
+        deadline, change_deadline_s = self._deadlines(timeout_s)
         peers = self._voting_peers(self._view(change_deadline_s))
         machines = len({peer["node"] for peer in peers})
         spread = min(len(peers), machines + len(self._free_machines(peers, change_deadline_s)))
         if spread == machines:
             return machines
-        self._annotate(lambda old: replace(old, target_spread=max(old.target_spread, spread)), deadline_s)
+        self._annotate(lambda old: replace(old, target_spread=max(old.target_spread, spread)), deadline.at_s)
         ask(keeper_name(self._group), "wake", timeout_s=ASK_TIMEOUT_S)
+        with printed_progress(self._group, on_progress, "", lambda: f"on {spread} machines") as report:
+            self._wait_for_spread(spread, deadline, report)
+        return spread
+
+    def _wait_for_spread(self, spread: int, deadline: Deadline, report: Progress) -> None:
+        """Waits until the voters are on `spread` machines, and no member is moving."""
         reported = ""
+        work: dict[MemberId, MemberWork] = {}
         while True:
             with _outcome_unknown_if(True):
-                view = self._view(deadline_s)
+                view = self._view(deadline.at_s)
             if not view.moves and len({peer["node"] for peer in self._voting_peers(view)}) >= spread:
-                return spread
+                return
             joining = next((member for member in view.members if not member.voter), None)
-            keeper = find_actor(keeper_name(self._group))
-            sentence = "waiting for the keeper" if joining is None else self._describe_progress(joining, keeper, None)
-            if sentence != reported and on_progress is not None:
-                on_progress(sentence)
+            sentence = "waiting for the keeper"
+            if joining is not None:
+                keeper = find_actor(keeper_name(self._group))
+                its_work = work.setdefault(joining.member_id, MemberWork(self._group, joining.member_id))
+                sentence = _note_progress(joining, its_work, deadline, _NO_KEEPER if keeper is None else None)
+            if sentence != reported:
+                report(sentence)
             reported = sentence
             time.sleep(FILL_POLL_S)
-            if time.monotonic() > deadline_s:
+            if deadline.has_passed:
                 raise MembershipError(
                     f"the members of store {self._group!r} are not on {spread} machines yet, and the timeout has "
                     f"passed ({reported}): the store continues to move them; see `raft-kv member list`",
@@ -351,7 +372,7 @@ class Members:
         member_id: int,
         *,
         node: str | None = None,
-        timeout_s: float | None = FILL_TIMEOUT_S,
+        timeout_s: float | UseDefault | None = USE_DEFAULT,
         on_progress: Progress | None = None,
     ) -> None:
         """Replaces the member's directory with an empty one, and waits until the member votes again.
@@ -366,14 +387,15 @@ class Members:
         Args:
             member_id: The member's id.
             node: Where to place the member: an address, a node id or LABEL=VALUE. By default the keeper chooses.
-            timeout_s: Seconds that the call may take.
+            timeout_s: Seconds that the call may take. By default, it gives up only after 300 s without progress.
             on_progress: Called with a line such as "replicating to member 3: 120 entries behind" when progress changes.
+                By default, a call that takes over 3 s prints such lines to stderr.
 
         Raises:
             MembershipError: The member does not exist or is the only voter, or too few of the remaining voters answer
                 to form a majority.
         """
-        deadline_s, change_deadline_s = self._deadlines(limit_s(timeout_s))
+        deadline, change_deadline_s = self._deadlines(timeout_s)
         self._require_node(node)
         member = self._find_member(member_id, change_deadline_s)
         if member.voter:
@@ -389,8 +411,8 @@ class Members:
             self._change(change, change_deadline_s)
         # Only now, or the keeper might begin to move this very member.
         with _outcome_unknown_if(member.voter):
-            self._annotate(lambda old: replace(old, disk_repairs=replace(old.disk_repairs, times_s=())), deadline_s)
-        self._fill(member.member_id, node, deadline_s, on_progress)
+            self._annotate(lambda old: replace(old, disk_repairs=replace(old.disk_repairs, times_s=())), deadline.at_s)
+        self._fill(member.member_id, node, deadline, on_progress)
 
     @_within_timeout
     def move_leader(self, to: int | None = None, *, timeout_s: float | None = TIMEOUT_S) -> int:
@@ -447,11 +469,11 @@ class Members:
 
     # -- asking -------------------------------------------------------------------------------------------------------
 
-    def _deadlines(self, timeout_s: float) -> tuple[float, float]:
+    def _deadlines(self, timeout_s: float | UseDefault | None) -> tuple[Deadline, float]:
         """Returns the deadlines of the whole call and of its first change. The first change gets less time, because it
         either commits quickly or does not commit at all."""
-        now_s = time.monotonic()
-        return now_s + timeout_s, now_s + min(timeout_s, TIMEOUT_S)
+        deadline = Deadline(timeout_s, FILL_TIMEOUT_S)
+        return deadline, min(deadline.at_s, time.monotonic() + TIMEOUT_S)
 
     def _require_node(self, node: str | None) -> None:
         if node is not None and not any(names(node, each) for each in live_nodes()):
@@ -625,26 +647,31 @@ class Members:
 
     # -- the keeper's part --------------------------------------------------------------------------------------------
 
-    def _fill(self, member_id: MemberId, node: str | None, deadline_s: float, on_progress: Progress | None) -> None:
+    def _fill(self, member_id: MemberId, node: str | None, deadline: Deadline, on_progress: Progress | None) -> None:
+        with printed_progress(self._group, on_progress, "", lambda: f"member {member_id} votes") as report:
+            self._wait_for_voter(member_id, node, deadline, report)
+
+    def _wait_for_voter(self, member_id: MemberId, node: str | None, deadline: Deadline, report: Progress) -> None:
         """Waits until the slot has a voter. Repeats the request for `node`, because the keeper may forget the
         request."""
         reported = ""
+        work = MemberWork(self._group, member_id)
         while True:
             with _outcome_unknown_if(True):
-                member = self._find_member(member_id, deadline_s)
+                member = self._find_member(member_id, deadline.at_s)
             if member.voter:
                 return
             keeper = find_actor(keeper_name(self._group))
-            problem = None
+            problem = _NO_KEEPER if keeper is None else None
             if keeper is not None and member.directory_id is None:
                 note_change()
                 problem = answer_of(begin(keeper, "fill", int(member_id), node), ASK_TIMEOUT_S)
-            sentence = self._describe_progress(member, keeper, problem)
-            if sentence != reported and on_progress is not None:
-                on_progress(sentence)
+            sentence = _note_progress(member, work, deadline, problem)
+            if sentence != reported:
+                report(sentence)
             reported = sentence
             time.sleep(FILL_POLL_S)
-            if time.monotonic() > deadline_s:
+            if deadline.has_passed:
                 raise MembershipError(
                     f"member {member_id} of store {self._group!r} is not a voter yet, and the timeout has passed "
                     f"({reported}): the store continues to add it; follow the progress with `raft-kv member list`",
@@ -652,15 +679,19 @@ class Members:
                     retryable=True,
                 )
 
-    def _describe_progress(self, member: MemberView, keeper: Any, problem: str | None) -> str:
-        if member.directory_id is None:
-            if keeper is None:
-                problem = "the keeper, which creates members, is not running; call kv.start to restart the keeper"
-            return f"starting member {member.member_id}: {problem or 'creating an empty data directory'}"
-        status = ask(peer_name(self._group, member.member_id), "status", timeout_s=ASK_TIMEOUT_S)
-        snapshot = (status or {}).get("snapshot")
-        lag = f"{member.lag} entries behind" if member.lag is not None else "no reply to the leader yet"
-        return f"replicating to member {member.member_id}: {lag}" + (f", {snapshot}" if snapshot else "")
+
+def _note_progress(member: MemberView, work: MemberWork, deadline: Deadline, problem: str | None) -> str:
+    """Notes a joining member's progress in `deadline`, and describes it. `problem` says why its slot is still empty."""
+    if member.directory_id is None:
+        return f"starting member {member.member_id}: {problem or 'creating an empty data directory'}"
+    detail = "no reply to the leader yet"
+    if member.lag is not None:
+        # Only a smaller lag is progress: a member that receives entries more slowly than clients write never votes.
+        deadline.note((member.member_id, "lag"), -member.lag)
+        detail = f"{member.lag} entries behind"
+    if line := work.poll(deadline):
+        detail += f"; {line}"
+    return f"replicating to member {member.member_id}: {detail}"
 
 
 def change_settings(group: str, settings: Mapping[str, float], deadline_s: float) -> None:

@@ -2,7 +2,8 @@
 
 `stop_group` removes injected faults, tells the *keeper* (the actor that supervises the members) to stop restarting
 them, uploads the last writes if the group has an archive, stops the members, deletes their data if asked to, and
-finally kills the keeper. Before the upload, a group with a user's class takes a snapshot (final_snapshot.py).
+finally kills the keeper. Before the upload, the members take a snapshot: those of a user's class always
+(final_snapshot.py), and those of a store if their log is long.
 
 Two other things can happen during a shutdown, and the code checks for both between its steps:
 
@@ -16,7 +17,7 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeAlias
 
 import ray
@@ -25,9 +26,13 @@ from ray.exceptions import RayActorError, RayError, RayTaskError
 from raft_actors.client.discovery import RunningOptions
 from raft_actors.client.sender import check_timeout
 from raft_actors.client.shared_client import end_clients
+from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_s
 from raft_actors.cluster.actors import members_with_actors, peers_of, peers_were_made_with, servers_of
 from raft_actors.cluster.caller.final_snapshot import FinalSnapshot
-from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S, end_archive
+from raft_actors.cluster.caller.flushing import end_archive
+from raft_actors.cluster.caller.member_work import MemberWork
+from raft_actors.cluster.caller.progress import printed_progress
+from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.nodes import TASK, live_nodes, run_on, supply_nodes, survey
 from raft_actors.cluster.placement import directories_with_data
 from raft_actors.cluster.recorder import stop_recorder
@@ -60,8 +65,8 @@ are extended after a restart by the time that had passed since the last entry.""
 CATCH_UP_S: Final = 1.0
 """Seconds that the leader gets to replicate its last entries to the *standbys*: the voters that a majority
 does not need, which get their entries with a delay."""
-SNAPSHOT_SHARE: Final = 0.5
-"""The fraction of the shutdown's timeout that the members may spend on a final snapshot."""
+SNAPSHOT_S_MAX: Final = 86_400.0
+"""Seconds for which a peer waits for a requested snapshot at most. Its caller gives up when the snapshot stalls."""
 END_FAULTS_S: Final = 15.0
 """Seconds that the fault injector gets to remove and record its active faults, even on unresponsive machines."""
 NAME_WAIT_S: Final = 10.0
@@ -86,7 +91,7 @@ def stop_group(
     *,
     delete_data: bool,
     flush: bool = True,
-    flush_timeout_s: float = FLUSH_TIMEOUT_S,
+    flush_timeout_s: float | UseDefault | None = USE_DEFAULT,
     has_quorum: bool = True,
 ) -> None:
     """Shuts every member down by calling its peer's `kill()`.
@@ -94,8 +99,9 @@ def stop_group(
     The keeper is told to stop first, or it would restart the members. The keeper's actor is killed last: while it holds
     the group's name, no start can succeed and adopt members that are shutting down.
 
-    `STEP_TIMEOUT_S` limits each step except the flush, which `flush_timeout_s` limits, and the final snapshot of a
-    user's class, which may take as long as it makes progress. `has_quorum=False` skips that snapshot, which needs one.
+    `STEP_TIMEOUT_S` limits each step except the last snapshot and the flush, which may take as long as they make
+    progress. A `flush_timeout_s` limits the flush, and a store's snapshot. `has_quorum=False` skips the snapshot of a
+    user's class, which needs a quorum.
 
     An actor that is already dead is not an error. Raises `UnknownStore`, `HeadUnreachable`, or `PeerFailed` with the
     failures that members recorded. Raises `FlushFailed` or `Superseded` if `flush` is set and the last writes could not
@@ -103,7 +109,9 @@ def stop_group(
     """
     require_ray()
     check_group(group)
-    check_timeout(flush_timeout_s, "flush_timeout_s")
+    if not isinstance(flush_timeout_s, UseDefault):
+        flush_timeout_s = limit_s(flush_timeout_s)
+        check_timeout(flush_timeout_s, "flush_timeout_s")
     keeper = find_actor(keeper_name(group))
     is_there = bool(members_with_actors(group)) or keeper is not None  # only listing actors needs Ray's head
     failures = _stop_injector_and_recorder(group)
@@ -111,9 +119,16 @@ def stop_group(
         raise unknown_store(group)
     note_change()
     try:
-        member_failures, unflushed = _stop_keeper_and_members(
-            group, keeper, delete_data=delete_data, flush_s=flush_timeout_s if flush else None, has_quorum=has_quorum
-        )
+        with printed_progress(group, None, "", lambda: "stopped") as report:
+            member_failures, unflushed = _stop_keeper_and_members(
+                group,
+                keeper,
+                report,
+                delete_data=delete_data,
+                flush=flush,
+                timeout_s=flush_timeout_s,
+                has_quorum=has_quorum,
+            )
         failures += member_failures
         if find_actor(keeper_name(group)) in (None, keeper):  # no new group has taken the name
             # Again, because the next group would adopt a recorder or an injector that was created meanwhile.
@@ -157,18 +172,32 @@ def _stopped_without_flush(group: str, cause: Unflushed) -> Unflushed:
 
 
 def _stop_keeper_and_members(
-    group: str, keeper: Any, *, delete_data: bool, flush_s: float | None, has_quorum: bool = True
+    group: str,
+    keeper: Any,
+    report: Callable[[str], None],
+    *,
+    delete_data: bool,
+    flush: bool,
+    timeout_s: float | UseDefault,
+    has_quorum: bool = True,
 ) -> tuple[list[str], Unflushed | None]:
     """Stops the keeper (if any), flushes to the archive, kills the members, and deletes their data if requested.
 
     Returns the members' failures, and the flush's error if it failed. After a failed flush, nothing is deleted.
-    `flush_s` is the timeout of the flush; None skips the flush.
+    `timeout_s` is the caller's `flush_timeout_s`. `report` shows the progress.
 
     If Ray restarts the keeper during the shutdown, the keeper recreates the missing members. In that case all members
     are killed a second time.
     """
     paths = _paths_of(group, keeper)
     storage_path = None if paths is None else paths.get("storage_path")
+    work = MemberWork(group)
+
+    def on_poll(deadline: Deadline) -> None:
+        # A stopped keeper exits unless it is called regularly, and that would free its name for another start.
+        begin(keeper, "stop")
+        if line := work.poll(deadline):
+            report(f"shutting down: {line}")
 
     def delete() -> list[str]:
         if not delete_data:
@@ -179,29 +208,34 @@ def _stop_keeper_and_members(
     process_id = None if keeper is None else answer_of(keeper.stop.remote(), STEP_TIMEOUT_S)
     if keeper is not None and process_id is None:
         end_keeper(group, keeper)
-    final, upload_s = None, flush_s if storage_path else None
+    final = None
+    upload_s = timeout_s if flush and storage_path else None
     has_user_class = bool(paths and paths.get("has_user_class"))
     if has_user_class and has_quorum and (upload_s or not delete_data) and (peers := peers_of(group)):
-        # A stopped keeper exits unless it is called regularly, and that would free its name for another start.
-        final = FinalSnapshot(group, peers, servers_of(group), on_poll=lambda: begin(keeper, "stop"))
+        final = FinalSnapshot(group, peers, servers_of(group), on_poll)
         final.take(upload_s)
         if find_actor(keeper_name(group)) not in (None, keeper):
             return [OVERTAKEN], None
+    # A user's state gets no snapshot but the final one, because the members may not agree on that state.
+    if not has_user_class and not delete_data:
+        # Before the flush, because the members reject writes only for a minute after it.
+        _shorten_replay(peers_of(group), timeout_s, on_poll)
+        if process_id is not None and find_actor(keeper_name(group)) not in (None, keeper):
+            return [OVERTAKEN], None
     unflushed = None
-    if flush_s and paths and storage_path:
-        unflushed = _flush(group, keeper, paths["data_dir"], flush_s, verifies=delete_data)
+    if flush and paths and storage_path:
+        unflushed = _flush(group, paths["data_dir"], timeout_s, on_poll, verifies=delete_data)
     if unflushed is not None and process_id is not None and not _has_its_name(group, keeper):
         return [], unflushed  # another shutdown finished first; the members may belong to a new group
     delete_data = delete_data and unflushed is None
-    # A user's state gets no snapshot but the final one, because the members may not agree on that state.
-    failures = _end_members(group, STEP_TIMEOUT_S, with_snapshots=not (delete_data or has_user_class), final=final)
+    failures = _end_members(group, STEP_TIMEOUT_S, final=final)
     deletion_failures = delete()
     # `stop` returns an id of the keeper's process. Another id means a restart, and no answer leaves a restart possible.
     may_have_restarted = process_id is not None and answer_of(keeper.stop.remote(), STEP_TIMEOUT_S) != process_id
     # If another keeper holds the name, another process has shut this group down, and the members are a new group's.
     if may_have_restarted and _has_its_name(group, keeper):
         end_keeper(group, keeper)
-        failures += _end_members(group, STEP_TIMEOUT_S, with_snapshots=False)
+        failures += _end_members(group, STEP_TIMEOUT_S)
         deletion_failures = delete()
     if delete_data and storage_path:
         LOG.warning(
@@ -213,15 +247,34 @@ def _stop_keeper_and_members(
     return failures + deletion_failures, unflushed
 
 
+def _shorten_replay(
+    peers: Mapping[MemberId, Any], timeout_s: float | UseDefault, on_poll: Callable[[Deadline], None]
+) -> None:
+    """Has each member with a long log take a snapshot. That only shortens the next start, so a failure is ignored."""
+    deadline = Deadline(timeout_s, STEP_TIMEOUT_S)
+    for peer in peers.values():
+        begin(peer, "drain_archive", 0.0)  # the upload of the last writes must not wait for a slow snapshot
+    asked = (begin(peers[each], "shorten_replay", SNAPSHOT_S_MAX) for each in _answering(peers))
+    calls = [call for call in asked if call is not None]
+    while len(wait_for_all(calls, POLL_S)) < len(calls):
+        on_poll(deadline)
+        if deadline.has_passed or deadline.stalled_s > STEP_TIMEOUT_S:
+            return
+
+
 def _flush(
-    group: str, keeper: Any, data_dir: str | None, timeout_s: float, *, verifies: bool = False
+    group: str,
+    data_dir: str | None,
+    timeout_s: float | UseDefault,
+    on_poll: Callable[[Deadline], None],
+    *,
+    verifies: bool = False,
 ) -> Unflushed | None:
     """Makes the group reject writes, uploads all its writes, and checks the archive. Returns the error, if any."""
     if peers := peers_of(group):
         _stamp_log(group)
         try:
-            # A stopped keeper exits unless it is called regularly, and that would free its name for another start.
-            end_archive(peers, timeout_s, on_round=lambda: keeper is None or begin(keeper, "stop"), verifies=verifies)
+            end_archive(peers, timeout_s, on_poll, verifies=verifies)
         except (FlushFailed, Superseded) as failure:
             return failure
     elif directories_with_data(survey(live_nodes(), data_dir, group)):
@@ -250,19 +303,10 @@ def end_keeper(group: str, keeper: Any) -> None:
         time.sleep(POLL_S)
 
 
-def _end_members(
-    group: str, timeout_s: float, *, with_snapshots: bool, final: FinalSnapshot | None = None
-) -> list[str]:
-    """Kills the actors of all members. Returns a message for each member that did not shut down cleanly.
-
-    A last snapshot only shortens the next start, so one that fails or is late is ignored.
-    """
+def _end_members(group: str, timeout_s: float, *, final: FinalSnapshot | None = None) -> list[str]:
+    """Kills the actors of all members. Returns a message for each member that did not shut down cleanly."""
     peers = peers_of(group)
     answering = _answering(peers)
-    if with_snapshots:
-        began_s, snapshot_s = time.monotonic(), timeout_s * SNAPSHOT_SHARE
-        answers_of({each: begin(peers[each], "shorten_replay", snapshot_s) for each in answering}, snapshot_s)
-        timeout_s -= min(snapshot_s, time.monotonic() - began_s)
     for server in _stamp_log(group):
         ray.kill(server, no_restart=True)
     answers_of({each: begin(peers[each], "await_followers", CATCH_UP_S) for each in answering}, CATCH_UP_S)

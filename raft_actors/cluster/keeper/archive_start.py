@@ -69,7 +69,7 @@ the bucket times out sooner."""
 STEP_S_MAX: Final = 600.0
 """After this many seconds without progress, the restorer is killed and the start is retried."""
 READ_S: Final = 120.0
-"""Seconds that a node may take to read its data directories. A node that takes longer is asked again."""
+"""Seconds without progress after which a node that reads its data directories is asked again."""
 ASK_S: Final = 1.0
 """Seconds to wait for the restorer's progress message, or for a probe's result."""
 RELEASE_S: Final = 5.0

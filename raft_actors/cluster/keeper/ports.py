@@ -14,10 +14,12 @@ from typing import Any
 
 import ray
 
+from raft_actors.client.timeouts import USE_DEFAULT
 from raft_actors.cluster import keeper
 from raft_actors.cluster.actors import Actors
 from raft_actors.cluster.annotations import BadDisk
 from raft_actors.cluster.clock import BlockingClock
+from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.keeper.records import KeeperRecords, RecordStore
 from raft_actors.cluster.nodes import (
     PROBE_TIMEOUT_S,
@@ -123,12 +125,15 @@ class Nodes:
     def preflight(self, nodes: Sequence[RayNode]) -> dict[str, str]:
         return self._preflight.run(nodes)
 
-    def read_contents(self, held: Sequence[Held], timeout_s: float = PROBE_TIMEOUT_S) -> list[Holds | str]:
+    def read_contents(self, held: Sequence[Held], stall_s: float | None = None) -> list[Holds | str]:
+        """Waits until nothing has been read for `stall_s`. Without `stall_s`, waits only `PROBE_TIMEOUT_S` in all: that
+        is for a check which a start can do without, and which is not worth reading a large state twice."""
+        deadline = Deadline(PROBE_TIMEOUT_S) if stall_s is None else Deadline(USE_DEFAULT, stall_s)
         options = self._options
         if options.uses_files:
-            return contents_of(held, options.group, timeout_s)
+            return contents_of(held, options.group, deadline)
         read = partial(inspect_with, options.open_storage, options.config.segment_bytes)
-        return contents_of(held, options.group, timeout_s, read)
+        return contents_of(held, options.group, deadline, read)
 
     def read_settings(self, held: Sequence[Held]) -> list[bytes]:
         return settings_in(held, self._options.group, PROBE_TIMEOUT_S)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -180,6 +181,28 @@ def test_save_snapshot_works_on_a_small_log(store: kv.Client) -> None:
     assert min(indexes) >= min(applied)
     assert [member.snapshot_index for member in members()] == indexes
     assert ray.get([peer.save_snapshot.remote() for peer in peers]) == indexes, "nothing new was applied"
+
+
+class SlowToLoad(Tally):
+    """A state machine that takes 70 s to restore its snapshot, which is more than a start's default timeout."""
+
+    def snapshot(self) -> Iterator[bytes]:
+        for _ in range(70):
+            yield bytes(2**20)
+
+    def restore(self, chunks: Iterator[memoryview]) -> None:
+        for chunk in chunks:
+            time.sleep(len(chunk) / 2**20)
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.timeout(240)
+def test_a_start_waits_while_a_member_loads_its_snapshot(ray_cluster: None, data_dir: str, group_name: str) -> None:
+    raft_actors.start(group_name, SlowToLoad, members=1, data_dir=data_dir).shutdown()
+    lines: list[str] = []
+    group = raft_actors.start(group_name, SlowToLoad, data_dir=data_dir, on_progress=lines.append)
+    assert group.submit(b"x") == b"1"
+    assert sum("MiB of its snapshot" in line for line in lines) > 5
 
 
 class FailingSnapshots(Tally):

@@ -66,10 +66,10 @@ class RealWorkload:
         return replace(nodes._probe._function(node, str(machine.disk), GROUP), ephemeral_scope=None)
 
     def read(self, machine: Machine, found: FoundDirectory) -> Holds | str:
-        return nodes._read_all._function(GROUP, [found], inspect_directory)[found.path]
+        return nodes._read_all(GROUP, [found], inspect_directory)[found.path]
 
     def read_settings(self, machine: Machine, found: FoundDirectory) -> bytes | str | None:
-        return nodes._read_all._function(GROUP, [found], read_settings)[found.path]
+        return nodes._read_all(GROUP, [found], read_settings)[found.path]
 
     def quarantine(self, machine: Machine, found: FoundDirectory, permanently: bool) -> str | None:
         return nodes._quarantine._function(GROUP, found, permanently)

@@ -406,9 +406,9 @@ def test_a_shutdown_does_not_take_data_without_members_for_flushed(site: Site, m
     monkeypatch.setattr(shutdown, "peers_of", lambda _: {})
     monkeypatch.setattr(shutdown, "live_nodes", list)
     monkeypatch.setattr(shutdown, "survey", lambda *_: site.reports())
-    assert shutdown._flush("g", None, None, 1.0) is None
+    assert shutdown._flush("g", None, 1.0, lambda _: None) is None
     site.start()
-    assert "no member runs" in str(shutdown._flush("g", None, None, 1.0))
+    assert "no member runs" in str(shutdown._flush("g", None, 1.0, lambda _: None))
 
 
 def test_a_keeper_does_not_wait_for_a_newcomers_probe(site: Site) -> None:

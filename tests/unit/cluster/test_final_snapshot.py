@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from raft_actors.cluster import deadline
 from raft_actors.cluster.caller import disaster_recovery, final_snapshot, shutdown
 from raft_actors.cluster.caller.final_snapshot import STALL_S, FinalSnapshot
 from raft_actors.core.types import LogIndex, MemberId
@@ -67,6 +68,7 @@ class Members:
 def members(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Members:
     fake = Members()
     monkeypatch.setattr(final_snapshot, "time", fake)
+    monkeypatch.setattr(deadline, "time", fake)
     monkeypatch.setattr(final_snapshot, "_ask", fake.ask)
     monkeypatch.setattr(final_snapshot.LOG, "handlers", [caplog.handler])
     return fake
@@ -101,7 +103,7 @@ def test_only_members_that_agree_take_the_snapshot_and_each_failure_is_a_warning
     warning: str | None,
 ) -> None:
     vars(members).update(case)
-    final = FinalSnapshot("bank", MEMBERS, MEMBERS, on_poll=lambda: None)
+    final = FinalSnapshot("bank", MEMBERS, MEMBERS, on_poll=lambda _: None)
     final.take(upload_s=30)
     final.warn_of_later_commands()
     assert members.saving == saving
@@ -110,7 +112,7 @@ def test_only_members_that_agree_take_the_snapshot_and_each_failure_is_a_warning
 
 
 def test_an_interrupted_shutdown_opens_the_logs_again(members: Members) -> None:
-    def interrupt() -> None:
+    def interrupt(_: object) -> None:
         if members.closed_s:
             raise KeyboardInterrupt
 
@@ -132,6 +134,7 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> Mock:
         "end_clients",
         "_stop_injector_and_recorder",
         "_end_members",
+        "_shorten_replay",
         "FinalSnapshot",
     ):
         monkeypatch.setattr(shutdown, name, getattr(fake, name))
@@ -141,7 +144,8 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> Mock:
 def test_a_recovery_stops_the_group_without_any_snapshot(steps: Mock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disaster_recovery, "confirmed_membership", lambda *_: None)
     disaster_recovery.stop_without_quorum("bank")
-    assert steps._end_members.call_args.kwargs == {"with_snapshots": False, "final": None}
+    assert steps._end_members.call_args.kwargs == {"final": None}
+    assert not steps._shorten_replay.called
 
 
 def test_a_diverged_member_is_to_be_replaced_after_the_next_start(steps: Mock) -> None:

@@ -11,6 +11,7 @@ import pytest
 from raft_actors.cluster.annotations import Annotations, DiskRepairs
 from raft_actors.cluster.caller import membership
 from raft_actors.cluster.caller.membership import Members
+from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.nodes import NodeReport, RayNode
 from raft_actors.core.effects import Answer, ChangeRejected, ChangeRejection, ChangeStarted, TransferEnd, TransferEnded
 from raft_actors.core.entries import Configuration
@@ -103,7 +104,7 @@ class Leader(Members):
             return None
         return ChangeStarted(question_id=1, index=LogIndex(self.index), term=Term(1))
 
-    def _fill(self, member_id: MemberId, node: str | None, deadline_s: float, on_progress: object) -> None:
+    def _fill(self, member_id: MemberId, node: str | None, deadline: Deadline, on_progress: object) -> None:
         self.filled.append(member_id)
 
     def _stop_leading(self, member_id: MemberId, deadline_s: float) -> None:
@@ -349,7 +350,8 @@ class TestAMajorityThatIsLost:
     def test_the_outcome_is_unknown_while_a_slot_is_being_filled(self) -> None:
         leader = three()
         assert (
-            self.outcome(leader, lambda: True, lambda: Members._fill(leader, MemberId(1), None, 0, None)) == "unknown"
+            self.outcome(leader, lambda: True, lambda: Members._fill(leader, MemberId(1), None, Deadline(0), None))
+            == "unknown"
         )
 
     def test_after_leadership_has_moved(self) -> None:

@@ -5,7 +5,6 @@ Ray is not running here, so the error "Ray is not initialised" means that the va
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -17,6 +16,7 @@ import pytest
 from raft_actors import kv
 from raft_actors.application.settings import SessionLimits
 from raft_actors.cluster.caller import backup as saving
+from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.core.types import LogIndex
 from raft_actors.errors import BackupError, ConfigError, OperationError, RecoveryRejected
@@ -150,5 +150,5 @@ def test_a_backup_fails_once_snapshot_has_raised_on_each_running_member(monkeypa
     monkeypatch.setattr(saving, "_state_in_memory", lambda *_: None)
     monkeypatch.setattr(saving, "FOLLOWERS_S", 0.02)
     with pytest.raises(BackupError, match=r"KeyError.*fix `snapshot`"):
-        saving._state_covering("g", LogIndex(9), time.monotonic() + 5)
+        saving._state_covering("g", LogIndex(9), Deadline(5), lambda: None)
     assert {call.args[1] for call in snapshot_of.call_args_list} == {1, 2}

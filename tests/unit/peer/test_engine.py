@@ -11,6 +11,7 @@ from unittest import mock
 
 import pytest
 
+from raft_actors.config import RaftConfig
 from raft_actors.core.effects import Persist
 from raft_actors.core.entries import Command, Genesis
 from raft_actors.core.events import RequestReceived
@@ -20,7 +21,7 @@ from raft_actors.peer.effect_runner import _fetched
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.environment import Fetched, SliceLost
 from raft_actors.peer.feed import ApplyCall
-from raft_actors.peer.log_size import IDLE_MS, REPLAY_BYTES_MIN, REPLAY_COST
+from raft_actors.peer.log_size import IDLE_MS, LIMIT_BYTES_MIN, REPLAY_BYTES_MIN, REPLAY_COST
 from raft_actors.peer.snapshot_files import FileOrderResult, FileStep
 from raft_actors.peer.snapshots import NotSaved, Saved
 from raft_actors.peer.state_hash import HashReport
@@ -121,6 +122,7 @@ class Bench:
         log_bytes: int = 0,
         check_every_event: bool = False,
         has_user_class: bool = False,
+        config: RaftConfig = CONFIG,
     ) -> None:
         self.at_ms = 1_000
         self.ports = Ports()
@@ -129,7 +131,7 @@ class Bench:
             genesis=Genesis(
                 cluster_id=CLUSTER_ID, group="test", configuration=configuration(range(3)), settings=b"settings"
             ),
-            config=CONFIG,
+            config=config,
             clock=self,
             rng=random.Random(1),
             ports=self.ports,
@@ -401,7 +403,7 @@ class TestTakingASnapshot:
         """The first snapshot does not shrink the log yet, which is kept from the previous snapshot on."""
         bench = Bench(steady_state_leader(log=TEN))
         bench.attach(9)
-        bench.engine.log_bytes = CONFIG.log_bytes_max
+        bench.engine.log_bytes = LIMIT_BYTES_MIN
         bench.engine.propose(1, b"x")
         assert bench.ports.proposed == {1: Overloaded()}, "its followers have room, so one of them is to lead"
         assert bench.engine.state.leading is not None
@@ -411,7 +413,7 @@ class TestTakingASnapshot:
         slice_ = describe(EntryId(1, 9), 0, b"state", ends=True)
         bench.engine.snapshots.slice_arrived(job, slice_, memoryview(b"state"), bench.at_ms)
         for step in (FileStep.WRITTEN, FileStep.NAMED):
-            bench.engine.written(bench.engine.state.write_seq, CONFIG.log_bytes_max)
+            bench.engine.written(bench.engine.state.write_seq, LIMIT_BYTES_MIN)
             bench.engine.filed(FileOrderResult(job=job, step=step))
         bench.engine.propose(2, b"x")
         assert isinstance(bench.ports.proposed[2], Started)
@@ -426,11 +428,11 @@ class TestTakingASnapshot:
                 engine.written(engine.state.write_seq, 100 * number)
         assert update.call_count == 0
         engine.propose(10, b"x")
-        engine.written(engine.state.write_seq, CONFIG.log_bytes_max)
+        engine.written(engine.state.write_seq, LIMIT_BYTES_MIN)
         assert "no free space for more data" in (engine.capacity.warning or "")
 
     def test_a_follower_with_a_full_log_declines_entries_without_failing(self) -> None:
-        bench = Bench(restored(log=TEN), log_bytes=2 * CONFIG.log_bytes_max + CONFIG.uncommitted_bytes_max)
+        bench = Bench(restored(log=TEN), log_bytes=2 * LIMIT_BYTES_MIN + CONFIG.uncommitted_bytes_max)
         bench.engine.tick()
         last = bench.engine.state.log.last
         bench.receive(append(1, last, [entry(1, last.index + 1)]))

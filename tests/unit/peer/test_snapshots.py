@@ -45,7 +45,7 @@ class TestWhenASnapshotIsDue:
     def test_the_applied_index_must_be_known_to_be_committed(self, applied: int | None, due: bool) -> None:
         """After a restart, the peer's commit index may be below its application's applied index."""
         bench = Bench(applied=applied)
-        bench.log_bytes = DUE
+        bench.log_bytes = 2 * DUE
         assert bool(bench.poll().slice_requests) is due
 
     @pytest.mark.parametrize(("applied", "due"), [(5, False), (6, False), (7, True)])
@@ -158,7 +158,7 @@ class TestWhatASnapshotCovers:
     def test_the_metadata_is_that_of_the_last_applied_entry(self) -> None:
         members = configuration(range(3), [3])
         peer = follower(log=(*log_of(1), entry(1, 2, members, stamp_ms=5), entry(1, 3, stamp_ms=9)), commit=3)
-        meta = Bench(peer, applied=2).taking().complete(last=EntryId(1, 3))
+        meta = Bench(peer, applied=2, log_bytes=DUE).taking().complete(last=EntryId(1, 3))
         assert meta == snapshot(1, 3, members=members, placed=EntryId(1, 2), stamp_ms=9)
 
     @pytest.mark.parametrize(

@@ -8,10 +8,12 @@ from __future__ import annotations
 import errno
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from raft_actors.errors import StorageFailed
+from raft_actors.storage.files import Files, closed_after
 from raft_actors.storage.wal import FileStorage
 from tests.support.storage.faulty_files import PATH, FaultyFiles, nothing
 from tests.support.storage.logs import GENESIS, GROUP, MEMBER, append, command, vote
@@ -90,3 +92,20 @@ def test_a_real_reserve_occupies_the_disk_and_leaves_no_file(tmp_path: Path) -> 
     assert sorted(os.listdir(path)) == before
     storage.close()
     assert reserve._descriptor is None
+
+
+@pytest.mark.parametrize(("free_gib", "is_deferred"), [(100, True), (1, False)])
+def test_another_thread_frees_a_large_file_unless_the_disk_needs_its_space(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_gib: int, is_deferred: bool
+) -> None:
+    with (tmp_path / "sparse").open("wb") as file:
+        file.truncate(2**30)
+    deferred: list[int] = []
+    monkeypatch.setattr("raft_actors.storage.files._close_in_background", deferred.append)
+    monkeypatch.setattr(Files, "space", lambda *_: SimpleNamespace(free=free_gib * 2**30))
+    with closed_after(Files(), os.open(tmp_path, os.O_RDONLY)) as directory:
+        Files().unlink(directory, "sparse")
+    for descriptor in deferred:
+        os.close(descriptor)
+    assert bool(deferred) == is_deferred
+    assert not (tmp_path / "sparse").exists()
