@@ -24,7 +24,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, partial, reduce
 from pathlib import Path
-from types import SimpleNamespace
+from types import FunctionType, SimpleNamespace
 from typing import Any, Final, NamedTuple
 
 import ray
@@ -49,17 +49,27 @@ class Ability:
                             libraries, which take seconds to import and need further packages.
     """
 
-    def __init__(self, *names: str, loss: str, is_essential: bool = False) -> None:
-        """`loss` says what a user loses if a name is missing. No group starts without an essential ability."""
+    def __init__(
+        self, *names: str, loss: str, is_essential: bool = False, check: Callable[[], bool] | None = None
+    ) -> None:
+        """`loss` says what a user loses if a name is missing. No group starts without an essential ability.
+
+        `check`: tries a hook that depends on more than names, and returns whether the hook has worked. It runs once in
+        a process, and needs no cluster."""
+        self._check = check
         self.names, self.loss, self.is_essential = names, loss, is_essential
         ABILITIES.append(self)
 
     def problem(self) -> str | None:
-        """Returns a sentence that says what is missing, what is lost and what to do; None if Ray has all the names."""
-        if not (missing := [name for name in self.names if _look_up(name) is MISSING]):
+        """Returns a sentence that says what is missing, what is lost and what to do; None if nothing is lost."""
+        if missing := [name for name in self.names if _look_up(name) is MISSING]:
+            cause = f"lacks the private name {missing[0]}"
+        elif self._check is not None and not _passes(self._check):
+            cause = "works differently inside"
+        else:
             return None
         return (
-            f"Ray {ray.__version__} lacks the private name {missing[0]}, so {self.loss}; "
+            f"Ray {ray.__version__} {cause}, so {self.loss}; "
             f"install Ray {TESTED_RAY}, or a release of raft-actors that supports this Ray"
         )
 
@@ -91,6 +101,15 @@ def _find(ability: Ability) -> Sequence[Any] | None:
     except UnsupportedEnvironment as problem:
         LOG.warning("%s", problem)
         return None
+
+
+@cache
+def _passes(check: Callable[[], bool]) -> bool:
+    try:
+        return check()
+    except Exception:  # another release of Ray may raise anything
+        LOG.debug("%s has failed", check.__name__, exc_info=True)
+        return False
 
 
 @cache
@@ -387,9 +406,35 @@ def find_actor_row(handle: Any) -> ActorTableRow | None:
     return None if ACTOR_TABLE.find() is None else actor_row(actor_id_of(handle))
 
 
+def _sees_new_placement_groups() -> bool:
+    """Makes an ordinary and a detached group on a fake worker. The hook has to report only the ordinary one."""
+    group_id = ray.PlacementGroupID.of(ray.JobID.from_int(1))
+    core_worker = SimpleNamespace(create_placement_group=lambda *_, **__: group_id)
+    worker = SimpleNamespace(check_connected=lambda: None, core_worker=core_worker)
+    fake_ray = SimpleNamespace(_private=SimpleNamespace(worker=SimpleNamespace(global_worker=worker)))
+    # Other threads may be using Ray, so only a copy of Ray's function sees the fake.
+    module = _load("ray.util.placement_group")
+    original = inspect.unwrap(module.placement_group)
+    make_group = FunctionType(
+        original.__code__, original.__globals__ | {"ray": fake_ray}, argdefs=original.__defaults__
+    )
+    make_group.__kwdefaults__ = original.__kwdefaults__
+
+    for lifetime, is_to_report in ((None, True), ("detached", False)):
+        reported: list[str] = []
+        with _watching_constructor(module.PlacementGroup, reported.append):
+            group = make_group([{"CPU": 1}], lifetime=lifetime)
+        if group.id != group_id:  # Ray has bypassed the fake, and has made a real group
+            ask_head(lambda: ray.util.remove_placement_group(group))  # noqa: B023 - the loop ends here
+            return False
+        if (group_id.hex() in reported) != is_to_report:
+            return False
+    return True
+
+
 PLACEMENT_GROUPS: Final = Ability(
     "ray.util.placement_group:PlacementGroup",
-    "ray/util/placement_group.py:detached",
+    check=_sees_new_placement_groups,
     loss="each restart of a durable actor leaves the placement groups of its __init__ over",
 )
 
@@ -402,24 +447,30 @@ def watching_placement_groups(on_made: Callable[[str], None]) -> Iterator[None]:
     if (found := PLACEMENT_GROUPS.find()) is None:
         yield
         return
-    init = found[0].__init__
+    with _watching_constructor(found[0], on_made):
+        yield
+
+
+@contextmanager
+def _watching_constructor(group_class: Any, on_made: Callable[[str], None]) -> Iterator[None]:
+    init = group_class.__init__
 
     def watched_init(group: Any, *args: Any, **kwargs: Any) -> None:
         init(group, *args, **kwargs)
-        caller = inspect.stack(0)[1]  # `get_placement_group` creates such an object too, for a group that exists
-        if caller.function == "placement_group" and caller.frame.f_locals.get("detached") is False:
+        # `get_placement_group` creates such an object too, for a group that exists.
+        caller = getattr(inspect.currentframe(), "f_back", None)
+        if caller and caller.f_code.co_name == "placement_group" and caller.f_locals.get("detached") is False:
             on_made(group.id.hex())
 
-    found[0].__init__ = watched_init
+    group_class.__init__ = watched_init
     try:
         yield
     finally:
-        found[0].__init__ = init
+        group_class.__init__ = init
 
 
 def placement_group_with(group_id: str) -> Any:
-    group_class, *_ = PLACEMENT_GROUPS.require()
-    return group_class(ray.PlacementGroupID.from_hex(group_id))
+    return _load("ray.util.placement_group").PlacementGroup(ray.PlacementGroupID.from_hex(group_id))
 
 
 HANDLES: Final = Ability(
@@ -629,7 +680,7 @@ def wrap_creation(factory_class: Any, wrapper: Callable[..., Any]) -> None:
         create = super(factory_class, self)._remote
         return wrapper(self, create, args or (), kwargs or {}, options)
 
-    CALL_OPTIONS.find()  # only to warn if Ray has dropped the name
+    CALL_OPTIONS.find()  # only to warn if `resolve_default_retries` does not work
     if ACTOR_CREATION.find() is not None:
         factory_class._remote = remote
 
@@ -681,8 +732,30 @@ def measure(value: Any) -> tuple[int, list[Any]]:
     return 0, []
 
 
+def _resolves_default_retries() -> bool:
+    """Sends three calls through Ray's code to a fake actor, which returns the number of retries that arrives."""
+    default_retries = 7
+
+    class Sample:
+        def method(self) -> None:
+            """Never runs."""
+
+    resolve_default_retries(Sample.method, default_retries)
+    factory: Any = ray.remote(Sample)
+    method_class = _load("ray.actor").ActorMethod
+    arguments: dict[str, object] = dict.fromkeys(inspect.signature(method_class).parameters)
+    arguments["actor"] = SimpleNamespace(_actor_method_call=lambda *_, **options: options["max_task_retries"])
+    arguments["decorator"] = factory.__ray_metadata__.method_meta.decorators["method"]
+    arguments["max_task_retries"] = default_retries
+    # Ray's decorators around `_remote` would start a cluster.
+    retries_of_call = partial(inspect.unwrap(method_class._remote), method_class(**arguments))
+    retries = [retries_of_call(), retries_of_call(retry_exceptions=True), retries_of_call(max_task_retries=2)]
+    return retries == [-1, 0, 2]
+
+
 CALL_OPTIONS: Final = Ability(
-    "ray/actor.py:__ray_invocation_decorator__",
+    "ray.actor:ActorMethod._remote",
+    check=_resolves_default_retries,
     loss="a durable actor's call with retry_exceptions is retried without end, unless it sets max_task_retries",
 )
 

@@ -6,9 +6,11 @@ the one file that may use such names (tests/repository/test_private_ray_names.py
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
+from types import CodeType
 from typing import Any
 from unittest import mock
 
@@ -71,6 +73,7 @@ def removed(*names: str) -> Iterator[None]:
 def forget_lookups() -> None:
     internals._look_up.cache_clear()
     internals._find.cache_clear()
+    internals._passes.cache_clear()
 
 
 def enter(block: AbstractContextManager[None]) -> None:
@@ -152,6 +155,29 @@ def test_the_installed_ray_has_every_name() -> None:
     lost = [ability for ability in internals.ABILITIES if ability.problem()]
     is_older = ray.__version__ < internals.TESTED_RAY
     assert [each.problem() for each in lost if not (is_older and each is internals.EARLIER_PROCESSES)] == []
+
+
+@pytest.mark.parametrize(
+    ("ability", "function", "variable"),
+    [
+        (internals.CALL_OPTIONS, ray.actor.ActorMethod._remote, "max_task_retries"),
+        (internals.CALL_OPTIONS, ray.actor.ActorMethod._remote, "retry_exceptions"),
+        (internals.PLACEMENT_GROUPS, ray.util.placement_group, "detached"),
+    ],
+)
+def test_a_hook_that_stops_working_is_reported_although_ray_has_every_name(
+    ability: internals.Ability, function: Any, variable: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def renamed(code: CodeType) -> CodeType:
+        fields = ("co_varnames", "co_cellvars", "co_freevars")
+        names: Any = {x: tuple("other" if name == variable else name for name in getattr(code, x)) for x in fields}
+        return code.replace(co_consts=tuple(renamed(x) if type(x) is CodeType else x for x in code.co_consts), **names)
+
+    assert ability.problem() is None
+    function = inspect.unwrap(function)
+    monkeypatch.setattr(function, "__code__", renamed(function.__code__))
+    with removed():
+        assert f"works differently inside, so {ability.loss}" in str(ability.problem())
 
 
 def test_a_local_rays_node_knows_all_ports_of_its_agents_before_they_start(tmp_path: Path) -> None:
