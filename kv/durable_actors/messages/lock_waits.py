@@ -5,25 +5,37 @@ method keeps the actor's mutex across its awaits. So `say` could never continue 
 would hang. `LockWaits` finds that wait, and cancels `remind`. If `remind` has changed nothing yet, the message runs
 again later (delivery.py).
 
-An `asyncio.Lock` does not record its holder. So a periodic callback of the event loop inspects the stacks of the
-suspended coroutines, with the helpers in kv/cpython.py. If that check misses a deadlock, the watchdog
-(calls/watchdog.py) still logs a warning that names the message.
+In this file, a *stopped* coroutine is one like `say`: it cannot continue until the message has ended.
+
+An `asyncio.Lock` does not record its holder. So before the method begins, the locks in the object's attributes are
+asked whether they are held. While the method runs, a periodic callback of the event loop finds the lock for which the
+method waits (kv/cpython.py), and `_is_blocked` decides whether that wait can end. If that check misses a deadlock, the
+watchdog (calls/watchdog.py) still logs a warning that names the message.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Iterable, Iterator
 from contextvars import Context
-from typing import Any, Final, TypeVar
+from typing import Final, TypeAlias, TypeVar
 
 from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes
+from raft_actors.kv.durable_actors.state.objects.parts import reachable
+from raft_actors.kv.durable_actors.state.warnings.differences import decides_its_pickle
 
 T = TypeVar("T")
+Task: TypeAlias = asyncio.Task[object]
 
 FIRST_CHECK_S: Final = 0.002
 CHECK_EVERY_S_MAX: Final = 0.25
+EARLY_SEARCH_OBJECTS_MAX: Final = 100
+"""How many objects of one attribute are searched for locks before a message's method begins."""
+LATE_SEARCH_OBJECTS_MAX: Final = 1_000_000
+"""How many objects of the larger attributes are searched for a lock at which the method waits."""
 
 
 class LockWaits:
@@ -31,18 +43,39 @@ class LockWaits:
 
     def __init__(self, live: LiveObject) -> None:
         """Create it before the method begins."""
-        self._live, self._call = live, live.scheduler.call
         self.has_cancelled = False
-        # Note which locks in the saved attributes are held already. The method has not begun, so other code holds them,
-        # and that code cannot run until the message has ended.
-        saved = live.codec.primitives.followed()
-        self._held_before = [each for each in saved if isinstance(each, asyncio.Lock) and each.locked()]
+        self._live = live
+        self._call = live.scheduler.call
         self._timer: asyncio.TimerHandle | None = None
+        self._was_held: dict[asyncio.Lock, bool] = {}
+        """For each lock that was found in the attributes: whether it was held before the method began."""
+        self._large_attributes: list[object] = []
+        """The values that are too large to search for locks before every message, such as a model."""
+        self._late_searches: dict[asyncio.Lock, bool] = {}
+        """The answers of `_is_in_large_attribute`."""
+
+        for primitive in live.codec.primitives.followed():  # the saved locks, which the dirty checks have found
+            if isinstance(primitive, asyncio.Lock):
+                self._was_held[primitive] = primitive.locked()
+        if self._stopped_coroutines():
+            for value in _attributes_with_unsaved_parts(live):
+                self._ask_locks_in(value)
+
+    def _stopped_coroutines(self) -> list[object]:
+        return self._live.scheduler.coroutines_stopped_by(self._call)
+
+    def _ask_locks_in(self, value: object) -> None:
+        for count, part in enumerate(reachable([value], self._live.actor)):
+            if count >= EARLY_SEARCH_OBJECTS_MAX or _item_count(part) > EARLY_SEARCH_OBJECTS_MAX:
+                self._large_attributes.append(value)
+                return
+            if issubclass(type(part), asyncio.Lock):  # `isinstance` would run the code of a lazy proxy
+                self._was_held[part] = part.locked()
 
     async def watch(self, task: asyncio.Task[T]) -> T:
         """Returns the task's result. Checks for a deadlock meanwhile, unless no other code of the object can hold a
         lock."""
-        if self._held_before or self._live.scheduler.coroutines_stopped_by(self._call):
+        if any(self._was_held.values()) or self._stopped_coroutines():
             self._check_later(task, FIRST_CHECK_S)
         try:
             return await task
@@ -50,43 +83,82 @@ class LockWaits:
             if self._timer is not None:
                 self._timer.cancel()
 
-    def _check_later(self, task: asyncio.Task[Any], delay_s: float) -> None:
+    def _check_later(self, task: Task, delay_s: float) -> None:
         self._timer = task.get_loop().call_later(delay_s, self._check, task, delay_s, context=Context())
 
-    def _check(self, task: asyncio.Task[Any], delay_s: float) -> None:
+    def _check(self, method_task: Task, delay_s: float) -> None:
         """Cancels the method if it waits for a lock that cannot be released, directly or through tasks that it has
         started. Then schedules the next check."""
-        # `own` maps the method's task, and each task that the method has started, to that task's coroutine.
-        own = self._live.scheduler.tasks_of(self._call)
-        locks = {each: lock for each, coroutine in own.items() if (lock := cpython.awaited_lock(coroutine)) is not None}
-        blocked = {lock for lock in set(locks.values()) if self._is_blocked(lock, own.values())}
-        stuck = {each for each, lock in locks.items() if lock in blocked}
-        for each in _path_to(task, stuck, set(own)) if stuck else ():
-            self.has_cancelled = True
+        coroutine_by_task = self._live.scheduler.tasks_of(self._call)
+        waiters_by_lock: dict[asyncio.Lock, list[Task]] = {}
+        for task, coroutine in coroutine_by_task.items():
+            lock = cpython.awaited_lock(coroutine)
+            if lock is not None:
+                waiters_by_lock.setdefault(lock, []).append(task)
+
+        stuck: set[Task] = set()
+        for lock, waiters in waiters_by_lock.items():
+            if self._is_blocked(lock, coroutine_by_task.values()):
+                stuck.update(waiters)
+
+        if stuck:
             # Cancel every task on the path, because some waits, such as `asyncio.wait`, do not pass a cancellation on.
             # A task that survived would do its work a second time when the message runs again.
-            each.cancel()
-        self._check_later(task, min(2 * delay_s, CHECK_EVERY_S_MAX))
+            for task in _path_to(method_task, stuck, set(coroutine_by_task)):
+                self.has_cancelled = True
+                task.cancel()
+        self._check_later(method_task, min(2 * delay_s, CHECK_EVERY_S_MAX))
 
-    def _is_blocked(self, lock: asyncio.Lock, own: Iterable[Any]) -> bool:
-        """Returns whether the lock's holder, or an earlier waiter for the lock, is a coroutine that cannot continue
-        until the message has ended. `own`: the coroutines of the message itself."""
-        stopped = self._live.scheduler.coroutines_stopped_by(self._call)
-        if cpython.count_with_blocks(stopped)[id(lock)] or any(cpython.awaited_lock(x) is lock for x in stopped):
+    def _is_blocked(self, lock: asyncio.Lock, own_coroutines: Iterable[object]) -> bool:
+        """Whether the message cannot get this lock before it has ended. `own_coroutines`: those of the message."""
+        stopped = self._stopped_coroutines()
+        if _is_held_in_with_block(lock, stopped):
             return True
-        # No stopped coroutine is inside `async with lock`. But one may have called `lock.acquire()`, which leaves no
-        # trace of the holder. Assume so if the lock was held before the message began, or if a stopped coroutine is
-        # between some `acquire` and its `release`, and none of the message's coroutines is.
-        may_be_held = lock in self._held_before or (
-            any(map(cpython.is_past_acquire, stopped)) and not any(map(cpython.is_past_acquire, own))
-        )
-        # Another entity on this event loop may share the lock, and hold it in `async with`. That entity keeps running,
-        # and will release the lock.
-        running = (each.get_coro() for each in asyncio.all_tasks())
-        return may_be_held and lock.locked() and not cpython.count_with_blocks(running)[id(lock)]
+        if any(cpython.awaited_lock(coroutine) is lock for coroutine in stopped):
+            return True  # the lock goes to that earlier waiter first
+        if not lock.locked() or self._was_held.get(lock) is False:
+            return False  # whoever takes the lock during the message is not stopped
+        if _is_held_in_with_block(lock, [task.get_coro() for task in asyncio.all_tasks()]):
+            return False  # the holder keeps running: for example, another entity that shares the lock
+        if lock in self._was_held:
+            return True
+
+        # The lock was not asked, as with a global variable, and `acquire()` leaves no trace of its caller. So guess.
+        if any(cpython.is_past_acquire(coroutine) for coroutine in own_coroutines):
+            return False
+        if any(cpython.is_past_acquire(coroutine) for coroutine in stopped):
+            return True
+        return self._is_in_large_attribute(lock)  # a needless cancellation is better than a hang
+
+    def _is_in_large_attribute(self, lock: asyncio.Lock) -> bool:
+        if lock not in self._late_searches:
+            parts = reachable(self._large_attributes, self._live.actor, LATE_SEARCH_OBJECTS_MAX)
+            self._late_searches[lock] = any(part is lock for part in parts)
+        return self._late_searches[lock]
 
 
-def _path_to(task: asyncio.Task[Any], stuck: set[Any], others: set[Any]) -> set[Any]:
+def _attributes_with_unsaved_parts(live: LiveObject) -> Iterator[object]:
+    """Yields the attributes that may hold a lock which no dirty check has seen: the transient ones, and those where a
+    `__getstate__` may have left a lock out."""
+    saved_names = set(live.saved_names)
+    for name, value in all_attributes(live.actor).items():
+        if name not in saved_names or type(value) is asyncio.Lock or decides_its_pickle(value):
+            yield value
+
+
+def _item_count(value: object) -> int:
+    """Returns the length of a built-in container, or else 0. Runs no `__len__` of the user's."""
+    for container in (dict, list, tuple, set, frozenset, deque):
+        if issubclass(type(value), container):
+            return container.__len__(value)  # type: ignore[arg-type]
+    return 0
+
+
+def _is_held_in_with_block(lock: asyncio.Lock, coroutines: Iterable[object]) -> bool:
+    return cpython.count_with_blocks(coroutines)[id(lock)] > 0
+
+
+def _path_to(task: Task, stuck: set[Task], others: set[Task]) -> set[Task]:
     """Returns the tasks through which `task` waits for a task in `stuck`, including both ends. `others`: the tasks that
     may lie in between.
 
@@ -94,7 +166,12 @@ def _path_to(task: asyncio.Task[Any], stuck: set[Any], others: set[Any]) -> set[
     no deadlock: it gets its lock after the message has ended."""
     if task in stuck:
         return {task}
-    awaited = {each for each in others if each is not task and cpython.waits_for(task, each)}
-    rest = others - awaited - {task}
-    path = {each for child in awaited for each in _path_to(child, stuck, rest)}
-    return path and {task, *path}
+    candidates = others - {task}
+    awaited = {other for other in candidates if cpython.waits_for(task, other)}
+    remaining = candidates - awaited
+    path: set[Task] = set()
+    for child in awaited:
+        path |= _path_to(child, stuck, remaining)
+    if path:
+        path.add(task)
+    return path

@@ -908,6 +908,38 @@ class Ledger:
             return self.left, self.right
 
 
+class HelpedLedger:
+    """Takes its locks in a helper. `gate` is transient. Both locks are free after a crash."""
+
+    def __init__(self):
+        self.lock, self.gate, self.left, self.right = asyncio.Lock(), asyncio.Lock(), 10, 0
+
+    async def _enter(self, lock):
+        await lock.acquire()
+
+    async def transfer(self, n, delay):
+        await self._enter(self.lock)
+        try:
+            self.left -= n
+            await asyncio.sleep(delay)
+            self.right += n
+        finally:
+            self.lock.release()
+
+    async def audit(self, delay):
+        await self._enter(self.gate)
+        try:
+            await asyncio.sleep(delay)
+            await self._enter(self.lock)
+            self.lock.release()
+            return self.left, self.right
+        finally:
+            self.gate.release()
+
+    def _after_crash(self):
+        self.lock, self.gate = asyncio.Lock(), asyncio.Lock()
+
+
 class Rendezvous:
     """Counts, and then waits for other calls. The condition shares a lock."""
 

@@ -139,6 +139,7 @@ SUBJECTS: Final = {
         Subject(classes.Racy),
         Subject(classes.Fetcher),
         Subject(classes.Ledger),
+        Subject(classes.HelpedLedger, transient=("gate",)),
         Subject(classes.Rendezvous),
         Subject(classes.Signals),
         Subject(classes.Throttle, ignored=("slots",)),

@@ -41,6 +41,7 @@ from raft_actors.kv.durable_actors.process import advice
 from raft_actors.kv.durable_actors.store import EncodedCommit, time_of_day_ms
 from raft_actors.kv.testing import ManualClock
 from raft_actors.recording.writer import RunFacts, RunWriter
+from tests.support.kv.durable import on_a_loop
 from tests.support.kv.recorded import recording_into
 from tests.support.kv.waiters import LONG_S, until
 
@@ -1163,3 +1164,42 @@ def test_an_object_that_is_still_loading_gets_its_hook_before_a_stop_returns_or_
         sessions["ann"].read.remote().result(LONG_S)
         assert SANDBOXES == ["began", "ended", "began"]
     opener.join()
+
+
+@on_a_loop
+async def test_a_timer_waits_for_a_transient_lock_that_a_helper_has_acquired(kv_clock: ManualClock) -> None:
+    @kv.durable(transient=["lock", "answered"])
+    class Room:
+        def __init__(self, name: str) -> None:
+            self.lock, self.answered = asyncio.Lock(), asyncio.Event()
+            self.lines: list[str] = []
+            kv.send(self.remind, delay_s=1)
+
+        async def _enter(self) -> None:
+            await self.lock.acquire()
+
+        async def say(self) -> None:
+            await self._enter()
+            await self.answered.wait()
+            self.lines.append("said")
+            self.lock.release()
+
+        async def remind(self) -> None:
+            await self._enter()
+            self.lines.append("reminded")
+            self.lock.release()
+
+        async def answer(self) -> None:
+            self.answered.set()
+
+        async def read(self) -> tuple[bool, list[str]]:
+            return self.lock.locked(), self.lines
+
+    room = kv.entities(Room, "rooms")["a"]
+    saying = room.say.remote()
+    assert await room.read.remote() == (True, [])
+    await asyncio.to_thread(kv_clock.advance, 1)
+    await room.answer.remote()
+    await saying
+    await asyncio.to_thread(kv_clock.advance, 1)
+    assert await room.read.remote() == (False, ["said", "reminded"])

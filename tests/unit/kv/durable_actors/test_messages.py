@@ -12,6 +12,7 @@ import itertools
 import pickle
 import threading
 import uuid
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -611,6 +612,106 @@ async def test_a_message_is_cancelled_at_a_lock_that_a_call_holds(
     assert actor.notes == ["changed" if has_failed else how, "later"]
     left = await asyncio.to_thread(kv.admin.list_messages, store)
     assert [each.is_failed and "at an asyncio.Lock" in str(each.last_error) for each in left] == [True] * has_failed
+
+
+class DropsItsLock:
+    def __init__(self) -> None:
+        self.lock = asyncio.Lock()
+
+    def __reduce__(self) -> Any:
+        return DropsItsLock, ()
+
+
+GLOBAL_LOCKS: dict[str, asyncio.Lock] = {}
+LOCK_PLACES: dict[str, Callable[[Any], Any]] = {
+    "saved": lambda self: self.saved,
+    "transient": lambda self: self.lock,
+    "a condition": lambda self: self.condition,
+    "made on first use": lambda self: self.by_user["ann"],
+    "among thousands": lambda self: self.many[-1],
+    "dropped by a pickle": lambda self: self.gateway.lock,
+}
+
+
+class Helped(AsyncDiary):
+    """Takes its locks in a helper, so that no suspended function names `acquire`."""
+
+    TRANSIENT = ("lock", "condition", "by_user", "many")
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.saved = asyncio.Lock()
+        self.lock = asyncio.Lock()
+        self.condition = asyncio.Condition()
+        self.by_user = defaultdict[str, asyncio.Lock](asyncio.Lock)
+        self.many = [asyncio.Lock() for _ in range(3000)]
+        self.gateway = DropsItsLock()
+
+    async def _enter(self, place: str) -> None:
+        await LOCK_PLACES[place](self).acquire()
+
+    async def hold(self, place: str, wait: Callable[[], Any]) -> None:
+        await self._enter(place)
+        await wait()
+        LOCK_PLACES[place](self).release()
+
+    async def hold_global(self, answered: asyncio.Event) -> None:
+        GLOBAL_LOCKS["it"] = asyncio.Lock()
+        await GLOBAL_LOCKS["it"].acquire()
+        await answered.wait()
+        GLOBAL_LOCKS["it"].release()
+
+    async def take(self, place: str) -> None:
+        await self.hold(place, settle)
+        self.note(place)
+
+    async def take_global(self, text: str) -> None:
+        async with GLOBAL_LOCKS["it"]:
+            self.note(text)
+
+    async def take_in_two_tasks(self, place: str) -> None:
+        def outlast_a_check() -> Any:
+            return asyncio.sleep(5 * lock_waits.FIRST_CHECK_S)
+
+        await asyncio.gather(self.hold(place, outlast_a_check), self.hold(place, outlast_a_check))
+        self.note(place)
+
+
+async def send_and_deliver(rig: DurableRig, actor: Any, method: str, text: str) -> None:
+    await settle()
+    await actor.run(lambda self: asyncio.sleep(0, self.later(text, method=method, timer="it")))
+    await asyncio.to_thread(rig.clock.advance, 0)
+
+
+@pytest.mark.parametrize("place", [*LOCK_PLACES, "global"])
+@on_a_loop
+async def test_a_timer_runs_after_the_call_that_has_acquired_its_lock(rig: DurableRig, place: str) -> None:
+    actor, answered = diary(Helped, transient=Helped.TRANSIENT), asyncio.Event()
+    is_global = place == "global"
+    holding = asyncio.create_task(actor.hold_global(answered) if is_global else actor.hold(place, answered.wait))
+    await send_and_deliver(rig, actor, "take_global" if is_global else "take", place)
+    assert actor.notes == []
+    answered.set()
+    await holding
+    await asyncio.to_thread(rig.clock.advance, 1)
+    assert actor.notes == [place]
+
+
+@pytest.mark.parametrize(
+    ("place", "other"), [("saved", "global"), ("transient", "global"), ("made on first use", "transient")]
+)
+@on_a_loop
+async def test_the_tasks_of_a_message_share_a_lock_while_a_call_holds_another(
+    rig: DurableRig, place: str, other: str
+) -> None:
+    actor, answered = diary(Helped, transient=Helped.TRANSIENT), asyncio.Event()
+    holding = asyncio.create_task(
+        actor.hold_global(answered) if other == "global" else actor.hold(other, answered.wait)
+    )
+    await send_and_deliver(rig, actor, "take_in_two_tasks", place)
+    assert actor.notes == [place]
+    answered.set()
+    await holding
 
 
 @on_a_loop
