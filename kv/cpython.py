@@ -128,6 +128,50 @@ class ObservedUnpickler(pickle._Unpickler):
     dispatch = pickle._Unpickler.dispatch | {pickle.BUILD[0]: _load_state}
 
 
+class SubstitutingUnpickler(ObservedUnpickler):
+    """Continues after an object has failed to load, if `substitute_for(failure)` returns another object to take its
+    place. If that function returns None, the failure is raised."""
+
+    _CREATING: Final = pickle.NEWOBJ + pickle.NEWOBJ_EX + pickle.FROZENSET
+    """If one of these steps fails, its object has no place on the unpickler's stack yet."""
+    _FILLING: Final = pickle.BUILD + pickle.APPEND + pickle.APPENDS + pickle.SETITEM + pickle.SETITEMS + pickle.ADDITEMS
+    """If one of these steps fails, the unfinished object is on top of the stack, and in the memo."""
+
+    stack: list[object]
+
+    def __init__(
+        self, file: io.BytesIO, on_state: Callable[[Any], object], substitute_for: Callable[[Exception], object]
+    ) -> None:
+        super().__init__(file, on_state)
+        self._substitute_for = substitute_for
+        self._substitutes: dict[int, object] = {}
+        """The substitute of each unfinished object, by that object's id."""
+
+    def _take_step(self, opcode: int) -> None:
+        try:
+            ObservedUnpickler.dispatch[opcode](self)  # type: ignore[arg-type]
+        except Exception as failure:  # an object's own methods may raise anything
+            substitute = self._substitute_for(failure)
+            if substitute is None:
+                raise
+            if opcode in self._FILLING:
+                self._substitutes[id(self.stack.pop())] = substitute
+            elif opcode in pickle.REDUCE:
+                self.stack.pop()  # the function that has failed
+            self.stack.append(substitute)
+
+    def _read_memo(self, opcode: int) -> None:
+        ObservedUnpickler.dispatch[opcode](self)  # type: ignore[arg-type]
+        found = self.stack[-1]
+        self.stack[-1] = self._substitutes.get(id(found), found)
+
+    dispatch = ObservedUnpickler.dispatch.copy()
+    for _opcode in _CREATING + _FILLING + pickle.REDUCE:
+        dispatch[_opcode] = partial(_take_step, opcode=_opcode)
+    for _opcode in pickle.BINGET + pickle.LONG_BINGET:
+        dispatch[_opcode] = partial(_read_memo, opcode=_opcode)
+
+
 # -- frames and bytecode ----------------------------------------------------------------------------------------------
 
 running_loop: Final = asyncio._get_running_loop

@@ -28,6 +28,7 @@ from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending, is_on_event_loop
 from raft_actors.kv.durable_actors.settings import ActorConsistency, DurableSettings, Migration, checked_names
+from raft_actors.kv.durable_actors.state.objects.trials import require_no_trial
 from raft_actors.kv.durable_actors.wrapping.wrappers import make_durable
 from raft_actors.kv.errors import Conflict, UseAio
 from raft_actors.kv.pickling.type_rules import TypeRule, checked_rules
@@ -387,6 +388,7 @@ def cancel_timer(name: str) -> None:
 
 def _sender(function: str, owner: object = None) -> LiveObject:
     """Returns the object whose code is running. A thread does not know that, but may have named a method of `owner`."""
+    require_no_trial()
     live = live_object_of(running_object()) or live_object_of(owner)
     if live is None:
         raise _missing_object_error(

@@ -32,7 +32,8 @@ class LoadContext:
     """What the functions below need to know about the load that calls them."""
 
     actor: object
-    """The durable object that is being loaded. None if a reader outside the actor loads the state."""
+    """The durable object that is being loaded. None if a reader outside the actor loads the state, and a
+    placeholder in a trial (state/objects/trials.py)."""
     table_of: Callable[[int], Any]
     """Returns the table with this number."""
     is_trial: bool

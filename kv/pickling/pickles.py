@@ -288,26 +288,36 @@ def load_each(
     is_trial: bool = False,
     defined: ClassName | None = None,
     initial_memo: Callable[[], list[Any]] = list,
+    substitute_for: Callable[[Exception], object] = lambda _: None,
 ) -> Outdated:
     """Opens `count` dumps of one `pickler`, and puts their values into `values`. After a failure, `values` has those
     before the dump that failed. Runs the writer's code, unless `find` replaces every class and function.
 
-    The load starts again from the beginning in two cases:
+    The load starts again from the beginning in three cases:
 
     - A stored class was matched to the wrong class of this process. The next attempt knows the class's full name.
     - A `__hash__` or `__setstate__` has read a field that the class has gained since. New fields normally get their
       defaults at the end of the load. The next attempt uses a slow unpickler, which sets them object by object.
+    - An object has failed to load, and `substitute_for(failure)` returns a substitute instead of None. The next attempt
+      uses a slow unpickler, which puts a substitute in the place of each such object, and continues.
 
     `is_trial`: the writer checks that a new process could load the data.
     `defined`: the name of the class, if the data is a class's definition.
     `initial_memo`: makes the objects for those that the pickler has skipped (`cpython.skip_objects`)."""
     names = {} if defined is None else {defined.tracker_id: defined}
     needs_defaults_early = False
+    needs_substitutes = False
     while True:
         values.clear()
         memo = initial_memo()  # anew, because a `__setstate__` of the last attempt may have changed the objects
         load, file = _Load(ClassBuilder(names), find, is_trial), io.BytesIO(_MEMOIZE_NEXT * len(memo) + data)
-        unpickler: Any = cpython.ObservedUnpickler(file, load.on_state) if needs_defaults_early else _Unpickler(file)
+        unpickler: Any
+        if needs_substitutes:
+            unpickler = cpython.SubstitutingUnpickler(file, load.on_state, substitute_for)
+        elif needs_defaults_early:
+            unpickler = cpython.ObservedUnpickler(file, load.on_state)
+        else:
+            unpickler = _Unpickler(file)
         unpickler.find_class = load.find_class
         if memo:
             unpickler.persistent_load = partial(next, iter(memo))
@@ -315,12 +325,19 @@ def load_each(
             values.extend(unpickler.load() for _ in range(count))
         except WrongClassMatched:
             continue
-        except AttributeError as failure:  # a hash or a `__setstate__` may have read a new field
-            if needs_defaults_early or failure.name not in defaults_of(type(failure.obj)):
+        except Exception as failure:  # an object's own methods may raise anything
+            if not needs_substitutes and substitute_for(failure) is not None:
+                needs_substitutes = True
+            elif not needs_defaults_early and _has_read_new_field(failure):
+                needs_defaults_early = True
+            else:
                 raise
-            needs_defaults_early = True
             continue
         return load.complete(unpickler)
+
+
+def _has_read_new_field(failure: Exception) -> bool:
+    return isinstance(failure, AttributeError) and failure.name in defaults_of(type(failure.obj))
 
 
 def _load_class(definition: bytes, *fields: Any) -> type:

@@ -50,9 +50,9 @@ from raft_actors.kv.durable_actors.scheduling.call_states import (
 )
 from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.state.changes.fingerprints import differ
-from raft_actors.kv.durable_actors.state.objects.finalizers import has_finalizer
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.kv.durable_actors.state.objects.trials import has_finalizer
 from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
 from raft_actors.kv.errors import Conflict, InvalidArgument
 from raft_actors.kv.pickling import classes, pickles

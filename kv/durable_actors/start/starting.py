@@ -48,6 +48,8 @@ from raft_actors.kv.durable_actors.start.installing import StateInstaller
 from raft_actors.kv.durable_actors.start.loading import Loader, StoredState
 from raft_actors.kv.durable_actors.start.versions import CreatedState, fit, has_to_migrate
 from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
+from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.kv.durable_actors.state.objects.trials import is_due_to_placeholder
 from raft_actors.kv.durable_actors.state.objects.unpickling import readable_attributes
 from raft_actors.kv.durable_actors.store import recorder_of, scope_of, time_of_day_s
 from raft_actors.kv.errors import StoreFull, TypeMismatch
@@ -186,7 +188,7 @@ class ObjectBuilder:
             # state.
             live.current.may_lack_records |= stored.is_replaced and (self._process.is_restarted() or not is_first)
             if stored.exists:
-                tracker, attributes = self._load_attributes(live, installer, stored.manifest, stored.attributes)
+                tracker, attributes = self._load_attributes(live.codec, installer, stored.manifest, stored.attributes)
                 # A new actor, as opposed to a restart, replaces saved handles of dead actors by those of its
                 # `__init__`.
                 if stored.is_inherited or (is_first and not self._process.is_restarted()):
@@ -222,8 +224,11 @@ class ObjectBuilder:
 
     async def _construct(self, live: LiveObject) -> None:
         construction = self._construction
-        if construction.preset:
-            vars(live.actor).update(construction.preset)
+        for name, value in construction.preset.items():
+            if inspect.ismemberdescriptor(getattr(construction.cls, name, None)):  # a slot
+                object.__setattr__(live.actor, name, value)
+            else:
+                vars(live.actor)[name] = value
         if inspect.iscoroutine(result := construction.init(live.actor, *construction.args, **construction.kwargs)):
             await result
 
@@ -237,16 +242,21 @@ class ObjectBuilder:
         self, live: LiveObject, installer: StateInstaller, manifest: ActorManifest, stored: dict[str, Any]
     ) -> None:
         """Step 2: raises what the load of this state would raise, without changing the object."""
-        tracker, attributes = self._load_attributes(live, installer, manifest, stored)
-        with _blaming_the_class(has_state=True):
-            installer.try_saved(attributes, tracker)
+        try:
+            tracker, attributes = self._load_attributes(live.codec.for_trials(), installer, manifest, stored)
+            with _blaming_the_class(has_state=True):
+                installer.try_saved(attributes, tracker)
+        except (MigrationFailed, ClassFailed) as failure:
+            # A `migrate` function that needs the object itself cannot be tried, and runs to its end only in step 4.
+            if not is_due_to_placeholder(failure):
+                raise
 
     def _load_attributes(
-        self, live: LiveObject, installer: StateInstaller, manifest: ActorManifest, stored: dict[str, Any]
+        self, codec: StateCodec, installer: StateInstaller, manifest: ActorManifest, stored: dict[str, Any]
     ) -> tuple[ChangeTracker, dict[str, Any]]:
         """Returns a tracker of the stored bytes, and the attributes, adapted to the class. Raises `MigrationFailed`."""
         allow_pickle, migrates = self._settings.allow_pickle, has_to_migrate(manifest, self._settings)
-        tracker = ChangeTracker(self._class_name, live.codec, stored)
+        tracker = ChangeTracker(self._class_name, codec, stored)
         saved: dict[str, Any] = {}
         installer.in_place.begin()
         try:
@@ -254,9 +264,9 @@ class ObjectBuilder:
                 saved = readable_attributes(tracker, allow_pickle=allow_pickle)
             else:
                 tracker.load(saved, in_place=installer.in_place)
-            attributes = fit(saved, installer.created, manifest, self._settings, live.actor)
+            attributes = fit(saved, installer.created, manifest, self._settings, codec.actor)
             if migrates:
-                live.codec.dump(attributes.values(), lambda _: 0)  # only to raise if the result cannot be saved
+                codec.dump(attributes.values(), lambda _: 0)  # only to raise if the result cannot be saved
         except OUTAGES:
             raise
         except Exception as failure:  # `migrate` and the pickles run the user's code, which may raise anything

@@ -53,8 +53,9 @@ from raft_actors.kv.durable_actors.start.crashes import CrashHistory
 from raft_actors.kv.durable_actors.start.dependencies import Dependencies
 from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.durable_actors.start.succession import ActorSuccession, chosen_key
+from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes
 from raft_actors.kv.durable_actors.table import Table
-from raft_actors.kv.durable_actors.wrapping import ray_methods
+from raft_actors.kv.durable_actors.wrapping import ray_methods, slots
 from raft_actors.kv.durable_actors.write_behind.answering_early import WriteBehindInstance
 from raft_actors.kv.durable_actors.write_behind.deferring import WriteBehindObject
 from raft_actors.kv.durable_actors.write_behind.records import WriteBehindCalls
@@ -125,11 +126,24 @@ def _adapt_subclass(cls: Any) -> None:
     - The subclass that Ray instantiates in the actor's process."""
     if ray_process.is_actor_factory(cls):
         creation.adapt_factory(cls)
+        _copy_signatures(cls)
     elif not ray_internals.is_actor_class(cls):
         _wrap_methods(cls)
     elif ray_internals.users_class(cls) is not cls:  # and not the facade's class, which derives from Ray's subclass
         ray_methods.adapt(cls, is_async=is_async_class(cls))
         creation.hook_default_retries(cls)
+
+
+def _copy_signatures(cls: type) -> None:
+    """Gives each wrapper the `__signature__` that `ray.remote` has just put on the user's function inside it.
+
+    In a plain actor, the method itself has that attribute, and libraries such as python-statemachine rely on it."""
+    for base in cls.__mro__:
+        for member in vars(base).values():
+            if inspect.isfunction(member) and hasattr(member, WRAPPED):
+                signature = getattr(inspect.unwrap(member), "__signature__", None)
+                if signature is not None:
+                    vars(member)["__signature__"] = signature
 
 
 def _functions(cls: type) -> dict[str, Any]:
@@ -305,8 +319,7 @@ async def _start(
         init=init,
         args=args,
         kwargs=kwargs,
-        # The attributes that were set before `__init__`. `__dictoffset__` is 0 if the object has no `__dict__`.
-        preset=dict(vars(facade)) if cls.__dictoffset__ else {},
+        preset=all_attributes(facade),
         key=chosen_key(settings, process, args, kwargs),
     )
     try:
@@ -321,9 +334,15 @@ async def _start(
         def reference() -> Any:
             return facade
 
+    facade_class = type(facade)
+
     def share_attributes(live: LiveObject) -> None:
-        with contextlib.suppress(AttributeError, TypeError):  # there is no `__dict__`, or no facade any more
-            object.__setattr__(reference(), "__dict__", vars(live.actor))
+        living_facade = reference()
+        if living_facade is None:
+            return
+        with contextlib.suppress(AttributeError, TypeError):  # there is no `__dict__`
+            object.__setattr__(living_facade, "__dict__", vars(live.actor))
+        slots.share_slots(living_facade, facade_class, live.actor)
 
     instance = INSTANCES[id(facade)] = _new_instance(construction, settings, process, share_attributes)
     await instance.start(waiter)
@@ -337,7 +356,7 @@ def _new_instance(
 ) -> DurableInstance:
     """Creates the instance of a durable actor, with messages (`kv.send`) and, if the class asks for it, write-behind.
 
-    `share_attributes`: gives the facade the `__dict__` of each new inner object."""
+    `share_attributes`: gives the facade the `__dict__` and the slots of each new inner object."""
     class_name, messages = construction.cls.__name__, OwnMessages(is_on_ray=process.has_own_process)
     history = CrashHistory(process, class_name, is_async=construction.is_async)
 

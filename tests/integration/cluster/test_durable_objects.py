@@ -461,3 +461,26 @@ def test_a_restart_replaces_the_placement_groups_of_init_and_keeps_a_methods(sto
     assert [alive()[each.id.hex()] for each in groups] == [0, 2]
     ray.kill(actor)
     remove_all()
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.usefixtures("store")
+def test_a_method_has_the_signature_attribute_of_the_plain_actors_method() -> None:
+    """python-statemachine reads `__signature__`, and fails if only the function behind `__wrapped__` has one."""
+
+    def signatures(decorate: Any) -> Any:
+        class Base:
+            def on_exit_state(self, source): ...
+
+        class Order(Base):
+            def on_enter_state(self, state): ...
+
+            def show(self):
+                return [str(getattr(x, "__signature__", None)) for x in (self.on_enter_state, self.on_exit_state)]
+
+        cls = decorate(Order)
+        assert not hasattr(cls.on_enter_state, "__signature__")
+        actor = restarting(cls).remote()
+        return get(actor.show.remote())
+
+    assert signatures(kv.durable(store=STORE)) == signatures(lambda cls: cls)

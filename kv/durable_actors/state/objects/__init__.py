@@ -15,7 +15,7 @@ Start with pickling.py. A reduction is what `__reduce__` returns: the recipe by 
 - overlaps.py: finds the arrays and buffers that share memory.
 - frames.py: keeps the copy-on-write of pandas working after a load.
 - load_hooks.py: whether loading a pickle runs the user's code.
-- finalizers.py: keeps objects with a `__del__` out of the trial load, which checks that a new pickle can be loaded.
+- trials.py: keeps a trial load, which checks that a pickle can be loaded, from changing the living object.
 - unsaveable.py: the error for a value that cannot be saved.
 - unpickling.py: reads attributes without their classes.
 """

@@ -105,6 +105,7 @@ _ROWS: Final = (
     (TypeKind.CONSTANT, "pyarrow", "DataType+ Field Schema"),
     (TypeKind.CONSTANT, "torch", "device dtype Size"),
     (TypeKind.CONSTANT, "ray", "ActorID JobID NodeID PlacementGroupID TaskID WorkerID"),
+    (TypeKind.CONSTANT, "raft_actors.kv.durable_actors.state.objects.trials", "TrialPlaceholder"),
     (TypeKind.PLACEMENT_GROUP, "ray.util.placement_group", "PlacementGroup"),
     (TypeKind.CODE, "builtins", "type+"),
     (TypeKind.CODE, "types", "ModuleType+ CodeType MethodDescriptorType WrapperDescriptorType"),

@@ -21,40 +21,29 @@ from functools import lru_cache
 from itertools import chain
 from pickle import Pickler
 from types import FunctionType
-from typing import Any, Final
+from typing import Final, cast
 
 from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.state.objects.kinds import CLASSES_MAX
 from raft_actors.kv.pickling.type_rules import reducers_of
 
-_EXEMPT: Final = frozenset({*sys.stdlib_module_names, "numpy", "pandas", "dateutil", "pytz", "raft_actors"})
-_HOOKS: Final = ("__hash__", "__new__", "__reduce__", "__reduce_ex__", "__setstate__")
+_EXEMPT_PACKAGES: Final = frozenset({*sys.stdlib_module_names, "numpy", "pandas", "dateutil", "pytz", "raft_actors"})
+_BUILDING_HOOKS: Final = ("__new__", "__reduce__", "__reduce_ex__", "__setstate__")
+"""The methods that decide how a load creates and fills an object."""
 
 
-@lru_cache(CLASSES_MAX)
-def _hooks_of(cls: type) -> set[str]:
-    """Returns the names of the hooks that the user has written for this class."""
-    names = _HOOKS if _is_frozen(cls) else (*_HOOKS, "__setattr__")  # a load sets slots through `__setattr__`
-    return set() if issubclass(cls, Enum | type) else {name for name in names if _is_users(getattr(cls, name, None))}
-
-
-def _is_users(method: Any) -> bool:
-    package = str(method.__module__).partition(".")[0] if type(method) is FunctionType else "builtins"
-    return package not in _EXEMPT and not package.startswith("namedtuple_")  # the module of a generated `__new__`
-
-
-def _is_frozen(cls: type) -> bool:
-    return getattr(getattr(cls, "__dataclass_params__", None), "frozen", False)
+def has_hooks(cls: type) -> bool:
+    return _has_users_hash(cls) or is_built_by_user(cls)
 
 
 def is_built_by_user(cls: type) -> bool:
     """Whether the class has a hook other than `__hash__`, a `kv.TypeRule`, or a reducer of the user's in `copyreg`."""
-    has_rule = (reducers := reducers_of(cls)) is not None and reducers.is_users
-    return has_rule or bool(_hooks_of(cls) - {"__hash__"}) or _is_users(copyreg.dispatch_table.get(cls))
-
-
-def has_hooks(cls: type) -> bool:
-    return bool(_hooks_of(cls)) or is_built_by_user(cls)
+    if _has_building_hook(cls):
+        return True
+    reducers = reducers_of(cls)
+    if reducers is not None and reducers.is_users:
+        return True
+    return _is_users_function(copyreg.dispatch_table.get(cls))
 
 
 def is_always_tried(cls: type) -> bool:
@@ -63,23 +52,81 @@ def is_always_tried(cls: type) -> bool:
     That holds for an exception, because a load calls its constructor with its `args`, which may or may not fit. It also
     holds for a hand-written `__hash__`. An object that two attributes share is pickled only in the first attribute, but
     a set in the second attribute hashes the object too."""
-    return ("__hash__" in _hooks_of(cls) and not _is_frozen(cls)) or issubclass(cls, BaseException)
+    if _has_users_hash(cls) and not _is_frozen_dataclass(cls):
+        return True
+    return issubclass(cls, BaseException)
 
 
-def runs_hooks(classes: Collection[type], pickler: Pickler, skipped: Iterable[Any]) -> bool:
+def runs_hooks(classes: Collection[type], pickler: Pickler, skipped: Iterable[object]) -> bool:
     """Whether a load may call a hook of one of these classes. For `__hash__`, that needs an object in a set or among
     the keys of a dict: most frozen dataclasses are never hashed.
 
     `pickler`: has written the pickle. `skipped`: the large containers that are stored outside this pickle."""
-    if any(map(is_built_by_user, classes)):
+    if any(is_built_by_user(cls) for cls in classes):
         return True
-    if not (hashed := {cls for cls in classes if "__hash__" in _hooks_of(cls)}):
+    classes_with_hash = {cls for cls in classes if _has_users_hash(cls)}
+    if not classes_with_hash:
         return False
-    # For speed, drop what the garbage collector does not track, such as a dict of scalars. That holds no user's object.
-    written = list(filter(gc.is_tracked, cpython.written_by(pickler)))
-    hashing = {cls for cls in set(map(type, written)) if issubclass(cls, dict | set | frozenset)}
-    containers = {id(each): each for each in written if type(each) in hashing}
-    keys = list(chain.from_iterable(map(containers.__getitem__, containers.keys() - map(id, skipped))))
-    while keys and hashed.isdisjoint(map(type, keys)):  # a tuple hashes its items
-        keys = [item for key in filter(gc.is_tracked, keys) if isinstance(key, tuple) for item in key]
-    return bool(keys)
+    hashed = _hashed_objects(pickler, skipped)
+    while hashed:
+        if classes_with_hash.intersection(map(type, hashed)):
+            return True
+        hashed = _items_of_tuples(hashed)  # a tuple hashes its items
+    return False
+
+
+def _hashed_objects(pickler: Pickler, skipped: Iterable[object]) -> list[object]:
+    """Returns the items of the sets, and the keys of the dicts, that the pickler has written."""
+    written = _without_plain_data(cpython.written_by(pickler))
+    written_classes = set(map(type, written))
+    container_classes = {cls for cls in written_classes if issubclass(cls, dict | set | frozenset)}
+    skipped_ids = {id(container) for container in skipped}
+    containers = [each for each in written if type(each) in container_classes and id(each) not in skipped_ids]
+    return list(chain.from_iterable(cast("list[Iterable[object]]", containers)))
+
+
+def _items_of_tuples(values: list[object]) -> list[object]:
+    items: list[object] = []
+    for value in _without_plain_data(values):
+        if issubclass(type(value), tuple):  # `isinstance` would use a placeholder (trials.py)
+            items.extend(cast("tuple[object, ...]", value))
+    return items
+
+
+def _without_plain_data(values: list[object]) -> list[object]:
+    """For speed, drops what the garbage collector does not track, such as a string or a dict of numbers. Such a value
+    holds no object of the user's."""
+    return list(filter(gc.is_tracked, values))
+
+
+@lru_cache(CLASSES_MAX)
+def _has_users_hash(cls: type) -> bool:
+    return _has_users_method(cls, "__hash__")
+
+
+@lru_cache(CLASSES_MAX)
+def _has_building_hook(cls: type) -> bool:
+    if any(_has_users_method(cls, name) for name in _BUILDING_HOOKS):
+        return True
+    # A load sets slots through `__setattr__`. A frozen dataclass has a generated one, which a load bypasses.
+    return _has_users_method(cls, "__setattr__") and not _is_frozen_dataclass(cls)
+
+
+def _has_users_method(cls: type, name: str) -> bool:
+    if issubclass(cls, Enum | type):  # a load looks enum members and classes up by name
+        return False
+    return _is_users_function(getattr(cls, name, None))
+
+
+def _is_users_function(function: object) -> bool:
+    if type(function) is not FunctionType:
+        return False
+    package = str(function.__module__).partition(".")[0]
+    if package.startswith("namedtuple_"):  # the module of a named tuple's generated `__new__`
+        return False
+    return package not in _EXEMPT_PACKAGES
+
+
+def _is_frozen_dataclass(cls: type) -> bool:
+    options = getattr(cls, "__dataclass_params__", None)
+    return getattr(options, "frozen", False)

@@ -4,6 +4,7 @@ Most values follow Python's own rules. `StateCodec._reduce_first` has the except
 saved as its value, and a `kv.Table` as the number under which its entries are stored in keys of their own. A pickle
 with a new class also gets a *trial*: it is loaded once, and the result is dropped. So a value that no restart could
 load fails the call that made it. A changed pickle whose loading runs the user's code gets a trial too (load_hooks.py).
+No trial gets the living object (trials.py).
 
 There are two ways in. `dump` and `load` handle several values with one pickler, such as all attributes. `encode` and
 `decode` handle one value on its own, such as a table's entry or a result. A pickler asks `_reduce` about each object
@@ -31,17 +32,19 @@ from raft_actors.kv.durable_actors.lists import List, inner_table
 from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes
 from raft_actors.kv.durable_actors.state.changes.pieces import PieceFile, Pieces, same_bytes
 from raft_actors.kv.durable_actors.state.objects import ended, frames, resources
-from raft_actors.kv.durable_actors.state.objects.finalizers import (
-    has_finalizer,
-    is_due_to_placeholder,
-    reduce_to_placeholder,
-)
 from raft_actors.kv.durable_actors.state.objects.in_place import InPlaceLoad, InPlaceReducer
 from raft_actors.kv.durable_actors.state.objects.kinds import RESOURCES, SCALARS, TypeKind, imported, kind_of
 from raft_actors.kv.durable_actors.state.objects.load_hooks import has_hooks, is_always_tried, runs_hooks
 from raft_actors.kv.durable_actors.state.objects.overlaps import is_buffer, owner_of
 from raft_actors.kv.durable_actors.state.objects.primitives import PrimitiveReducer
 from raft_actors.kv.durable_actors.state.objects.references import SavedReferences
+from raft_actors.kv.durable_actors.state.objects.trials import (
+    TrialPlaceholder,
+    has_finalizer,
+    on_trial,
+    reduce_to_placeholder,
+    substitute_for,
+)
 from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
 from raft_actors.kv.durable_actors.state.objects.views import (
     Roots,
@@ -108,7 +111,7 @@ class _Writing:
     is_state: bool
     """False for a result, which is stored without references, threads and tasks."""
     has_placeholders: bool
-    """Whether a placeholder takes the place of each object with a `__del__` (finalizers.py)."""
+    """Whether a placeholder takes the place of each object with a `__del__` (trials.py)."""
     classes: set[type] = field(default_factory=set)
     """The ordinary classes in the value that is being pickled."""
     in_place: InPlaceReducer | None = None
@@ -133,6 +136,9 @@ class StateCodec:
         """`actor`: the user's object. `timeout_s`: limits the wait for an `ObjectRef`'s value from another node."""
         self.allow_pickle: Final = allow_pickle
         self._actor: Callable[[], object] = lambda: actor
+        self._timeout_s = timeout_s
+        self._hides_actor = False
+        """Whether this codec comes from `for_trials`."""
         self.has_nested_tables = False
         """Whether the entry of a table has ever held another table."""
         encode = partial(StateCodec.encode, weakref.proxy(self))  # `self.encode` would make a reference cycle
@@ -151,6 +157,13 @@ class StateCodec:
     @property
     def actor(self) -> object:
         return self._actor()
+
+    def for_trials(self) -> StateCodec:
+        """Returns a codec for values that will be dropped. All its loads get a placeholder for the durable object, even
+        the later load of a table's entry. Unlike a load with `is_trial`, they get real handles and references."""
+        codec = StateCodec(self.actor, allow_pickle=self.allow_pickle, timeout_s=self._timeout_s)
+        codec._hides_actor = True
+        return codec
 
     def detach(self, actor: Callable[[], object]) -> None:
         """Stops keeping the discarded object alive. `actor`: returns the object, without holding it."""
@@ -248,6 +261,8 @@ class StateCodec:
                 return self._reduce_primitive(obj, writing)
             case _ if cls is type(self.actor):  # a reference to `self` loads as the new `self`
                 return (load_actor, ()) if obj is self.actor and writing.is_state else NotImplemented
+            case _ if cls is TrialPlaceholder and self._hides_actor:
+                return TrialPlaceholder, ()
             case TypeKind.PLACEMENT_GROUP if writing.is_state:
                 return resources.reduce_group(obj)
             case _ if kind in _OF_THE_PROCESS:
@@ -303,9 +318,11 @@ class StateCodec:
 
     def is_saved_by_name(self, value: object) -> bool:
         """Whether a load returns this very object, as it does for a logger."""
+        if value is self.actor:
+            return True
         try:
             has_finalizers = any(map(has_finalizer, self.dump([value]).classes))  # a copy would run them
-            return not has_finalizers and self.decode(self.encode(value)) is value
+            return not has_finalizers and self.for_trials().decode(self.encode(value)) is value
         except Exception:  # an object's own methods may raise anything
             return False
 
@@ -325,28 +342,11 @@ class StateCodec:
             return
         if len(self._tried_classes) < CLASSES_MAX:
             self._tried_classes |= untried
-        if finalized := set(filter(has_finalizer, pickled.classes)):
-            passed = self._try_with_placeholders(list(objects), is_whole=is_whole)
-            # Keep the classes that may count as loadable: those that have passed, and those with a finalizer, which
-            # can never be tried. A class that occurs only in a value that the trial has left out stays untried.
-            untried &= finalized | passed
-        else:
-            self._try_load(pickled)
+        if any(map(has_finalizer, pickled.classes)):
+            pickled = self.dump(objects, None if is_whole else lambda _: 0, has_placeholders=True)
+        self._try_load(pickled)
         self._loadable_classes |= {each for each in untried if not is_always_tried(each)}
         self._plain_classes |= {each for each in untried & self._loadable_classes if not has_hooks(each)}
-
-    def _try_with_placeholders(self, objects: list[Any], *, is_whole: bool) -> set[type]:
-        """Runs the trial with a placeholder for each object with a `__del__`, and returns the classes that have passed.
-        If one of `objects` fails only because it needs the real object, the trial is repeated without that one."""
-        while True:
-            pickled = self.dump(objects, None if is_whole else lambda _: 0, has_placeholders=True)
-            try:
-                self._try_load(pickled)
-                return pickled.classes
-            except Unsaveable as failure:
-                if not is_due_to_placeholder(failure.__cause__):
-                    raise
-                objects[failure.position] = None
 
     def _try_load(self, pickled: Pickled) -> None:
         loaded: list[Any] = []
@@ -412,12 +412,31 @@ class StateCodec:
         written again, if so. `table_of`: returns the table with a number. `pickles.load_each` explains `find`,
         `is_trial` and `initial_memo`. Raises whatever the objects' own methods raise."""
         resolve = None if in_place is None else in_place.resolve
-        token = LOAD_CONTEXT.set(LoadContext(self.actor, table_of, is_trial, self.references.load, resolve))
+        find = partial(_find_adapted, find or (None if self.allow_pickle else find_only_tables), {})
+        load = partial(pickles.load_each, data, count, loaded, is_trial=is_trial, initial_memo=initial_memo)
+        hides_actor = is_trial or self._hides_actor
+        actor = TrialPlaceholder() if hides_actor else self.actor
+        token = LOAD_CONTEXT.set(LoadContext(actor, table_of, is_trial, self.references.load, resolve))
         try:
-            find = partial(_find_adapted, find or (None if self.allow_pickle else find_only_tables), {})
-            return pickles.load_each(data, count, loaded, find, is_trial=is_trial, initial_memo=initial_memo)
+            if not hides_actor:
+                return load(find)
+            with on_trial():
+                return load(partial(self._find_on_trial, find), substitute_for=substitute_for)
         finally:
             LOAD_CONTEXT.reset(token)
+
+    def _find_on_trial(
+        self, find: pickles.Finder, module: str, name: str, import_: Callable[[str, str], object]
+    ) -> object:
+        """A `pickles.Finder` that replaces `getattr`, with which a pickle loads a bound method."""
+        found = find(module, name, import_)
+        return self._getattr_on_trial if found is getattr else found
+
+    def _getattr_on_trial(self, owner: object, name: str, *default: object) -> object:
+        if owner is not LOAD_CONTEXT.get().actor:
+            return getattr(owner, name, *default)
+        getattr(self.actor, name, *default)  # only to raise if a new version of the class lacks the method
+        return TrialPlaceholder()
 
     def decode(self, data: bytes) -> Any:
         """The reverse of `encode`."""
@@ -468,6 +487,8 @@ def _find_adapted(find: pickles.Finder | None, groups: frames.Groups, module: st
 
 
 def _shared_object(key: int) -> Any:
+    if LOAD_CONTEXT.get().is_trial:
+        return TrialPlaceholder()  # the shared object is a part of the living one
     return _SHARED.get()[key]
 
 

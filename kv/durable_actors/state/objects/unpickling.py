@@ -55,7 +55,7 @@ def _absent_class() -> type:
 
 
 def _holds_absent(value: Any) -> bool:
-    return any(isinstance(each, _Absent) for each in reachable([value]))
+    return any(type(each) is _Absent for each in reachable([value]))
 
 
 def _import_if_present(module: str, name: str, find: Callable[[str, str], Any]) -> Any:
@@ -72,7 +72,7 @@ def _import_if_present(module: str, name: str, find: Callable[[str, str], Any]) 
 
 def _unless_absent(build: Callable[..., Any], *arguments: Any) -> Any:
     """Calls a function that creates or fills an object, unless the object's class is missing."""
-    absent = [each for each in arguments if isinstance(each, _Absent)]
+    absent = [each for each in arguments if type(each) is _Absent]
     return absent[0] if absent else build(*arguments)
 
 

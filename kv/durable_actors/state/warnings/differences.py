@@ -18,8 +18,8 @@ from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from raft_actors.kv.durable_actors.state.objects.finalizers import TrialPlaceholder
 from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.objects.trials import TrialPlaceholder
 from raft_actors.kv.pickling import type_rules
 from raft_actors.kv.pickling.subclasses import PICKLE_METHODS, attributes_of
 

@@ -14,8 +14,8 @@ from itertools import chain
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors.process.advice import warn_once
-from raft_actors.kv.durable_actors.state.objects.finalizers import TrialPlaceholder, has_finalizer
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.objects.trials import TrialPlaceholder, has_finalizer, on_trial
 from raft_actors.kv.durable_actors.state.warnings import module_globals
 from raft_actors.kv.durable_actors.state.warnings.differences import DATA, Difference, decides_its_pickle, differences
 from raft_actors.kv.pickling import pickles, type_rules
@@ -120,7 +120,10 @@ class _Copier:
             pickles.pickler(self, _reduce, is_state=True).dump(value)  # type: ignore[arg-type]
         finally:
             _COPIER.reset(token)
-        return pickles.loads(self._file.getvalue()) if any(self._has_own_pickling.values()) else value
+        if not any(self._has_own_pickling.values()):
+            return value
+        with on_trial():
+            return pickles.loads(self._file.getvalue())
 
     def write(self, data: Any) -> None:
         self._bytes_left -= (view := memoryview(data)).nbytes

@@ -9,6 +9,7 @@ import enum
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest import mock
@@ -19,9 +20,10 @@ import pandas as pd
 import pytest
 
 from raft_actors import kv
+from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from tests.support.kv import diffs
-from tests.support.kv.durable import DurableRig
+from tests.support.kv.durable import DurableRig, live
 
 pytestmark = pytest.mark.usefixtures("rig")
 
@@ -193,3 +195,165 @@ class TestALoadedEntry:
         Graph().run(lambda table: table.update(k=Node("a", numbers)), "table")
         graph, writes_before = Graph(), rig.write_count
         assert (graph.run(lambda table: table["k"].links, "table"), rig.write_count) == ({1, 8}, writes_before)
+
+
+class Mailer:
+    """Subscribes to its newsletter again when it is loaded."""
+
+    def __init__(self, owner: Any) -> None:
+        self.owner = owner
+        self.sent = 0
+        owner.subscribe("mailer")
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self.owner.subscribe("mailer")
+
+
+class RebuiltMailer(Mailer):
+    def __reduce__(self) -> Any:
+        return RebuiltMailer, (self.owner,)
+
+
+class CallbackMailer:
+    def __init__(self, owner: Any) -> None:
+        self.__setstate__({"subscribe": owner.subscribe, "sent": 0})
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        state["subscribe"]("mailer")
+
+
+class Newsletter:
+    def __init__(self) -> None:
+        self.listeners: list[str] = []
+        self.places, self.table, self.log, self.mails = {}, kv.Table(), [], 0
+
+    def subscribe(self, name: str) -> None:
+        self.listeners.append(name)
+
+    def do(self, function: Callable[[Any], Any]) -> None:
+        function(self)
+
+    def add(self, cls: type = Mailer, place: str = "places") -> None:
+        getattr(self, place)["mailer"] = cls(self)
+
+    def publish(self, place: str = "places") -> int:
+        getattr(self, place)["mailer"].sent += 1
+        self.mails += len(self.listeners)
+        return self.mails
+
+
+def newsletter(base: type = Newsletter, **settings: Any) -> Any:
+    return kv.durable(transient=["listeners"], **settings)(type("Newsletter", (base,), {}))()
+
+
+class Child:
+    """Its hook runs the function `use` on its owner."""
+
+    def __init__(self, owner: Any, use: Callable[[Any], object]) -> None:
+        self.owner, self.use = owner, use
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self.use(self.owner)
+
+
+class HashedByOwner:
+    def __init__(self, owner: Any) -> None:
+        self.owner = owner
+
+    def __hash__(self) -> int:
+        return id(self.owner.listeners)
+
+
+USES_OF_THE_OWNER: dict[str, Callable[[Any], object]] = {
+    "an assignment": lambda owner: setattr(owner, "mails", 9),
+    "a deletion": lambda owner: delattr(owner, "mails"),
+    "vars": lambda owner: vars(owner).update(mails=9),
+    "isinstance": lambda owner: 1 // isinstance(owner, Newsletter),
+    "a message": lambda owner: kv.send(owner.subscribe, "late"),
+    "a queue item": lambda owner: kv.enqueue(owner, "jobs", 1),
+}
+
+
+class TestATrialLeavesTheObjectAlone:
+    @in_both_places
+    @pytest.mark.parametrize("cls", [Mailer, RebuiltMailer, CallbackMailer])
+    def test_a_hook_that_subscribes(self, place: str, cls: type) -> None:
+        for each in (Newsletter(), newsletter()):
+            each.add(cls, place)
+            assert [each.publish(place) for _ in range(3)] == [1, 2, 3]
+        assert newsletter().publish(place) == 4
+
+    @pytest.mark.parametrize("use", USES_OF_THE_OWNER)
+    def test_any_use_of_the_owner(self, use: str, rig: DurableRig, store: kv.Client) -> None:
+        (actor := newsletter()).do(lambda self: self.log.append(Child(self, USES_OF_THE_OWNER[use])))
+        rig.clock.advance(1)
+        assert (actor.mails, actor.listeners, store.queue("jobs").qsize()) == (0, [], 0)
+
+    @pytest.mark.parametrize("container", [set, frozenset, dict.fromkeys])
+    def test_a_hash_that_needs_the_owner_is_accepted(self, container: Any) -> None:
+        newsletter().do(lambda self: self.log.extend([container([HashedByOwner(self)]), "next"]))
+        assert [len(each) for each in newsletter().log] == [1, 4]
+
+    def test_a_hook_cancels_no_timer(self, rig: DurableRig) -> None:
+        (actor := newsletter()).do(lambda self: kv.send(self.subscribe, "late", delay_s=1, timer="it"))
+        actor.do(lambda self: self.log.append(Child("it", kv.cancel_timer)))
+        rig.clock.advance(1)
+        assert actor.listeners == ["late"]
+
+    def test_a_hook_that_needs_an_untried_object_is_accepted(self) -> None:
+        (actor := newsletter()).add(RebuiltMailer)
+        actor.do(lambda self: self.log.append(Child(self.places["mailer"], lambda mailer: mailer.sent)))
+        assert newsletter().publish() == 1
+
+    @pytest.mark.parametrize("place", ["places", "other"])
+    def test_the_other_objects_are_still_tried(self, place: str) -> None:
+        def add_broken(self: Any) -> None:
+            vars(self).setdefault(place, {})["broken"] = [self.places["mailer"], Child(self, lambda _: 1 // 0)]
+
+        (actor := newsletter()).add()
+        with pytest.raises(kv.errors.TypeMismatch, match=rf"Newsletter\.{place} cannot be saved.*ZeroDivisionError"):
+            actor.do(add_broken)
+
+    def test_a_mere_reference_to_the_object_needs_no_slow_load(self) -> None:
+        with mock.patch.object(cpython, "SubstitutingUnpickler", None):
+            newsletter().do(lambda self: self.log.extend([Child(self, id), partial(self.subscribe, "a")]))
+
+    def test_the_question_whether_a_value_is_saved_by_name(self) -> None:
+        (actor := newsletter()).add()
+        assert not live(actor).codec.is_saved_by_name(actor.places["mailer"])
+        assert actor.listeners == ["mailer"]
+
+    @in_both_places
+    @pytest.mark.parametrize("migration", ["none", "keeps the mailer", "reads the mailer"])
+    def test_the_trial_of_a_new_version(self, place: str, migration: str) -> None:
+        def migrate(state: dict[str, Any], _: int) -> dict[str, Any]:
+            return state | {"mails": state[place]["mailer"].sent if migration == "reads the mailer" else 0}
+
+        newsletter().add(Mailer, place)
+        assert newsletter(version=2, migrate=None if migration == "none" else migrate).publish(place) == 1
+
+    @pytest.mark.parametrize("mistake", ["migrate raises", "a saved method is gone", "a holder"])
+    def test_a_wrong_new_version_still_fails_before_it_takes_the_state(self, mistake: str, rig: DurableRig) -> None:
+        class Old(Newsletter):
+            def retired(self) -> None:
+                self.log.extend([self.retired, Node(self), deque([self]), np.array([self])])
+                self.callback = self.retired
+                self.me = self
+                self.table["aliased"] = self.child = Child(self, id)
+
+        class Holding(Old):
+            def __init__(self) -> None:
+                super().__init__()
+                self.listeners.append(self.log)
+
+        (old := newsletter(Old)).add()
+        old.retired()
+        base = {"migrate raises": Old, "a saved method is gone": Newsletter, "a holder": Holding}[mistake]
+        migrate = {"migrate raises": lambda *_: 1 // 0, "a holder": lambda state, _: state}.get(mistake)
+        rig.actor = 2
+        with pytest.raises(kv.errors.DurableActorError):
+            newsletter(base, version=2, migrate=migrate).publish()
+        assert old.publish() == 1

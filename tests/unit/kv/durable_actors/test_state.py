@@ -32,7 +32,7 @@ from raft_actors.kv.durable_actors.process.interface import LocalProcess
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.testing import ManualClock
 from tests.support import error_cases
-from tests.support.kv.durable import on_a_loop
+from tests.support.kv.durable import on_a_loop, rays_subclass
 from tests.support.kv.waiters import LONG_S
 
 pytestmark = pytest.mark.usefixtures("kv_store")
@@ -182,6 +182,89 @@ def test_getstate_setstate_and_slots_work_as_python_defines_them() -> None:
     Indexed().add("a")
     assert Indexed().index == {"a": 0}
     assert [Slotted().add(), Slotted().add()] == [1, 2]
+
+
+@dataclass(slots=True)
+class SlottedCount:
+    n: Any = 0
+
+    def add(self) -> Any:
+        self.n += 1
+        return self.n
+
+
+@pytest.mark.parametrize("form", ["own slots", "inherited slots and a dict", "Ray's subclass"])
+def test_slots_are_read_and_assigned_from_outside(form: str) -> None:
+    @dataclass(slots=True)
+    class Count:
+        n: Any = 0
+        add = SlottedCount.add
+
+    cls: Any = kv.durable(key="count")(type("Count", (SlottedCount,), {}) if "inherited" in form else Count)
+    counter = rays_subclass(cls)() if form == "Ray's subclass" else cls()
+    assert (counter.add(), counter.n) == (1, 1)
+    counter.n = 100
+    assert counter.add() == 101
+    assert repr(counter).endswith("Count(n=101)")
+    del counter.n
+    assert not hasattr(counter, "n")
+    assert cls().n == 101
+
+
+def test_a_frozen_class_with_slots_stays_frozen() -> None:
+    @kv.durable
+    @dataclass(slots=True, frozen=True)
+    class Count:
+        n: int = 0
+
+    with pytest.raises(AttributeError, match="cannot assign"):
+        (counter := Count(1)).n = 2  # type: ignore[misc]
+    assert counter.n == 1
+
+
+def test_the_finalizer_of_an_object_with_slots_runs_once() -> None:
+    @kv.durable
+    class Count(SlottedCount):
+        __slots__ = ("__weakref__",)
+
+        def __del__(self) -> None:
+            finalized.append(self.n)
+
+    finalized: list[int] = []
+    Count().add()
+    for _ in range(3):
+        gc.collect()
+    assert finalized == [1]
+
+
+def test_slots_follow_the_object_that_replaces_an_undone_one() -> None:
+    @kv.durable
+    class Count(SlottedCount):
+        def spoil(self) -> None:
+            self.n = (each for each in "a")
+
+    with pytest.raises(kv.errors.TypeMismatch):
+        (counter := Count()).spoil()
+    assert (counter.add(), counter.n) == (1, 1)
+
+
+def test_an_object_with_slots_is_copied_and_compared_like_the_plain_one() -> None:
+    @kv.durable
+    class Count(SlottedCount):
+        __slots__ = ("origin",)
+
+        def __new__(cls) -> Any:
+            (new := super().__new__(cls)).origin = "new"
+            return new
+
+        def __init_subclass__(cls) -> None:
+            raise TypeError("this class is final")
+
+    (counter := Count()).add()
+    copied = copy.deepcopy(counter)
+    assert (type(copied), copied, counter.origin) == (Count, counter, "new")
+    assert (copied.add(), counter.n) == (2, 1)
+    assert type(counter)().add() == 2
 
 
 def test_an_exception_undoes_nothing(kv_store: kv.Client) -> None:

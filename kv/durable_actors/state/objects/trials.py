@@ -1,17 +1,50 @@
-"""Keeps objects with a `__del__` out of a trial load.
+"""Keeps a trial load from changing the living object.
 
 Before a value of a new class is committed, its pickle is loaded once, to prove that a restart could load it. That trial
-makes a copy, whose `__del__` could delete the original's temporary file. So a placeholder takes such an object's place.
+makes a copy, and runs the copy's code. So a `TrialPlaceholder` takes the place of three kinds of objects:
+
+- The durable object and its bound methods. A copy's `__setstate__` could subscribe to that object a second time.
+- An object with a `__del__`. Its copy could delete the original's temporary file.
+- An object that fails to load because it has used a placeholder. That object counts as loadable, and the trial
+  continues with the other objects.
+
+`kv.send` and `kv.cancel_timer` find the durable object without a reference, so they call `require_no_trial`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import copyreg
 import io
 import pickle
-from typing import Any
+import threading
+from collections.abc import Iterator
+from typing import Any, Final, NoReturn
 
 from raft_actors.kv.pickling.pickles import reduce_by_rule
+
+
+class _ThreadState(threading.local):
+    open_trials = 0
+
+
+_THIS_THREAD: Final = _ThreadState()
+
+
+@contextlib.contextmanager
+def on_trial() -> Iterator[None]:
+    """Marks the block as a load whose result is dropped."""
+    _THIS_THREAD.open_trials += 1
+    try:
+        yield
+    finally:
+        _THIS_THREAD.open_trials -= 1
+
+
+def require_no_trial() -> None:
+    """In a trial load, raises what the use of a placeholder raises."""
+    if _THIS_THREAD.open_trials:
+        raise TypeError(f"in a trial load, the durable object is a {TrialPlaceholder.__name__}")
 
 
 def has_finalizer(kind: type) -> bool:
@@ -37,6 +70,11 @@ def is_due_to_placeholder(failure: BaseException | None) -> bool:
     )
 
 
+def substitute_for(failure: Exception) -> TrialPlaceholder | None:
+    """Returns a placeholder for the object whose load has raised `failure`, or None if a restart would fail too."""
+    return TrialPlaceholder() if is_due_to_placeholder(failure) else None
+
+
 class TrialPlaceholder:
     """Takes an object's place in a trial load, and ignores its state. Any other use raises an error that names this
     class, which is how `is_due_to_placeholder` recognises the error. Even `isinstance` can raise that error, because it
@@ -46,3 +84,7 @@ class TrialPlaceholder:
         if name != "__setstate__":
             raise TypeError(f"a {type(self).__name__} has no {name}")
         return lambda _: None
+
+    def __call__(self, *_: object, **__: object) -> NoReturn:
+        """Lets a placeholder stand for a bound method: `functools.partial` accepts only a callable."""
+        raise TypeError(f"a {type(self).__name__} cannot be called")
