@@ -1,7 +1,7 @@
 """Reads the input files of `raft-kv load`, and produces the lines of `raft-kv dump`.
 
-The formats are CSV, JSON lines, and the *dump*: a whole store as JSON lines. load.py iterates over an `InputFile`
-and writes its items to the store.
+The formats are CSV, JSON lines, the JSON array of `raft-kv scan`, and the *dump*: a whole store as JSON lines. load.py
+iterates over an `InputFile` and writes its items to the store.
 
 The format and the caller's options determine how a file is read. Where a CSV file can be read in two ways, the caller
 has to choose: `price;1,5` needs a delimiter, a first line `id,name` may be a header or data, and the blank in `a, 1`
@@ -17,6 +17,7 @@ from __future__ import annotations
 import csv
 import json
 import re
+import shlex
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -34,8 +35,8 @@ from raft_actors.kv.protocol.queues import TRIES_MAX, ItemDetails
 from raft_actors.kv.protocol.requests import key_ttl_ms
 from raft_actors.kv.protocol.values import opened
 
-INPUT_FORMATS: Final = ("csv", "jsonl")
-SUFFIXES: Final = {".csv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl"}
+INPUT_FORMATS: Final = ("csv", "json", "jsonl")
+SUFFIXES: Final = {".csv": "csv", ".json": "json", ".jsonl": "jsonl", ".ndjson": "jsonl"}
 
 LINE_BYTES_MAX: Final = 8 * BATCH_BYTES_LARGEST
 """Fits the longest line of the largest store: JSON needs up to 7 bytes per byte of a value (`false, `)."""
@@ -49,6 +50,8 @@ BLANK: Final = " \t\r\n"
 BLANKS: Final = ("keep", "strip")
 """What may be done with blanks and tabs around a CSV field that is not quoted."""
 SINGLE_QUOTED: Final = re.compile(r"\s*'.*'\s*")
+JSON_TOKEN: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[\[\]{},]|[^\[\]{}," \t\r\n]+')
+"""Matches a string, a bracket, a comma, or a run of other characters without white space."""
 
 Pairs: TypeAlias = Iterator[tuple[str, object]]
 """The (key, value) pairs of a file. A reader, such as `_read_csv`, returns a description of the format and these."""
@@ -78,7 +81,7 @@ class FileLayout:
     """The caller's description of a file. All but the first field are for CSV."""
 
     input_format: str | None
-    """None if unknown; then only a dump is accepted. A dump identifies itself and overrides this field."""
+    """None if unknown; then the file must be a dump or a scan. A dump identifies itself and overrides this field."""
     delimiter: str | None = None
     """None: a comma, and a file with one of `OTHER_DELIMITERS` in its first line is rejected."""
     columns: tuple[str, str] | None = None
@@ -105,12 +108,18 @@ class InputFile:
         """Inspects the first line. Raises `FormatUnknown`, and `BadLine` if that line is ambiguous."""
         self._lines = _Lines(source)
         self._file_name = file_name
+        self.first_line = self._lines.peek_bytes()
+        """Except for CSV, this is all that the constructor reads of the source."""
         input_format = "dump" if self._lines.peek().startswith(f'{{"{MARK}"') else layout.input_format
+        if input_format is None and self._lines.peek().strip(BLANK) in ("[", "[]"):  # how a scan begins
+            input_format = "json"
         if input_format is None:
             raise FormatUnknown(
-                f"Cannot tell the format of {file_name} from its suffix. Give --input-format csv or jsonl. For "
+                f"Cannot tell the format of {file_name} from its suffix. Give --input-format csv, json or jsonl. For "
                 "CSV whose fields are separated by one space, give --input-format csv --delimiter ' '."
             )
+        self.may_have_states = input_format != "csv"
+        """Whether the file may be an export of durable states: a dump, a scan, or some lines of a dump."""
         self._is_csv = input_format == "csv"
         self._values_are_json = layout.values_are_json and self._is_csv
         with self._errors_at_line(1):
@@ -226,8 +235,11 @@ class _Lines:
 
     def peek(self) -> str:
         """Returns the next line without consuming it, or "" at the end. A bad line raises only when it is consumed."""
+        return self.peek_bytes().decode("utf-8-sig", errors="replace")
+
+    def peek_bytes(self) -> bytes:
         self._peeked = self._peeked or self._read()
-        return self._peeked.decode("utf-8-sig", errors="replace")
+        return self._peeked
 
     def _read(self) -> bytes:
         return self._source.readline(LINE_BYTES_MAX + 1)
@@ -307,6 +319,7 @@ def _header(first_line: str, delimiter: str, columns: tuple[str, str] | None) ->
         names = next(csv.reader([first_line], delimiter=delimiter, skipinitialspace=True))
     except csv.Error:  # reading the line as data gives the more exact error
         names = []
+    as_written = names
     if columns is None:
         names = [name.strip(BLANK).lower() for name in names]
     if all(names.count(name) == 1 for name in columns or COLUMNS):
@@ -318,7 +331,8 @@ def _header(first_line: str, delimiter: str, columns: tuple[str, str] | None) ->
         )
     if len(names) == 2 and USUAL_NAMES.issuperset(names):
         raise ValueError(
-            f"cannot tell whether the first line is a header or data: pass --columns {' '.join(names)}, or --no-header"
+            f"cannot tell whether the first line is a header or data: pass --columns {shlex.join(as_written)}, or "
+            "--no-header"
         )
     return None
 
@@ -372,6 +386,51 @@ def _text_of(field: _Field, blanks: str | None) -> str:
 
 def _read_jsonl(lines: _Lines, _: FileLayout) -> tuple[str, Pairs]:
     return "JSON lines", (_json_pair(read_json(line), lines) for line in lines if line.strip(BLANK))
+
+
+def _read_json_array(lines: _Lines, _: FileLayout) -> tuple[str, Pairs]:
+    return "a JSON array", (_json_pair(_array_element(text), lines) for text in _element_texts(lines))
+
+
+def _array_element(text: str) -> object:
+    try:
+        return read_json(text)
+    except json.JSONDecodeError as failure:  # its column is not that of the file
+        raise ValueError(f"the element that ends here is not JSON ({failure.msg}): correct it") from None
+
+
+def _element_texts(lines: _Lines) -> Iterator[str]:
+    """Yields the text of each element of a JSON array. Python's parser would need the whole file in memory."""
+    tokens = (found[0] for line in lines for found in JSON_TOKEN.finditer(line))
+    if next(tokens, None) != "[":
+        raise ValueError("expected a JSON array: for a file with one object on each line, pass --input-format jsonl")
+    text, ending = _next_element(tokens)
+    if text or ending == ",":  # otherwise the array is empty
+        yield text
+    while ending == ",":
+        text, ending = _next_element(tokens)
+        yield text
+    if next(tokens, None) is not None:
+        raise ValueError("there is more data after the end of the array: load one file at a time")
+
+
+def _next_element(tokens: Iterator[str]) -> tuple[str, str]:
+    """Returns the text of an array's next element, and the comma or the bracket that follows the element."""
+    element: list[str] = []
+    depth = 0
+    length = 0
+    for token in tokens:
+        if depth == 0 and token in (",", "]"):
+            return " ".join(element), token
+        if token in ("[", "{"):
+            depth += 1
+        elif token in ("]", "}"):
+            depth -= 1
+        element.append(token)
+        length += len(token)
+        if length > LINE_BYTES_MAX:
+            raise ValueError("the element is too large for any store: check its brackets, or split the value")
+    raise ValueError("the JSON array does not end: check its brackets and quotes, or copy the file again")
 
 
 def _json_pair(found: object, lines: _Lines) -> tuple[str, object]:
@@ -441,6 +500,7 @@ def _dump_pairs(lines: _Lines) -> Pairs:
 _READERS: Final[dict[str, Callable[[_Lines, FileLayout], tuple[str, Pairs]]]] = {
     "csv": _read_csv,
     "dump": _read_dump,
+    "json": _read_json_array,
     "jsonl": _read_jsonl,
 }
 

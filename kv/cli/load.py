@@ -9,7 +9,9 @@ in a dump, and a repeated load duplicates those that were already enqueued.
 from __future__ import annotations
 
 import os
+import shutil
 import sys
+import tempfile
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
@@ -36,7 +38,10 @@ from raft_actors.kv.cli.input_files import (
 )
 from raft_actors.kv.cli.options import Common, command_options, say, stdin, storage_option
 from raft_actors.kv.cli.render import CELL_CHARACTERS_MAX, pages_text, row_text, to_json_types
+from raft_actors.kv.cli.state_conflicts import require_no_other_state
 from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.collection_keys import PLANS
+from raft_actors.kv.durable_actors.layout import DURABLE
 from raft_actors.kv.errors import OperationRejected
 from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.requests import key_ttl_ms
@@ -254,8 +259,8 @@ def _delimiter(_: click.Context, parameter: click.Parameter, value: str | None) 
 @click.option(
     "--input-format",
     type=click.Choice(INPUT_FORMATS),
-    help="Format of FILE. A dump is recognized without this option. [default: from FILE's suffix: .csv, .jsonl "
-    "or .ndjson]",
+    help="Format of FILE. A dump is recognized without this option. [default: from FILE's suffix: .csv, .json, "
+    ".jsonl or .ndjson]",
 )
 @click.option(
     "--delimiter",
@@ -308,10 +313,13 @@ def load(
     FILE is a local path, a bucket URI, or `-` for stdin. Existing keys are overwritten, and if a key appears twice in
     FILE, the last value wins. The import is not atomic: after an error, fix the cause and load the file again.
 
+    Nothing is written if the store has another state of one of FILE's durable actors or entities.
+
     \b
     Formats:
       csv    a header with the columns "key" and "value", or no header and
              two fields on each line
+      json   the output of `raft-kv scan --format json`
       jsonl  {"key": ..., "value": ...} on each line
       dump   the output of `raft-kv dump`, which may include queue items
 
@@ -342,16 +350,29 @@ def load(
         except FormatUnknown as rejection:
             raise click.UsageError(str(rejection)) from rejection
         say(f"{name}: {reading.understood}")
+        timeout_s = common.timeout or LOAD_TIMEOUT_S
+        store = None if dry_run else stack.enter_context(common.store())
+        kept_plans: set[str] = set()
+        # A store without durable states has none that could be mixed, and then the file is read only once.
+        if store is not None and reading.may_have_states and store.scan(DURABLE, limit=1, timeout_s=timeout_s):
+            whole = stack.enter_context(_rewound(source, reading.first_line))
+            start = whole.tell()
+            require_no_other_state(store, InputFile(whole, layout, name), timeout_s)
+            whole.seek(start)
+            reading = InputFile(whole, layout, name)
+            # A collection's plan names its hosts. With the file's plan, the running hosts would end.
+            kept_plans = {key for key, _ in store.scan_iter(PLANS, timeout_s=timeout_s)}
         stack.callback(_warn, reading)  # also after a failure: the lines before it are in the store
-        if dry_run:
+        if store is None:
             items = iter(reading)
             shown = [{"key": item.key, "value": to_json_types(item.value)} for item in islice(items, SHOWN_MAX)]
             deque(items, maxlen=0)  # read to the end, to find bad lines
             text = "".join(pages_text([shown], common.format, ("key", "value"), CELL_CHARACTERS_MAX))
         else:
-            with common.store() as store, _progress(source, name) as advance:
-                put_all(store, reading, timeout_s=common.timeout or LOAD_TIMEOUT_S, written=advance)
-            text = row_text({"file": file, "written": len(reading.keys)}, common.format) + "\n"
+            with _progress(source, name) as advance:
+                items = (item for item in reading if item.key not in kept_plans)
+                put_all(store, items, timeout_s=timeout_s, written=advance)
+            text = row_text({"file": file, "written": len(reading.keys - kept_plans)}, common.format) + "\n"
     if dry_run and reading.count + reading.queued_count > SHOWN_MAX:
         say(f"Only the first {SHOWN_MAX} are shown.")
     if reading.queued_count:
@@ -373,6 +394,20 @@ def _opened(file: str) -> AbstractContextManager[BinaryIO]:
         return nullcontext(stdin()) if file == "-" else open(file, "rb")
     except OSError as failure:
         raise click.FileError(file, failure.strerror) from failure
+
+
+@contextmanager
+def _rewound(source: BinaryIO, first_line: bytes) -> Iterator[BinaryIO]:
+    """Gives the block a seekable file that begins with `first_line`, which was read already. A pipe is copied."""
+    if source.seekable():
+        source.seek(-len(first_line), os.SEEK_CUR)
+        yield source
+        return
+    with tempfile.TemporaryFile() as copy:
+        copy.write(first_line)
+        shutil.copyfileobj(source, copy)
+        copy.seek(0)
+        yield copy
 
 
 @contextmanager

@@ -39,7 +39,7 @@ import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 from raft_actors._version import __version__
 from raft_actors.errors import IncompatibleVersion
@@ -48,6 +48,9 @@ from raft_actors.kv.protocol.encoded import Versioned
 
 FORMAT: Final = 5
 """The format number that this release writes into a manifest."""
+DURABLE: Final = ".durable/"
+HEADS: Final = ".durable/heads/"
+DATA: Final = ".durable/data/"
 MANIFESTS: Final = ".durable/actors/"
 UNNAMED: Final = ".unnamed/"
 """The key of an actor without a name or key is this prefix, and the actor's id."""
@@ -115,7 +118,7 @@ class ActorKeys:
 
     def __init__(self, key: str) -> None:
         self.manifest: Final = MANIFESTS + key
-        self.head: Final = f".durable/heads/{key}"
+        self.head: Final = HEADS + key
         self.data: Final = data_prefix(key) + "/"
         """The prefix of all generations. The quoting keeps the keys of actor "a/b" out of the prefix of actor "a"."""
         self.notes: Final = self.data + "notes"
@@ -137,12 +140,23 @@ def _quoted(key: str) -> str:
 
 def data_prefix(key_prefix: str) -> str:
     """Returns the prefix of the generations of all actors whose keys begin with `key_prefix`."""
-    return f".durable/data/{_quoted(key_prefix)}"
+    return DATA + _quoted(key_prefix)
 
 
 def messages_prefix(key_prefix: str) -> str:
     """Returns the prefix of the messages for all actors whose keys begin with `key_prefix`."""
     return MESSAGES + _quoted(key_prefix)
+
+
+def state_of_key(store_key: str) -> str | None:
+    """Reverses `ActorKeys`: returns the key of the actor to which a key of the store belongs, or None."""
+    for prefix in (MANIFESTS, HEADS):
+        if store_key.startswith(prefix):
+            return store_key.removeprefix(prefix)
+    for prefix in (DATA, MESSAGES):
+        if store_key.startswith(prefix):
+            return unquote(store_key.removeprefix(prefix).partition("/")[0])
+    return None
 
 
 def attribute_of(path: str, holders: Mapping[str, str]) -> str:

@@ -20,6 +20,7 @@ EXCEPTIONS = {
     "archive_thinned": "a field of `MemberStatus`, which scripts read in the output of `raft-kv status`",
     "ChangeRejection.NOT_HEARD_YET": "a name of the core",
     "self.tell": "a method of a file",
+    "whole.tell": "a method of a file",
     "unpacker.tell": "a method of msgpack",
     "self._unpacker.tell": "a method of msgpack",
 }

@@ -39,6 +39,9 @@ class Client(Store):
         assert ttl_s is None, "no key of these tests expires"
         return super().put(key, value, **options)
 
+    def scan(self, *arguments: Any, timeout_s: float | None = None, **options: Any) -> dict[str, Any]:
+        return super().scan(*arguments, **options)
+
     def scan_iter(
         self, prefix: str, *, start_after: str | None, limit: int, consistency: str
     ) -> Iterator[tuple[str, Any]]:

@@ -53,6 +53,12 @@ class TestFormats:
     @pytest.mark.parametrize(
         ("input_format", "text", "line", "why"),
         [
+            ("json", '{"key": "a", "value": 1}', 1, "--input-format jsonl"),
+            ("json", '[\n{"key": "a", "value": 1}', 2, "does not end"),
+            ("json", '[\n{"key": "a", "value": 1 2}]', 2, "not JSON"),
+            ("json", '[{"key": "a", "value": 1},]', 1, "not JSON"),
+            ("json", '[{"key": "a", "value": {"kv:pickle": ""}}]', 1, "raft-kv dump"),
+            ("json", "[]\n[]", 2, "after the end"),
             ("csv", "a,1\nb\n", 2, "found 1"),
             ("csv", "a,1\nb,2,3\n", 2, "found 3: put double quotes"),
             ("csv", "\n\r\na:1\n", 3, "found 1: .* pass --delimiter"),

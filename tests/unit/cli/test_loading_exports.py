@@ -1,0 +1,139 @@
+"""`raft-kv load` reads back what `scan` and `dump` write, and never mixes two moments of a durable state."""
+
+from __future__ import annotations
+
+import io
+import json
+import shlex
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner, Result
+
+from raft_actors import kv
+from raft_actors.kv.cli import keys
+from raft_actors.kv.cli.main import cli
+from raft_actors.kv.cli.options import Common
+from raft_actors.kv.durable_actors.layout import ActorKeys
+from raft_actors.kv.testing import memory_store
+from tests.support.kv.waiters import LONG_S
+
+ANN = ".entities/shops/ann"
+
+
+@kv.durable
+class Shop:
+    def __init__(self, owner: str) -> None:
+        self.total = 0
+        self.sales = kv.Table[str, int]()
+
+    def sell(self, day: str) -> int:
+        self.total += 10
+        self.sales[day] = 10
+        return self.total
+
+
+class Pipe(io.BytesIO):
+    def seekable(self) -> bool:
+        return False
+
+
+@pytest.fixture(autouse=True)
+def store(monkeypatch: pytest.MonkeyPatch) -> Iterator[kv.Client]:
+    monkeypatch.setattr(Common, "connected", lambda _: nullcontext())
+    with memory_store() as store, memory_store("new"):
+        yield store
+
+
+def run(command: str, stdin: str = "", stream: type[io.BytesIO] = Pipe) -> Result:
+    return CliRunner().invoke(cli, shlex.split(command), input=stream(stdin.encode()), catch_exceptions=False)
+
+
+def scan() -> str:
+    return run("scan --format json").stdout
+
+
+def json_lines() -> str:
+    return "".join(f"{json.dumps(row)}\n" for row in json.loads(scan()))
+
+
+def dump() -> str:
+    return '{"raft-kv dump": 2}\n' + json_lines() + '{"raft-kv dump": "end"}\n'
+
+
+def sell(owner: str, day: str) -> Any:
+    return kv.entities(Shop, "shops", hosts=1)[owner].sell.remote(day).result(LONG_S)
+
+
+@pytest.mark.parametrize(("export", "option"), [(dump, ""), (scan, ""), (json_lines, "--input-format jsonl")])
+def test_mondays_export_is_rejected_on_tuesday_and_the_advice_brings_monday_back(
+    export: Callable[[], str], option: str, store: kv.Client
+) -> None:
+    sell("ann", "monday")
+    store.put("!first", "monday")
+    monday = export()
+    sell("ann", "tuesday")
+    store.put("!first", "tuesday")
+    rejected = run(f"load - {option}", monday)
+    assert kv.read_durable(store, ANN) == {"total": 20, "sales": {"monday": 10, "tuesday": 10}}
+    assert (rejected.exit_code, store.get("!first")) == (1, "tuesday")
+    assert f"copy_durable(store, {ANN!r}, {ANN!r}, from_store=new_store)" in rejected.stderr
+    assert run(f"--name new load - {option}", monday).exit_code == 0
+    kv.admin.copy_durable(store, ANN, ANN, from_store=kv.connect("new"))
+    assert kv.read_durable(store, ANN) == {"total": 10, "sales": {"monday": 10}}
+
+
+@pytest.mark.parametrize("part", ["manifest", "head", "notes", "others_messages"])
+def test_one_changed_or_added_key_of_a_state_rejects_the_load(part: str, store: kv.Client) -> None:
+    sell("ann", "monday")
+    kv.connect("new").put(getattr(ActorKeys(ANN), part), "other")
+    assert "nothing was written" in run("--name new load -", dump()).stderr
+    assert kv.connect("new").count() == 1
+
+
+@pytest.mark.parametrize("stream", [Pipe, io.BytesIO])
+def test_a_load_that_has_stopped_at_any_line_can_be_repeated(stream: type[io.BytesIO], store: kv.Client) -> None:
+    sell("ann", "monday")
+    kv.types.Entities("default", "shops").stop()
+    lines = dump().splitlines(keepends=True)
+    for count in range(1, len(lines)):
+        assert "truncated" in run("--name new load -", "".join(lines[:count]), stream).stderr
+    assert run("--name new load -", "".join(lines), stream).exit_code == 0
+    assert kv.connect("new").scan() == store.scan()
+
+
+def test_other_states_and_the_running_hosts_stay(store: kv.Client) -> None:
+    sell("ann", "monday")
+    monday = dump()
+    kv.types.Entities("default", "shops").stop()
+    store.delete_prefix(".durable/")
+    sell("ann/2", "tuesday")
+    plans = store.scan(".durable/collections/")
+    assert run("load -", monday).exit_code == 0
+    assert store.scan(".durable/collections/") == plans
+    assert (sell("ann", "friday"), sell("ann/2", "friday")) == (20, 20)
+
+
+@pytest.mark.parametrize("values", [{}, {"a": (1, b"\xff"), 'b"],\\': {"é": [{}, -1e-9, None]}, "c": " x\n"}])
+@pytest.mark.parametrize("way", ["pipe", "file", "one line"])
+def test_load_reads_what_scan_writes(
+    way: str, values: dict[str, object], store: kv.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(keys, "PRINTED_KEYS_MAX", 2)
+    for key, value in values.items():
+        store.put(key, value)
+    file = tmp_path / "keys.json"
+    file.write_text(json.dumps(json.loads(scan())) if way == "one line" else scan())
+    assert run(f"--name new load {'-' if way == 'pipe' else file}", scan()).exit_code == 0
+    assert kv.connect("new").scan() == values
+
+
+@pytest.mark.parametrize("header", ["Name,Code", "Name , Code", '"ID","Value"'])
+def test_the_advice_for_an_ambiguous_header_works(header: str, store: kv.Client) -> None:
+    text = f"{header}\nann,1\n"
+    advice = run("load - --input-format csv", text).stderr.partition(": pass ")[2].partition(", or")[0]
+    assert run(f"load - --input-format csv {advice}", text).exit_code == 0
+    assert store.scan() == {"ann": "1"}
