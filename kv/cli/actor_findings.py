@@ -185,6 +185,8 @@ def _add_collection_findings(collection: ListedCollection, problems: list[str], 
         problems.append(f"{name} has lost {len(collection.dead)} of its {collection.plan.hosts} hosts ({lost}): {cure}")
     if has_hosts and collection.plan.protocol != PROTOCOL:
         problems.append(f"{name} has hosts of another release of raft-actors: call its stop(), and then kv.entities")
+    mismatches = {host.class_mismatch for host in collection.hosts if host.class_mismatch is not None}
+    problems += (f"{name} has a host that {cell(mismatch)}" for mismatch in sorted(mismatches))
     risks += (
         f"{name} has a call of {cell(method)} of the entity {entity_id!r} that has given no answer or item for over a "
         "minute. If the call hangs, delete the entity, or deploy a fixed class with kv.entities(..., replace=True) and "

@@ -133,6 +133,8 @@ class HostStatus(NamedTuple):
     """The ids and methods of a few entities whose call has given no answer or item for over a minute."""
     overloaded: tuple[tuple[str, int], ...] = ()
     """The ids of a few entities with very many open calls, each with the number of those calls."""
+    class_mismatch: str | None = None
+    """Why the host loads no entity, as the rest of a sentence about the host. None: its class is the deployed one."""
 
     def encode(self) -> list[Any]:
         return [*self[:5], self.notes.encode(self.actor), *self[6:]]
@@ -142,7 +144,18 @@ class HostStatus(NamedTuple):
         """Returns None for a damaged value: a status must never fail a listing."""
         match value:
             case [str(generation), str(actor), int(live), int(overdue), int(failing), notes, *rest]:
-                named = (each if isinstance(each, tuple) else () for each in rest[:2])
-                return HostStatus(generation, actor, live, overdue, failing, ActorNotes.of_actor(actor, notes), *named)
+                padded: list[object] = [*rest, None, None, None]  # earlier releases wrote fewer fields
+                hanging, overloaded, mismatch = padded[:3]
+                return HostStatus(
+                    generation,
+                    actor,
+                    live,
+                    overdue,
+                    failing,
+                    ActorNotes.of_actor(actor, notes),
+                    hanging if isinstance(hanging, tuple) else (),
+                    overloaded if isinstance(overloaded, tuple) else (),
+                    mismatch if isinstance(mismatch, str) else None,
+                )
             case _:
                 return None

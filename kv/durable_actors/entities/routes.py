@@ -78,7 +78,7 @@ class CollectionRoute(ABC):
     def __init__(self, store_name: str, name: str) -> None:
         self.name: Final = name
         self.plan_key: Final = PLANS + name
-        self._store_name = store_name
+        self.store_name = store_name
         self._plan: CollectionPlan | None = None
         self._read_s = -math.inf
         """When the last read of the plan began, whether or not it succeeded."""
@@ -93,7 +93,7 @@ class CollectionRoute(ABC):
 
     @cached_property
     def store(self) -> Client:
-        return discovery.connect(self._store_name, allow_pickle=False)
+        return discovery.connect(self.store_name, allow_pickle=False)
 
     # -- the plan -----------------------------------------------------------------------------------------------------
 
@@ -242,7 +242,7 @@ class CollectionRoute(ABC):
 
     def no_hosts(self) -> DurableActorError:
         return DurableActorError(
-            f"the entities {self.name!r} of the store {self._store_name!r} have no running host for this call, so "
+            f"the entities {self.name!r} of the store {self.store_name!r} have no running host for this call, so "
             f"nothing was done: start the hosts with kv.entities(YourClass, {self.name!r})",
             outcome="not_done",
         )
@@ -250,7 +250,7 @@ class CollectionRoute(ABC):
     def other_release(self) -> IncompatibleVersion:
         return IncompatibleVersion(
             f"the hosts of the entities {self.name!r} run another release of raft-actors, so nothing was done: end "
-            f"them with kv.types.Entities({self._store_name!r}, {self.name!r}).stop(), and call kv.entities"
+            f"them with kv.types.Entities({self.store_name!r}, {self.name!r}).stop(), and call kv.entities"
         )
 
     # -- the hosts ----------------------------------------------------------------------------------------------------

@@ -49,16 +49,18 @@ HAS_NEWS: Final = threading.Event()
 """Wakes the thread that stores `LOGGED`."""
 
 
-def warn_once(message: str, subject: str, *details: object) -> None:
+def warn_once(message: str, subject: str, *details: object) -> bool:
     """Logs `message % (subject, *details)`, unless this process has logged that message for that subject. Thread-safe.
 
     `subject`: a class, method or attribute, such as "Trainer.run". `details`: only strings and numbers, because
-    `GIVEN` keeps them alive."""
+    `GIVEN` keeps them alive. Returns whether it has logged."""
     arguments = (subject, *details)
     # `setdefault` is atomic, so of several threads only one gets its own tuple back, and logs.
     if len(GIVEN) < WARNINGS_MAX and GIVEN.setdefault((message, subject), arguments) is arguments:
         LOG.warning(message, *arguments)
         _keep(message + subject, message % arguments, is_event=False)
+        return True
+    return False
 
 
 def log_error(message: str, *details: object, exc_info: BaseException | None = None) -> None:

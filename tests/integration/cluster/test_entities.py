@@ -685,3 +685,52 @@ def test_a_deactivation_a_deployment_and_a_stop_each_run_the_hook(name: str, tmp
     get([sessions[user].open.remote() for user in ("ann", "bob")])
     sessions.stop()
     assert not any(tmp_path.iterdir())
+
+
+WALLET_MODULE = """
+import os
+from raft_actors import kv
+@kv.durable(store={store!r}, version={version}, migrate=lambda old, _: old | dict(amount=1000))
+class Wallet:
+    def __init__(self, user): self.amount, self.jobs = 10, kv.connect({store!r}).queue("wallets")
+    def read(self): return self.amount + self.jobs.qsize()
+    def pid(self): return os.getpid()
+"""
+WALLET_SCRIPT = """
+import sys, ray
+from raft_actors import kv
+from wallets import Wallet
+ray.init(log_to_driver=False)
+if "stale" in sys.argv:
+    with open(sys.modules["wallets"].__file__, "a") as module:
+        module.write("Wallet = kv.durable(version=7)(type('Wallet', (), dict()))")
+kv.entities(Wallet, sys.argv[1], hosts=1, replace="replace" in sys.argv)
+"""
+
+
+@pytest.mark.slow_cluster
+def test_an_edited_module_runs_only_once_it_is_deployed(name: str, tmp_path: Path) -> None:
+    def run_script(*arguments: str) -> str:
+        command = [sys.executable, str(script), name, *arguments]
+        return subprocess.run(
+            command, env=joining_environment(), text=True, capture_output=True, timeout=2 * PATIENCE_S, check=False
+        ).stderr
+
+    script = tmp_path / "script.py"
+    script.write_text(WALLET_SCRIPT)
+    module = tmp_path / "wallets.py"
+    module.write_text(WALLET_MODULE.format(store=STORE, version=1))
+    assert "replace=True" not in run_script()
+    assert run_script().count("keep their code") == 1
+    ann = kv.types.Entities(STORE, name)["ann"]
+    pid = get(ann.pid.remote())
+
+    module.write_text(WALLET_MODULE.format(store=STORE, version=20))
+    os.kill(pid, signal.SIGKILL)
+    with pytest.raises(kv.errors.DurableActorError, match="version 20, but was deployed with version 1"):
+        get(ann.read.remote())
+    run_script("replace")
+    assert get(ann.read.remote()) == 1000
+
+    assert "earlier hosts are untouched: a new host loads no entity" in run_script("replace", "stale")
+    assert get(ann.read.remote()) == 1000

@@ -9,11 +9,12 @@ from __future__ import annotations
 import inspect
 import math
 import time
+import weakref
 from collections.abc import Mapping
 from dataclasses import fields
 from functools import partial
 from types import CodeType
-from typing import Any
+from typing import Any, Final
 
 from raft_actors.client.timeouts import limit_s
 from raft_actors.errors import ConfigError
@@ -35,11 +36,15 @@ from raft_actors.kv.durable_actors.entities.present_call import is_in_a_host
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, HostSpec
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, new_generation
-from raft_actors.kv.durable_actors.process.advice import warn_once
+from raft_actors.kv.durable_actors.process.advice import LOG, warn_once
 from raft_actors.kv.durable_actors.process.ray_process import is_actor_factory
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 from raft_actors.kv.durable_actors.state.changes.fingerprints import fingerprint
 from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS, is_async_class, methods_of
+from raft_actors.network import ray_internals
+
+_KNOWN_DEPLOYMENTS: Final = weakref.WeakKeyDictionary[type, dict[str, str]]()
+"""By class object and collection: the last deployment that this process has made with that class, or has warned of."""
 
 
 def entities(
@@ -72,7 +77,8 @@ def entities(
         max_pending_calls: The most unfinished calls and streams that one process or entity may have of one entity. A
             further `.remote()` raises Ray's `PendingCallsLimitExceeded`. Messages do not count. -1: no limit.
         replace: Whether to deploy this class and these settings in place of running hosts. Calls continue meanwhile.
-            Without it, running hosts keep their class and settings, and a difference is logged.
+            Without it, running hosts keep their class and settings, and a warning says so if a difference is found,
+            or if a driver passes a class object that it has not deployed.
         graceful_shutdown_timeout_s: Seconds for which an open call or a pending `ObjectRef` may keep its entity in a
             host that this deployment replaces. After that time, the entity's next call or message moves it, and its
             open calls and pending references end as in a crash. None: no limit.
@@ -143,12 +149,14 @@ def _deploy(route: CollectionRoute, plan: CollectionPlan, spec: HostSpec, *, rep
         # A deployment gives way to another one that was faster, but not to a relocation, which keeps the old class.
         is_replaceable = replaces and old is not None and first is not None and old.deployment == first.deployment
         if old is not None and not is_replaceable and route.has_hosts((old.generation, old.hosts)):
-            if _compare(route.name, plan, old) and route.start_hosts(old, spec, version, until_s):
+            _warn_of_kept_code(route.name, spec.cls, plan, old)
+            if _may_start_lost_hosts(plan, old) and route.start_hosts(old, spec, version, until_s):
                 route.announce(old)
             return
         # The running hosts continue to migrate while the new ones start, so the check runs twice.
         (check := partial(_require_no_newer_state, route, plan, old))()
         if route.deploy(plan, spec, old, version, until_s, check):
+            _KNOWN_DEPLOYMENTS.setdefault(spec.cls, {})[route.name] = plan.deployment
             return
         old, version = route.read_plan()
 
@@ -170,17 +178,35 @@ def _require_no_newer_state(route: CollectionRoute, plan: CollectionPlan, old: C
                 )
 
 
-def _compare(name: str, wanted: CollectionPlan, running: CollectionPlan) -> bool:
-    """Warns of a difference. Returns whether this caller may start a lost host, which must not come back with other
-    code or options than its neighbours have."""
+def _warn_of_kept_code(name: str, cls: type, wanted: CollectionPlan, running: CollectionPlan) -> None:
+    """Logs at most one line for a caller that attaches to running hosts.
+
+    Equal plans do not prove equal code: the plan's hash leaves out global variables and helper functions. So a driver
+    is told in any case, once for each class object. Tasks and replicas attach all the time, and deploy nothing."""
+    known = _KNOWN_DEPLOYMENTS.setdefault(cls, {})
+    is_news = known.get(name) != running.deployment and not ray_internals.is_worker_process()
+    known[name] = running.deployment
     compared = [each.name for each in fields(running) if each.name not in ("generation", "deployment", "earlier")]
-    if differing := [each for each in compared if getattr(wanted, each) != getattr(running, each)]:
-        warn_once(
+    differing = [each for each in compared if getattr(wanted, each) != getattr(running, each)]
+    has_warned = False
+    if differing:
+        has_warned = warn_once(
             "the running hosts of the entities %r have other code or settings than this call of kv.entities, and keep "
             "them (the difference is in %s): repeat their arguments, or pass replace=True to deploy yours",
             name,
             ", ".join(differing),
         )
+    if is_news and not has_warned:
+        LOG.warning(
+            "the hosts of the entities %r are already running, and keep their code: if you have edited %s or anything "
+            "that it uses, pass replace=True to kv.entities",
+            name,
+            cls.__name__,
+        )
+
+
+def _may_start_lost_hosts(wanted: CollectionPlan, running: CollectionPlan) -> bool:
+    """A lost host must not come back with other code or options than its neighbours have."""
     return all(getattr(wanted, x) == getattr(running, x) for x in ("class_name", "version", "is_async", "code"))
 
 

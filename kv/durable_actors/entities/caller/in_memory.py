@@ -94,7 +94,9 @@ class MemoryHost(Host):
     """One life of a `MemoryActor`, like a process on Ray."""
 
     def __init__(self, route: MemoryRoute, plan: CollectionPlan, cls: type, index: int) -> None:
-        super().__init__(cls, route.name, plan, index, LocalProcess(None), route.stand_in.renewer.clock_s)
+        super().__init__(
+            cls, route.store_name, route.name, plan, index, LocalProcess(None), route.stand_in.renewer.clock_s
+        )
         self._route = route
         self.loop: Final = asyncio.get_running_loop()
         self.thread: Final = threading.current_thread()

@@ -23,7 +23,6 @@ from ray.exceptions import RayError
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, HostId, hosts_in
 from raft_actors.kv.durable_actors.entities.host.host_actor import HostActor, HostSetup
-from raft_actors.kv.durable_actors.entities.order import EarlierCalls
 from raft_actors.kv.durable_actors.entities.placement import (
     missing_resources,
     needs_in_words,
@@ -75,14 +74,14 @@ class RayRoute(CollectionRoute):
 
     def find(self, host: HostId) -> Any:
         with contextlib.suppress(ValueError):
-            return find_actor(host_name(self._store_name, self.name, host), NAMESPACE)
+            return find_actor(host_name(self.store_name, self.name, host), NAMESPACE)
         return None
 
     @head_timeout()
     def _all_hosts(self) -> list[HostId]:
         rows = ask_head(lambda: ray.util.list_named_actors(all_namespaces=True))
         names = (row["name"].rsplit("/", 2) for row in rows if row["namespace"] == NAMESPACE)
-        return [HostId(name[1], int(name[2])) for name in names if name[0] == f"{self._store_name}/{self.name}"]
+        return [HostId(name[1], int(name[2])) for name in names if name[0] == f"{self.store_name}/{self.name}"]
 
     def _sending_heartbeats(self, hosts: list[HostId]) -> contextlib.AbstractContextManager[None]:
         def send() -> None:
@@ -99,15 +98,17 @@ class RayRoute(CollectionRoute):
         short = missing_resources(spec.actor_options, len(missing))  # before the new hosts take their share
         hosts, needs = self._submit_hosts(plan, spec, missing), needs_in_words(spec.actor_options, short)
         warn_at_s = time.monotonic() + QUIET_S if short else math.inf
-        # With no calls to wait for, `fold` returns as soon as the host has started.
-        calls = [host.fold.remote(EarlierCalls()) for host in hosts]
+        calls = [host.class_mismatch.remote() for host in hosts]
         while True:
             waiting = self._unfinished(calls, min(POLL_S, max(0, until_s - time.monotonic())))
             try:
                 with ray_internals.no_blocking_get_warning():
-                    ray.get([call for call in calls if call not in waiting])
+                    mismatches = ray.get([call for call in calls if call not in waiting])
             except RayError as failure:
                 raise self._not_started(f"check that every node can import {plan.class_name}: {failure}") from failure
+            for mismatch in mismatches:
+                if mismatch is not None:
+                    raise self._not_started(f"a new host {mismatch}")
             if not waiting or not is_wanted():
                 return not waiting
             if time.monotonic() >= until_s:
@@ -121,15 +122,15 @@ class RayRoute(CollectionRoute):
         spec = spec._replace(cls=spec.cls if isinstance(spec.cls, bytes) else pickled_class(spec.cls))
         # The setup is an attribute of the host's class, and no argument of its constructor. Ray keeps a large argument
         # in the object store only while its creator lives, so a detached host could not restart later.
-        setup = HostSetup(partial(RayRoute, self._store_name, self.name), plan, spec)
+        setup = HostSetup(partial(RayRoute, self.store_name, self.name), plan, spec)
         factory: Any = ray.remote(type(f"{plan.class_name}Host", (HostActor,), {"setup": setup}))
         # Send raft-actors along with the class, for nodes that do not have it installed.
         ray_internals.export_class(factory, package_files.with_installer)
         if (scope := scope_of(self.store)) is not None:  # a detached host would outlive the test
             self._plans_of_test.append(plan)
             scope.at_end(self, RayRoute._end_with_test)
-        options = placed_options(self._store_name, self.name, with_priority(spec.actor_options), plan.hosts)
-        return [_create(factory, host_name(self._store_name, self.name, x), x.index, options[x.index]) for x in missing]
+        options = placed_options(self.store_name, self.name, with_priority(spec.actor_options), plan.hosts)
+        return [_create(factory, host_name(self.store_name, self.name, x), x.index, options[x.index]) for x in missing]
 
     def _advice(self, plan: CollectionPlan, spec: HostSpec, short: Collection[str]) -> str:
         advice = "Add such nodes, or pass a larger start_timeout_s"
@@ -139,7 +140,7 @@ class RayRoute(CollectionRoute):
         if held.issuperset(short) and not held.isdisjoint(required_resources(spec.actor_options)):
             advice += (
                 ". A deployment needs room for the old and the new hosts at once: to do without it, first call "
-                f"kv.types.Entities({self._store_name!r}, {self.name!r}).stop()"
+                f"kv.types.Entities({self.store_name!r}, {self.name!r}).stop()"
             )
         return advice
 

@@ -17,9 +17,11 @@ import sys
 import threading
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Container, Generator
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
+from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors.calls.generators import AsyncItems, SyncItems
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, state_prefix
 from raft_actors.kv.durable_actors.entities.host.activation import (
@@ -70,12 +72,35 @@ class ReleaseRequest(NamedTuple):
     """The value of `EntityCall.callers`."""
 
 
+def _class_mismatch(cls: type, store: str, plan: CollectionPlan) -> str | None:
+    """Each new process imports the class's module again, which may have been edited since the deployment. Such a draft
+    must not migrate states, or answer from another store. Returns the rest of a sentence about the host, or None."""
+    settings = getattr(cls, SETTINGS)
+    if settings.version != plan.version:
+        difference = f"version {settings.version}, but was deployed with version {plan.version}"
+    elif not stand_ins.is_same_store(settings.store, store):
+        difference = f"the store {settings.store!r}, but was deployed with the store {store!r}"
+    else:
+        return None
+    return (
+        f"loads no entity, because it has imported {cls.__name__} with {difference}: give every node the module "
+        f"{cls.__module__} that should run, and deploy its class with kv.entities(..., replace=True)"
+    )
+
+
 class Activations:
     """The activations of one host. Only the host's event loop uses this object, and has to create it."""
 
-    def __init__(self, cls: Any, name: str, plan: CollectionPlan, process: Process, clock: Callable[[], float]) -> None:
-        """`process`: the `Process` of the host itself. `clock`: a monotonic clock, in seconds."""
-        self.shared: Final = SharedParts(getattr(cls, SETTINGS), plan.deployment, clock)
+    def __init__(
+        self, cls: Any, store: str, name: str, plan: CollectionPlan, process: Process, clock: Callable[[], float]
+    ) -> None:
+        """`store` and `name`: those of the deployed collection. `process`: the `Process` of the host itself. `clock`: a
+        monotonic clock, in seconds."""
+        self.class_mismatch: Final = _class_mismatch(cls, store, plan)
+        """Why the host loads no entity, with the cure. None: its class is the deployed one."""
+        # Whatever store the class names now, the host has to follow the plan of its own deployment.
+        settings = replace(getattr(cls, SETTINGS), store=store)
+        self.shared: Final = SharedParts(settings, plan.deployment, clock)
         self.suspects: Final = EntitySuspects(process)
         self.deactivations: Final = Deactivations(cls, self.shared.settings.timeout_s, partial(_in_thread, self.shared))
         self.is_replaced = False
@@ -145,12 +170,18 @@ class Activations:
 
     def _method(self, name: str, *, is_stream: bool) -> Method:
         """The caller has checked the name, but perhaps against the plan of an earlier class."""
+        self._require_deployed_class()  # the better explanation of a missing method
         if (method := self._methods.get(name)) is None or method.is_generator != is_stream:
             raise InvalidArgument(
                 f"the deployed {self._cls.__name__} has no {'generator' if is_stream else 'ordinary method'} {name!r}, "
                 "so nothing was done: deploy a class that has it, with kv.entities(..., replace=True)"
             )
         return method
+
+    def _require_deployed_class(self) -> None:
+        if self.class_mismatch is not None:
+            # The call may be Ray's retry of one that was committed before the host's crash.
+            raise DurableActorError(f"this entity's host {self.class_mismatch}", outcome="unknown")
 
     @contextlib.asynccontextmanager
     async def _using(self, entity_id: str, call: EntityCall) -> AsyncIterator[Activation]:
@@ -190,6 +221,7 @@ class Activations:
 
     def _activate(self, entity_id: str) -> Activation:
         """The activation loads the state at its first call."""
+        self._require_deployed_class()
         construction = Construction(
             cls=self._cls,
             is_async=self._plan.is_async,

@@ -97,13 +97,20 @@ class Host(ABC):
     """Seconds without a call after which a new host ends if no plan has ever named it. A test's clock may jump."""
 
     def __init__(
-        self, cls: type, name: str, plan: CollectionPlan, index: int, process: Process, clock: Callable[[], float]
+        self,
+        cls: type,
+        store: str,
+        name: str,
+        plan: CollectionPlan,
+        index: int,
+        process: Process,
+        clock: Callable[[], float],
     ) -> None:
         """`plan`: that of this host's own deployment. `clock`: a monotonic clock, in seconds."""
         _THREAD.host = self
         self.id: Final = HostId(plan.generation, index)
         self._cls, self.name, self._process, self._clock = cls, name, process, clock
-        self._activations = Activations(cls, name, plan, process, clock)
+        self._activations = Activations(cls, store, name, plan, process, clock)
         self._reporter = HostReporter(self._activations, name, plan, index, process)
         self._open_counts = self._reporter.open_counts
         self._dispatcher: Dispatcher | None = None
@@ -209,6 +216,11 @@ class Host(ABC):
             self._needed_s = self._clock()
         is_empty = self._activations.is_replaced and not (self._activations or self._activations.deactivations)
         return "empty" if is_empty else answer
+
+    async def class_mismatch(self) -> str | None:
+        """Returns `Activations.class_mismatch`. A deployment waits for this answer of each new host."""
+        with self._counting():
+            return self._activations.class_mismatch
 
     async def refresh(self) -> None:
         """Reads the plan now, and reports if the plan names this host. A deployment calls this after its write."""
@@ -467,12 +479,13 @@ class Host(ABC):
 
     def _start_dispatcher(self) -> Dispatcher:
         prefix = state_prefix(self.name)
+        can_load = self._activations.class_mismatch is None  # otherwise the messages wait for the next deployment
         return Dispatcher(
             self._activations.shared.connection().store,
             messages_prefix(prefix),
             self._cls,
             lambda message: asyncio.run_coroutine_threadsafe(self._deliver(message), self._loop),
-            lambda key: self._plans.own.host_of(key.removeprefix(prefix)) == self.id.index,
+            lambda key: can_load and self._plans.own.host_of(key.removeprefix(prefix)) == self.id.index,
         )
 
     def _stop_delivering(self) -> None:

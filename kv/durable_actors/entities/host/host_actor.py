@@ -55,7 +55,8 @@ class HostActor(Host):
         route, plan, spec = self.setup
         self._route = route()
         self._is_node_about_to_stop = False
-        Host.__init__(self, cloudpickle.loads(spec.cls), self._route.name, plan, index, RayProcess(), time.monotonic)
+        cls = cloudpickle.loads(spec.cls)
+        Host.__init__(self, cls, self._route.store_name, self._route.name, plan, index, RayProcess(), time.monotonic)
         self._relocator = Relocator(self._route, plan, spec, lambda: self._plans.is_named)
         if index == 0:
             threading.Thread(target=self._relocator.run, name="kv-entities-relocator", daemon=True).start()

@@ -102,7 +102,8 @@ class HostReporter:
         counts, hanging = (len(self._activations), *dispatcher.counts()), tuple(self._activations.hanging_calls())
         most = Counter(dict(self.open_counts)).most_common()  # `dict` copies at once, while the event loop counts
         overloaded = tuple((x, count) for x, count in most if x and count > OVERLOADED_ABOVE)[:OVERLOADED_MAX]
-        status = HostStatus(self._plan.generation, self._actor_id, *counts, notes, hanging, overloaded)
+        mismatch = self._activations.class_mismatch
+        status = HostStatus(self._plan.generation, self._actor_id, *counts, notes, hanging, overloaded, mismatch)
         if self._metrics is not None:  # before any request, so that an outage does not hide the overdue messages
             # An entity never answers before its commit, so it has no unsaved answers.
             self._metrics.export(unsaved_age_s=0)

@@ -151,7 +151,7 @@ class World:
 
     def host(self, cls: type = Tally, *, idle_s: float = 300, live_max: int = 100) -> Activations:
         plan = _new_plan(cls, hosts=1, idle_s=idle_s, live_max=live_max)
-        self.hosts.append(Activations(cls, "c", plan, LocalProcess(None), time.monotonic))
+        self.hosts.append(Activations(cls, "default", "c", plan, LocalProcess(None), time.monotonic))
         return self.hosts[-1]
 
     def host_with(self, loop: asyncio.AbstractEventLoop, **options: Any) -> Activations:
