@@ -8,7 +8,7 @@ The files at the top are what users or stored data depend on, and the boundary t
 - deleting.py: `delete_durable`.
 - table.py: `Table`. lists.py: `List`. errors.py: the errors.
 - layout.py: an actor's keys in the store. collection_keys.py: the keys that describe a collection of entities.
-- stored_names.py: the functions that stored pickles call.
+- stored_names.py: the functions that stored pickles call. store_handles.py: what a saved handle of a store means.
 - store.py: the only file that uses private members of the store's client.
 
 The runtime runs one durable object, and imports no feature. What differs between the kinds of object is handed in

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.kv.calls import LoopWaiter, ThreadWaiter, Waiter
-from raft_actors.kv.client import Client
+from raft_actors.kv.client import Client, _rebuild
 from raft_actors.kv.protocol.commands import ConditionKind, Scanned
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Encoded, Versioned
@@ -67,6 +67,22 @@ def checked_store_key(store: Client, key: str) -> str:
 
 def recorder_of(store: Client) -> Recorder:
     return store._calls.records.recorder
+
+
+unpickle_client = _rebuild
+"""The function that a client's own pickle calls."""
+
+
+def options_of(store: Client) -> dict[str, Any]:
+    """Returns the options that the caller of `kv.connect` has chosen. A client's other options describe its store."""
+    _, (_, options, _) = Client.__reduce__(store)
+    return {name: options[name] for name in ("timeout_s", "connect_timeout_s", "allow_pickle", "consistency", "label")}
+
+
+def client_like(store: Client, options: dict[str, Any]) -> Client:
+    """Returns a new client of the same store, with these results of `options_of`. Makes no request to the store."""
+    _, (name, own_options, is_recorded) = Client.__reduce__(store)
+    return unpickle_client(name, own_options | options, is_recorded)
 
 
 # -- a test's store ---------------------------------------------------------------------------------------------------

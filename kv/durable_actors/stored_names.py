@@ -21,9 +21,12 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, Final
 
+from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.lists import List
 from raft_actors.kv.durable_actors.process import placement_groups, ray_objects, ray_process
 from raft_actors.kv.durable_actors.process.ray_objects import DeadHandle
+from raft_actors.kv.durable_actors.store import client_like, unpickle_client
+from raft_actors.kv.durable_actors.store_handles import CollectionHandle, OwnStore, StoreHandle
 from raft_actors.network import ray_internals
 
 
@@ -43,6 +46,10 @@ class LoadContext:
     resolve: Callable[[str, Any], Any] | None
     """Takes an attribute's name and the event, lock or queue that was loaded for it. Returns the object to use,
     normally the one that `__init__` has made (state/objects/in_place.py). None unless a start loads the attributes."""
+    own_store: OwnStore | None
+    """The store from which the pickle is loaded."""
+    has_old_handles: bool = False
+    """Whether the pickle has a handle of that store that was saved by name, and so should be written again."""
 
 
 LOAD_CONTEXT: Final[ContextVar[LoadContext]] = ContextVar("durable unpickler")
@@ -125,6 +132,38 @@ def load_group(position: int, group_id: str) -> object:
     fewer groups, or a reader outside the actor loads the state, the result is the saved group."""
     made = placement_groups.MADE if (context := LOAD_CONTEXT.get(None)) and context.actor is not None else []
     return ray_internals.placement_group_with(made[position] if position < len(made) else group_id)
+
+
+def load_own_client(options: dict[str, Any]) -> Client:
+    """Returns a client of the store from which the state is loaded. `options`: the result of `options_of`."""
+    return client_like(_own_client(), options)
+
+
+def load_other_client(*pickled: Any) -> Client:
+    """Does what a client's own pickle does. This name shows that the client is no old handle (store_handles.py)."""
+    return unpickle_client(*pickled)
+
+
+def load_collection(cls: type[CollectionHandle], store: str | None, name: str) -> CollectionHandle:
+    """Returns a collection of entities. `store`: None for the store from which the state is loaded."""
+    return cls(_own_client().group if store is None else store, name)
+
+
+def _own_client() -> Client:
+    own_store = LOAD_CONTEXT.get().own_store
+    assert own_store is not None
+    return own_store.client
+
+
+def note_old_handle(handle: StoreHandle) -> None:
+    """Tells the load in progress, if any, of a handle that was saved by its own pickle (store_handles.py)."""
+    context = LOAD_CONTEXT.get(None)
+    if context is None or context.own_store is None:
+        return
+    if context.own_store.owns(handle):
+        context.has_old_handles = True
+    else:
+        context.own_store.warn_of(handle)
 
 
 def new_primitive(cls: Any, base: Any, *arguments: Any) -> Any:

@@ -21,6 +21,7 @@ from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.objects.unpickling import readable_attributes
 from raft_actors.kv.durable_actors.store import allows_pickle
+from raft_actors.kv.durable_actors.store_handles import OwnStore
 from raft_actors.kv.errors import InvalidArgument
 
 
@@ -39,14 +40,19 @@ def read_durable(store: Client, key: str) -> dict[str, Any]:
         NotFound: The store has no state with this key.
     """
     manifest, stored, _ = read_state(store, key)
-    return plain_attributes(manifest, stored, allow_pickle=allows_pickle(store))
+    return plain_attributes(store, manifest, stored, allow_pickle=allows_pickle(store))
 
 
 def plain_attributes(
-    manifest: ActorManifest, stored: dict[str, Any], *, allow_pickle: bool, names: Container[str] | None = None
+    store: Client,
+    manifest: ActorManifest,
+    stored: dict[str, Any],
+    *,
+    allow_pickle: bool,
+    names: Container[str] | None = None,
 ) -> dict[str, Any]:
     """Decodes the stored keys, by path, to what `read_durable` returns. `names`: returns only these attributes."""
-    loaded, tracker = _load(manifest, stored, allow_pickle)
+    loaded, tracker = _load(store, manifest, stored, allow_pickle)
     attributes = {name: value for name, value in loaded.items() if names is None or name in names}
     # Replace each `Table` and `List` by its plain contents. A `List` keeps its items in an inner table.
     held = {id(inner_table(value)) for value in attributes.values()}
@@ -57,13 +63,16 @@ def plain_attributes(
 def read_with_sizes(store: Client, key: str) -> tuple[dict[str, Any], dict[str, int]]:
     """Like `read_durable`, but leaves tables and lists unread, and also returns each attribute's stored bytes."""
     manifest, stored, _ = read_state(store, key)
-    values, tracker = _load(manifest, stored, allows_pickle(store))
+    values, tracker = _load(store, manifest, stored, allows_pickle(store))
     return values, tracker.bytes_by_attribute(stored)
 
 
-def _load(manifest: ActorManifest, stored: dict[str, Any], allow_pickle: bool) -> tuple[dict[str, Any], ChangeTracker]:
+def _load(
+    store: Client, manifest: ActorManifest, stored: dict[str, Any], allow_pickle: bool
+) -> tuple[dict[str, Any], ChangeTracker]:
     """Returns the attributes, and the `ChangeTracker` that has loaded them."""
-    tracker = ChangeTracker(manifest.class_name, StateCodec(None, allow_pickle=allow_pickle, timeout_s=0), stored)
+    codec = StateCodec(None, allow_pickle=allow_pickle, timeout_s=0, own_store=OwnStore(store, manifest.class_name))
+    tracker = ChangeTracker(manifest.class_name, codec, stored)
     return readable_attributes(tracker, allow_pickle=allow_pickle), tracker
 
 

@@ -35,6 +35,7 @@ from raft_actors.kv.durable_actors.messages.stored import (
 )
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.store import EncodedCommit, allows_pickle, read_page, time_of_day_ms
+from raft_actors.kv.durable_actors.store_handles import OwnStore
 from raft_actors.kv.errors import Conflict, InvalidArgument
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Encoded
@@ -237,14 +238,15 @@ def _described(store: Client, key: str, stored: StoredMessage, *, with_arguments
         count=stored.equal_count,
         attempts=stored.attempts,
         last_error=stored.error,
-        arguments=_arguments(stored.data, allow_pickle=allows_pickle(store)) if with_arguments else None,
+        arguments=_arguments(store, stored.data) if with_arguments else None,
     )
 
 
-def _arguments(data: bytes, *, allow_pickle: bool) -> Any:
+def _arguments(store: Client, data: bytes) -> Any:
     """Returns the decoded arguments, or else their bytes as an `Encoded`, or None if the bytes are damaged."""
+    codec = StateCodec(None, allow_pickle=allows_pickle(store), timeout_s=0, own_store=OwnStore(store, "a message"))
     try:
-        return StateCodec(None, allow_pickle=allow_pickle, timeout_s=0).decode(data)
+        return codec.decode(data)
     except Exception:  # a pickle runs its writer's code, which may raise anything
         with contextlib.suppress(ValueError):
             return Encoded(data)

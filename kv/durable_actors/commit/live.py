@@ -49,6 +49,7 @@ from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.objects.primitives import PrimitiveReducer, is_held
 from raft_actors.kv.durable_actors.state.warnings.class_attributes import ClassContainers
 from raft_actors.kv.durable_actors.state.warnings.id_keys import IdKeyCheck
+from raft_actors.kv.durable_actors.store_handles import OwnStore
 
 AUTOSAVE_S: Final = 1.0
 """Seconds after which the changes of background work are committed, if no call has ended before."""
@@ -94,7 +95,11 @@ class LiveObject:
         """A pseudo-call that stands for `__init__` and the load. It is open until the object has its state."""
         self._primitives = PrimitiveReducer(self.scheduler.coroutines, self._call_that_ran, self.has_threads)
         self.codec: Final = StateCodec(
-            self.actor, allow_pickle=settings.allow_pickle, timeout_s=settings.timeout_s, primitives=self._primitives
+            self.actor,
+            allow_pickle=settings.allow_pickle,
+            timeout_s=settings.timeout_s,
+            primitives=self._primitives,
+            own_store=OwnStore(current.store, cls.__name__),
         )
         self.is_discarded = False
         self._id_keys = IdKeyCheck()

@@ -54,7 +54,7 @@ class StateInstaller:
         live.made_again = ResourceAttributes(self._class_name, live.attributes())
         # Pickle the attributes once, only to raise now if one of them cannot be saved.
         (trial := ChangeTracker(self._class_name, live.codec, {})).take(live.attributes(), is_trial=True)
-        self.created: Final = CreatedState.of(live.attributes(), live.made_again, trial.places)
+        self.created: Final = CreatedState.of(live.attributes(), live.made_again, trial.places, live.codec.own_store)
         self._holders = HolderSearch(live, threads, arguments)
         if live.has_neighbours:
             self._warn_of_placement_groups()

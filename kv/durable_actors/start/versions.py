@@ -28,6 +28,7 @@ from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.objects.parts import saved_among
 from raft_actors.kv.durable_actors.state.objects.resources import ResourceAttributes
 from raft_actors.kv.durable_actors.state.warnings.places import PLAIN, Places, classes_by_place, warn_of_plain
+from raft_actors.kv.durable_actors.store_handles import OwnStore
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Encoded
@@ -84,8 +85,11 @@ class CreatedState:
     a plain container where `__init__` has put one of those two (state/warnings/places.py)."""
 
     @staticmethod
-    def of(attributes: dict[str, Any], made_again: ResourceAttributes, places: Places) -> CreatedState:
-        return CreatedState(attributes, {name: _fingerprint(x) for name, x in attributes.items()}, made_again, places)
+    def of(
+        attributes: dict[str, Any], made_again: ResourceAttributes, places: Places, own_store: OwnStore | None
+    ) -> CreatedState:
+        fingerprints = {name: _fingerprint(value, own_store) for name, value in attributes.items()}
+        return CreatedState(attributes, fingerprints, made_again, places)
 
     def differences(self, manifest: ActorManifest) -> list[str]:
         """Returns the attributes to which an earlier `__init__` gave other values."""
@@ -109,14 +113,14 @@ class CreatedState:
         return earlier | {name: self.fingerprints[name] for name in new}
 
 
-def _fingerprint(value: Any) -> str:
+def _fingerprint(value: Any, own_store: OwnStore | None) -> str:
     # Each `__init__` makes a different placement group. With a fingerprint, a start would wrongly warn that it ignores
     # the new value of `__init__`.
     if kind_of(value) is TypeKind.PLACEMENT_GROUP:
         return ""
     if type(value) is List:
         return f"{A_LIST} {value.maxlen}"
-    return A_TABLE if type(value) is Table else fingerprint(value)
+    return A_TABLE if type(value) is Table else fingerprint(value, own_store)
 
 
 def fit(

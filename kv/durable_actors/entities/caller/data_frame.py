@@ -24,7 +24,7 @@ from raft_actors.errors import NotFound, RaftActorsError
 from raft_actors.failures import describe
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.admin.inspection import plain_attributes, read_state
-from raft_actors.kv.durable_actors.collection_keys import state_prefix
+from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan, state_prefix
 from raft_actors.kv.durable_actors.commit.reading import committed_paths
 from raft_actors.kv.durable_actors.layout import MANIFESTS, ActorHead, ActorKeys, ActorManifest
 from raft_actors.kv.durable_actors.process.advice import LOG
@@ -59,31 +59,56 @@ def read_frame(
         for key, read in _states(store, prefix, lambda: report(f"{phase}: {len(rows):,} of {total:,}")):
             entity_id = key.removeprefix(prefix)
             try:
-                rows[entity_id] = _row(read(), attributes, allow_pickle)
+                rows[entity_id] = _row(store, read(), attributes, allow_pickle)
             except NotFound:  # deleted since the scan
                 continue
             except _DAMAGE as failure:
                 if isinstance(failure, RaftActorsError) and not isinstance(failure, ValueUnreadable):
                     raise  # some errors of the store are a `ValueError` too
-                rows[entity_id], damaged[entity_id] = [None] * (len(attributes) + 2), describe(failure)
+                rows[entity_id], damaged[entity_id] = [None] * (len(attributes) + 3), describe(failure)
     if damaged:
         text = "to_frame has left the rows of %d damaged entities of %r empty, such as %r: %s"
         LOG.warning(text, len(damaged), name, *min(damaged.items()))
-    index, size, time = (_unused_name(each, attributes) for each in ("id", "size_bytes", "last_change"))
-    frame = pd.DataFrame(list(rows.values()), pd.Index(list(rows), dtype=str, name=index), [*attributes, size, time])
-    return frame.astype({size: "Int64", time: "datetime64[s, UTC]"}).sort_index()
+    index, size, time, version = (
+        _unused_name(each, attributes) for each in ("id", "size_bytes", "last_change", "version")
+    )
+    frame = pd.DataFrame(
+        list(rows.values()), pd.Index(list(rows), dtype=str, name=index), [*attributes, size, time, version]
+    )
+    frame = frame.astype({size: "Int64", time: "datetime64[s, UTC]", version: "Int64"}).sort_index()
+    _warn_of_unmigrated(store, name, frame[version].dropna())
+    return frame
+
+
+def _warn_of_unmigrated(store: Client, name: str, versions: pd.Series[int]) -> None:
+    """`versions`: by id. Even if all rows have one version, the deployed class may have a higher one."""
+    newest = max(versions, default=0)
+    with contextlib.suppress(ValueUnreadable):  # entities that were copied into a store have no plan there
+        newest = max(newest, CollectionPlan.decode(store.get(PLANS + name, None)).version)
+    unmigrated = versions[versions < newest]
+    if not unmigrated.empty:
+        LOG.warning(
+            "%d of the %d entities of %r, such as %r, have not migrated to version %d, so to_frame shows their values "
+            "from before the migration: select rows by the column %r, or call each such entity once, which migrates it",
+            len(unmigrated),
+            len(versions),
+            name,
+            unmigrated.index[0],
+            newest,
+            versions.name,
+        )
 
 
 def _unused_name(name: str, attributes: Sequence[str]) -> str:
     return _unused_name(name + "_", attributes) if name in attributes else name
 
 
-def _row(state: _State, attributes: Sequence[str], allow_pickle: bool) -> list[Any]:
+def _row(store: Client, state: _State, attributes: Sequence[str], allow_pickle: bool) -> list[Any]:
     manifest, stored, head = state
-    values = plain_attributes(manifest, stored, allow_pickle=allow_pickle, names=attributes)
+    values = plain_attributes(store, manifest, stored, allow_pickle=allow_pickle, names=attributes)
     # A state that a copy has just created has no head key.
     changed = None if head is None else datetime.fromtimestamp(ActorHead.decode(Versioned(head, 0)).changed_s, UTC)
-    return [*map(values.get, attributes), sum(sizes_by_path(stored).values()), changed]
+    return [*map(values.get, attributes), sum(sizes_by_path(stored).values()), changed, manifest.version]
 
 
 def _states(store: Client, prefix: str, on_query: Callable[[], None]) -> Iterator[tuple[str, Callable[[], _State]]]:

@@ -43,6 +43,8 @@ from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
 from raft_actors.kv.durable_actors.scheduling.waiting import is_on_event_loop, submit_once
 from raft_actors.kv.durable_actors.store import deadline_of, loop_waiter_of, thread_waiter_of
+from raft_actors.kv.durable_actors.store_handles import CollectionHandle
+from raft_actors.kv.durable_actors.stored_names import note_old_handle
 from raft_actors.kv.errors import InvalidArgument, UseAio
 from raft_actors.kv.protocol.values import plain
 from raft_actors.network.actors import connection
@@ -135,10 +137,12 @@ def _checked_age_s(unchanged_s: float) -> float:
 
 
 @dataclass(frozen=True)
-class Entities:
+class Entities(CollectionHandle):
     """A collection of entities, as `kv.entities` returns it. `sessions["ann"]` is the handle of one entity.
 
-    The collection and its handles can be pickled, passed to tasks and actors, and saved in a durable state.
+    The collection and its handles can be pickled, passed to tasks and actors, and saved in a durable state. In a
+    state of the collection's own store, they mean the store from which that state is loaded, as after a restore.
+
     The methods below block, so in a coroutine pass them to `asyncio.to_thread`. So do `in` and iteration.
     A collection has no `len`, and is always true: `len(list(sessions))` counts the entities.
     """
@@ -147,6 +151,10 @@ class Entities:
     """The name of the store."""
     name: str
     """The name of the collection."""
+
+    def __setstate__(self, state: dict[str, str]) -> None:
+        vars(self).update(state)
+        note_old_handle(self)
 
     def __getitem__(self, entity_id: str) -> Entity:
         """Returns the handle of an entity, without any request. The entity's first call creates it.
@@ -261,9 +269,13 @@ class Entities:
     ) -> pd.DataFrame:
         """Returns a pandas `DataFrame` with a row for each stored entity, sorted and indexed by `id`.
 
-        The columns are the attributes, then `size_bytes`, the stored size of all attributes, and `last_change`, the
-        time from which `prune` counts. If you ask for an attribute with one of these three names, the attribute keeps
-        the name, and the index or the added column gets a trailing "_".
+        The columns are the attributes, then `size_bytes`, the stored size of all attributes, `last_change`, the
+        time from which `prune` counts, and `version`, the class's version that has saved the row. If you ask for an
+        attribute with one of these four names, the attribute keeps the name, and the index or the added column gets a
+        trailing "_".
+
+        An entity migrates only when it is activated. A warning is logged if a row has a lower version than the
+        deployed class or another row.
 
         The call reads only the store, so it creates, activates and migrates nothing. Each row is one committed state,
         but two rows may show different moments. An entity that is created or deleted meanwhile may have a row or not.

@@ -14,6 +14,9 @@ Fingerprints are stored, so the result for a value must never change. A fingerpr
 anything was normalized, and by "=" otherwise. Release 1.1.0 normalized nothing, and stored only the digits. For an
 equal value, those digits may differ from the digits of a "+" fingerprint. So `differ` never reports a difference
 between these two forms.
+
+The suffix is "@" instead if the name of the object's own store was left out of a handle. Releases up to 2.1 hashed that
+name too, so such a fingerprint is compared only with its like.
 """
 
 from __future__ import annotations
@@ -22,14 +25,17 @@ import hashlib
 import marshal
 import sys
 from collections.abc import Callable, Iterator
-from dataclasses import fields, is_dataclass
+from dataclasses import dataclass, fields, is_dataclass
 from datetime import UTC, datetime
 from decimal import MAX_PREC, Context, Decimal
 from functools import lru_cache
 from types import BuiltinFunctionType, FunctionType
 from typing import Any, Final, cast
 
+from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, imported, kind_of
+from raft_actors.kv.durable_actors.store import options_of
+from raft_actors.kv.durable_actors.store_handles import OwnStore, StoreHandle
 from raft_actors.kv.pickling.stored_names import memory_of
 
 OBJECTS_MAX: Final = 50_000
@@ -38,11 +44,13 @@ FLAT_LENGTH_MIN: Final = 1000
 DIGITS: Final = 32
 
 
-def fingerprint(value: Any) -> str:
-    """Returns 32 hex digits and "+" or "=", or "" if the value has a cycle or too many parts, or cannot be read. Equal
-    values of equal types have equal fingerprints."""
+def fingerprint(value: Any, own_store: OwnStore | None = None) -> str:
+    """Returns 32 hex digits and a suffix, or "" if the value has a cycle or too many parts, or cannot be read. Equal
+    values of equal types have equal fingerprints. `own_store`: its handles are hashed without its name."""
     try:
-        digest = _digest(value, walk := _Walk(), ())
+        digest = _digest(value, walk := _Walk(own_store), ())
+        if walk.has_own_handle:
+            return digest.hex() + "@"
         return digest.hex() + ("+" if walk.has_normal_form else "=")
     except Exception:  # `_TooLarge`, or whatever a library raises, as for a tensor without data
         return ""
@@ -50,17 +58,20 @@ def fingerprint(value: Any) -> str:
 
 def differ(first: str | None, second: str | None) -> bool:
     """Whether two fingerprints prove that their values differ."""
-    if not (first and second):
+    if not (first and second) or first.endswith("@") != second.endswith("@"):
         return False
     # The suffixes "" and "+" are those of release 1.1.0 and of a normalized value, whose digits are not comparable.
     return first[:DIGITS] != second[:DIGITS] and {first[DIGITS:], second[DIGITS:]} != {"", "+"}
 
 
+@dataclass
 class _Walk:
     """The state of one call of `fingerprint`."""
 
-    objects_left = OBJECTS_MAX
-    has_normal_form = False
+    own_store: OwnStore | None
+    objects_left: int = OBJECTS_MAX
+    has_normal_form: bool = False
+    has_own_handle: bool = False
 
 
 class _TooLarge(Exception):
@@ -92,6 +103,9 @@ def _digest(value: Any, walk: _Walk, outer: tuple[int, ...]) -> bytes:
         content = marshal.dumps(value, 2)  # this version of the format does not show which items are one object
     elif kind is dict:
         content = b"".join(sorted([_digest(each, walk, outer) for each in value.items()]))
+    elif walk.own_store is not None and issubclass(kind, StoreHandle) and walk.own_store.owns(value):
+        walk.has_own_handle = True
+        content = _digest(options_of(value) if isinstance(value, Client) else value.name, walk, outer)
     elif (form_of := _normal_form(cast("Any", kind))) is not None:
         walk.has_normal_form = True
         return _digest(form_of(value), walk, outer)

@@ -28,6 +28,7 @@ from types import MappingProxyType, MethodType
 from typing import Any, Final
 
 from raft_actors.kv import cpython
+from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.lists import List, inner_table
 from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes
 from raft_actors.kv.durable_actors.state.changes.pieces import PieceFile, Pieces, same_bytes
@@ -55,7 +56,19 @@ from raft_actors.kv.durable_actors.state.objects.views import (
 )
 from raft_actors.kv.durable_actors.state.warnings.losses import CLASSES_MAX
 from raft_actors.kv.durable_actors.state.warnings.removed_attributes import Watched, is_watched, warn_of_removed, watch
-from raft_actors.kv.durable_actors.stored_names import LOAD_CONTEXT, LoadContext, load_actor, load_list, load_table
+from raft_actors.kv.durable_actors.store import options_of, unpickle_client
+from raft_actors.kv.durable_actors.store_handles import CollectionHandle, OwnStore, StoreHandle
+from raft_actors.kv.durable_actors.stored_names import (
+    LOAD_CONTEXT,
+    LoadContext,
+    load_actor,
+    load_collection,
+    load_list,
+    load_other_client,
+    load_own_client,
+    load_table,
+    note_old_handle,
+)
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.errors import PickleForbidden
 from raft_actors.kv.pickling import pickles
@@ -131,9 +144,17 @@ class StateCodec:
     """Pickles the attributes, table entries and results of one object."""
 
     def __init__(
-        self, actor: object, *, allow_pickle: bool, timeout_s: float, primitives: PrimitiveReducer | None = None
+        self,
+        actor: object,
+        *,
+        allow_pickle: bool,
+        timeout_s: float,
+        primitives: PrimitiveReducer | None = None,
+        own_store: OwnStore | None = None,
     ) -> None:
-        """`actor`: the user's object. `timeout_s`: limits the wait for an `ObjectRef`'s value from another node."""
+        """`actor`: the user's object. `timeout_s`: limits the wait for an `ObjectRef`'s value from another node.
+        `own_store`: the store that holds the pickles. Without it, every handle is saved with its store's name."""
+        self.own_store: Final = own_store
         self.allow_pickle: Final = allow_pickle
         self._actor: Callable[[], object] = lambda: actor
         self._timeout_s = timeout_s
@@ -265,6 +286,8 @@ class StateCodec:
                 return TrialPlaceholder, ()
             case TypeKind.PLACEMENT_GROUP if writing.is_state:
                 return resources.reduce_group(obj)
+            case _ if issubclass(cls, StoreHandle) and not (reducers and reducers.is_users):
+                return self._reduce_store_handle(obj)
             case _ if kind in _OF_THE_PROCESS:
                 return self._reduce_process_object(obj, is_state=writing.is_state)
             case _ if writing.has_placeholders and has_finalizer(cls):
@@ -276,6 +299,19 @@ class StateCodec:
                 elif is_watched(cls):
                     writing.reducers[cls] = partial(watch, writing.watched)
                 return writing.reducers[cls](obj) if cls in writing.reducers else NotImplemented
+
+    def _reduce_store_handle(self, handle: StoreHandle) -> Any:
+        """Saves a client or a collection as store_handles.py describes."""
+        if self.own_store is None or self.own_store.has_warned_of(handle):
+            return NotImplemented  # an old handle stays one, so that the next process warns too
+        # A class's definition is cached for all stores, and a handle in it is a global variable of the program.
+        moves_with_state = self.own_store.owns(handle) and not pickles.IN_DEFINITION.get()
+        if isinstance(handle, CollectionHandle):
+            return load_collection, (type(handle), None if moves_with_state else handle.store, handle.name)
+        if moves_with_state:
+            return load_own_client, (options_of(handle),)
+        _, arguments = Client.__reduce__(handle)
+        return load_other_client, arguments
 
     def _reduce_primitive(self, obj: Any, writing: _Writing) -> Any:
         if writing.number_of is not None:  # only the attributes are loaded during a start
@@ -416,14 +452,17 @@ class StateCodec:
         load = partial(pickles.load_each, data, count, loaded, is_trial=is_trial, initial_memo=initial_memo)
         hides_actor = is_trial or self._hides_actor
         actor = TrialPlaceholder() if hides_actor else self.actor
-        token = LOAD_CONTEXT.set(LoadContext(actor, table_of, is_trial, self.references.load, resolve))
+        context = LoadContext(actor, table_of, is_trial, self.references.load, resolve, self.own_store)
+        token = LOAD_CONTEXT.set(context)
         try:
-            if not hides_actor:
-                return load(find)
-            with on_trial():
-                return load(partial(self._find_on_trial, find), substitute_for=substitute_for)
+            if hides_actor:
+                with on_trial():
+                    outdated = load(partial(self._find_on_trial, find), substitute_for=substitute_for)
+            else:
+                outdated = load(find)
         finally:
             LOAD_CONTEXT.reset(token)
+        return outdated._replace(has_old_names=True) if context.has_old_handles else outdated
 
     def _find_on_trial(
         self, find: pickles.Finder, module: str, name: str, import_: Callable[[str, str], object]
@@ -480,10 +519,18 @@ def _find_adapted(find: pickles.Finder | None, groups: frames.Groups, module: st
     there is one, decides first whether the name is imported at all."""
     if find is not None:
         return find(module, name, lambda *names: _find_adapted(None, groups, names[0], names[1], import_))
+    if name == unpickle_client.__name__ and module == unpickle_client.__module__:
+        return _load_old_client
     if module.startswith("pandas.") and name in frames.HOLDER_MAKERS:
         return frames.grouping(import_(module, name), groups, owner_of)
     is_array = module.startswith("numpy.") and name == "_frombuffer"
     return partial(owning, import_(module, name)) if is_array else import_(module, name)
+
+
+def _load_old_client(*pickled: Any) -> Client:
+    client = unpickle_client(*pickled)
+    note_old_handle(client)
+    return client
 
 
 def _shared_object(key: int) -> Any:

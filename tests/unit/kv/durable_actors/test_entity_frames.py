@@ -112,7 +112,7 @@ def test_a_frame_has_each_entitys_attributes_size_and_last_change_and_writes_not
     chat.stop()
     stored = kv_store.scan(".durable/heads/")
     frame = chat.to_frame("tokens", "plan")
-    assert (frame.index.name, list(frame)) == ("id", ["tokens", "plan", "size_bytes", "last_change"])
+    assert (frame.index.name, list(frame)) == ("id", ["tokens", "plan", "size_bytes", "last_change", "version"])
     assert list(frame.tokens.items()) == [("a", 5), ("a/b", 5), ("ü", 3)]
     assert frame.plan.dropna().to_dict() == {"ü": "free"}
     assert list(frame.size_bytes) == [each.size_bytes for each in kv.list_durable(kv_store, ".entities/chat/")]
@@ -129,9 +129,13 @@ def test_an_empty_frame_has_the_same_columns_and_types(chat: Entities) -> None:
 
 
 def test_an_attribute_keeps_its_name_against_the_index_and_the_added_columns(chat: Entities) -> None:
-    put(chat, "ann", **(own := {"id": 1, "size_bytes": "big", "last_change": "never", "last_change_": 4}))
+    put(
+        chat,
+        "ann",
+        **(own := {"id": 1, "size_bytes": "big", "last_change": "never", "last_change_": 4, "version": "x"}),
+    )
     frame = chat.to_frame(*own).reset_index()
-    assert list(frame) == ["id_", *own, "size_bytes_", "last_change__"]
+    assert list(frame) == ["id_", *own, "size_bytes_", "last_change__", "version_"]
     assert frame.loc[0, list(own)].to_dict() == own
 
 
@@ -258,7 +262,7 @@ def test_a_damaged_entity_has_an_empty_row_and_hides_no_other(
     keys, generation = generation_of(kv_store, "ann")
     kv_store.put(getattr(keys, part, keys.prefix(generation) + part), b"?")
     frame = chat.to_frame("tokens")
-    assert frame.isna().sum(axis=1).to_dict() == {"ann": 3, "bob": 0}
+    assert frame.isna().sum(axis=1).to_dict() == {"ann": 4, "bob": 0}
     assert "1 damaged entities of 'chat' empty, such as 'ann'" in caplog.text
     assert chat.delete("ann")
     assert list(chat.to_frame().index) == ["bob"]
@@ -284,3 +288,26 @@ def test_only_a_frame_needs_pandas(chat: Entities, monkeypatch: pytest.MonkeyPat
     assert ("ann" in chat, list(chat)) == (False, [])
     with pytest.raises(ImportError, match="to_frame needs pandas: pip install pandas"):
         chat.to_frame()
+
+
+def test_a_frame_names_each_rows_version_and_warns_until_all_have_migrated(
+    chat: Entities, caplog: pytest.LogCaptureFixture
+) -> None:
+    put(chat, "ann", "bob", "eve", tokens=10)
+    in_cents = kv.durable(version=2, migrate=lambda old, _: {"tokens": 100 * old["tokens"]})
+    kv.entities(in_cents(type("Profile", (Profile,), {})), "chat", replace=True)
+    chat.to_frame()
+    assert "3 of the 3 entities" in caplog.text
+    put(chat, "ann")
+    frame = chat.to_frame("tokens")
+    assert (list(frame.tokens), list(frame.version)) == ([1000, 10, 10], [2, 1, 1])
+    assert "2 of the 3 entities of 'chat', such as 'bob', have not migrated to version 2" in caplog.text
+    put(chat, "bob", "eve")
+    caplog.clear()
+    assert (list(chat.to_frame("tokens").tokens), caplog.messages) == ([1000] * 3, [])
+
+
+def test_a_copied_entity_has_a_row_before_its_collection_is_deployed(chat: Entities, kv_store: kv.Client) -> None:
+    put(chat, "ann")
+    kv.admin.copy_durable(kv_store, ".entities/chat/ann", ".entities/copies/ann")
+    assert Entities(chat.store, "copies").to_frame().version.to_dict() == {"ann": 1}

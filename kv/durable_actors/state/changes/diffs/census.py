@@ -122,7 +122,7 @@ def _runs_user_code(cls: type, kind: TypeKind) -> bool:
     methods = [getattr(cls, name, None) for name in _PICKLE_METHODS] if kind is TypeKind.RECORD else []
     modules = {str(each.__module__) for each in methods if type(each) is FunctionType} - {"dataclasses", "collections"}
     # Methods that Python generates are not the user's. A named tuple's `__new__` has the module "namedtuple_<class>".
-    return not all(name.startswith("namedtuple_") for name in modules)
+    return not all(name.startswith(("namedtuple_", "raft_actors.")) for name in modules)
 
 
 def _fields_of(records: list[Any]) -> list[list[Any]]:
