@@ -15,6 +15,7 @@ For example, the actor "jobs/counter" has these keys. docs/internals/formats.md#
           t/...                   the entries of each `kv.Table`, and the items of each `kv.List`
           d/...                   the large containers that are saved as diffs
           c/...                   the chunks of values above 64 KiB
+          b/...                   for an entity: several of the paths above, compressed (commit/bundles.py)
           staged/...              a change that is too large for one commit (commit/staging.py)
         9b8a7c6d5e4f/           the records' generation
           000000000000002a        a *record*: the ids of some recent calls, and how each call has ended
@@ -47,7 +48,9 @@ from raft_actors.kv.errors import ValueUnreadable
 from raft_actors.kv.protocol.encoded import Versioned
 
 FORMAT: Final = 5
-"""The format number that this release writes into a manifest."""
+"""The format number that this release writes into the manifest of a state without bundles."""
+BUNDLED_FORMAT: Final = 6
+"""The format number of a state from its first bundle on (commit/bundles.py). This release reads no higher number."""
 DURABLE: Final = ".durable/"
 HEADS: Final = ".durable/heads/"
 DATA: Final = ".durable/data/"
@@ -102,6 +105,7 @@ TABLES: Final = "t/"
 CONTAINERS: Final = "d/"
 """The prefix of the large containers that are saved as diffs. The index names an attribute for each container."""
 CHUNKS: Final = "c/"
+BUNDLES: Final = "b/"
 # The paths of the records' generation, apart from the records themselves:
 RESULTS: Final = "r/"
 LARGE_CALLS: Final = RESULTS + "large/"
@@ -286,10 +290,10 @@ class ActorManifest:
     def decode(value: Any) -> ActorManifest:
         """Raises `IncompatibleVersion` and `ValueUnreadable`."""
         match value:
-            case {"format": int(number)} if number > FORMAT:
+            case {"format": int(number)} if number > BUNDLED_FORMAT:
                 raise IncompatibleVersion(
-                    f"this durable actor's state has format {number}, and this release reads up to {FORMAT}: install "
-                    "a newer raft-actors"
+                    f"this durable actor's state has format {number}, and this release reads up to {BUNDLED_FORMAT}: "
+                    "install a newer raft-actors"
                 )
             case {"format": 1}:
                 raise IncompatibleVersion(
@@ -297,7 +301,7 @@ class ActorManifest:
                     f"1.0.0, which converts the state, or {DELETE_IF_UNUSED}"
                 )
             case {
-                "format": 2 | 3 | 4 | 5 as number,
+                "format": 2 | 3 | 4 | 5 | 6 as number,
                 "initial": dict(initial),
                 "class": str(class_name),
                 "version": int(version),

@@ -14,6 +14,7 @@ from typing import Any
 
 from raft_actors.errors import NotFound
 from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.commit.bundles import open_bundles
 from raft_actors.kv.durable_actors.commit.reading import StateAtWrite, read_generation, read_manifest
 from raft_actors.kv.durable_actors.layout import ENTITIES, ActorKeys, ActorManifest
 from raft_actors.kv.durable_actors.lists import inner_table
@@ -52,7 +53,7 @@ def plain_attributes(
     names: Container[str] | None = None,
 ) -> dict[str, Any]:
     """Decodes the stored keys, by path, to what `read_durable` returns. `names`: returns only these attributes."""
-    loaded, tracker = _load(store, manifest, stored, allow_pickle)
+    loaded, tracker = _load(store, manifest, open_bundles(stored), allow_pickle)
     attributes = {name: value for name, value in loaded.items() if names is None or name in names}
     # Replace each `Table` and `List` by its plain contents. A `List` keeps its items in an inner table.
     held = {id(inner_table(value)) for value in attributes.values()}
@@ -61,8 +62,9 @@ def plain_attributes(
 
 
 def read_with_sizes(store: Client, key: str) -> tuple[dict[str, Any], dict[str, int]]:
-    """Like `read_durable`, but leaves tables and lists unread, and also returns each attribute's stored bytes."""
+    """Like `read_durable`, but leaves tables and lists unread, and also returns each attribute's uncompressed bytes."""
     manifest, stored, _ = read_state(store, key)
+    stored = open_bundles(stored)
     values, tracker = _load(store, manifest, stored, allows_pickle(store))
     return values, tracker.bytes_by_attribute(stored)
 

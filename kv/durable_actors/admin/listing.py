@@ -39,6 +39,7 @@ from raft_actors.kv.durable_actors.collection_keys import (
     state_prefix,
     status_prefix,
 )
+from raft_actors.kv.durable_actors.commit.bundles import ATTRIBUTES_BUNDLE, open_bundles
 from raft_actors.kv.durable_actors.layout import (
     ENTITIES,
     INDEX,
@@ -64,6 +65,8 @@ HEAD_SILENCE_S: Final = 3.0
 """Seconds without an answer from Ray's head node, after which the listing continues without the actors' status."""
 _AFTER_ENTITIES: Final = MANIFESTS + ENTITIES + chr(0x10FFFF)
 """A scan that starts after this key has passed the manifests of all entities."""
+_INDEX_KEYS: Final = (INDEX, ATTRIBUTES_BUNDLE)
+"""The keys that may have a state's index."""
 
 _Status: TypeAlias = Literal["running", "restarting", "dead", "unknown"]
 
@@ -92,7 +95,7 @@ class DurableState:
     restarts: int | None = field(default=None, compare=False)
     """How often Ray has restarted that actor. None: Ray does not know the actor, as on a new cluster."""
     size_bytes: int = field(default=0, compare=False)
-    """The stored size of the attributes."""
+    """The stored size of the attributes. For an entity, that is their size after compression."""
     quota_bytes: int = field(default=0, compare=False)
     """How much of the store's quota the actor uses: for its attributes, its remembered calls, its waiting messages,
     and their keys."""
@@ -229,14 +232,15 @@ def _describe(
 ) -> Iterator[DurableState]:
     """Describes one page of actors with two calls of the store, and one more for each 10,000 of their keys."""
     manifests = [ActorManifest.decode(each.stored_manifest) for each in actors]
-    # The prefix of each actor's attributes. The key `INDEX` under that prefix lists the attributes' names.
+    # The prefix of each actor's attributes. The path `INDEX` under that prefix lists the attributes' names.
     prefixes = [each.keys.prefix(manifest.fields_generation) for each, manifest in zip(actors, manifests, strict=True)]
-    indexes = store.get_many([prefix + INDEX for prefix in prefixes])
+    found = store.get_many([prefix + name for prefix in prefixes for name in _INDEX_KEYS])
     value_bytes, quota_bytes = measure(
         store, [*prefixes, *(x for each in actors for x in (each.keys.data, each.keys.messages))]
     )
     for actor, manifest, prefix in zip(actors, manifests, prefixes, strict=True):
-        head, index = actor.head, indexes.get(prefix + INDEX)
+        head = actor.head
+        index = open_bundles({name: found[prefix + name] for name in _INDEX_KEYS if prefix + name in found}).get(INDEX)
         row = None if head is None else rows.get(head.actor)
         # A manifest without a cluster may belong to a durable object outside Ray. Ray has no row for such an object
         # even while it runs, so the missing row does not mean "dead".

@@ -33,6 +33,7 @@ from itertools import islice, takewhile
 from typing import Final
 
 from raft_actors.errors import OperationError, UnknownStore
+from raft_actors.kv.durable_actors.commit.bundles import AttributesUpdate, Bundles
 from raft_actors.kv.durable_actors.commit.gathering import Gathering
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, KeyChange, Outgoing
 from raft_actors.kv.durable_actors.commit.remembered_calls import RecordsUpdate, RememberedCalls
@@ -49,6 +50,7 @@ CALLS_AT_ONCE: Final = 1000
 """The most checkpoints that share a commit."""
 SMALL_BYTES_MAX: Final = 64 * 1024
 SMALL_KEYS_MAX: Final = 1000
+SMALL_BUNDLES_MAX: Final = 8
 """A larger commit is not sent by a `CommitGroup`."""
 
 
@@ -121,6 +123,7 @@ class SmallCommit:
     """The front of a queue, ready for a `CommitGroup` to send."""
 
     checkpoints: list[StateCheckpoint]
+    attributes: AttributesUpdate
     update: RecordsUpdate
     head: str | None
     """The head's value in the commit. None: the commit only compares."""
@@ -157,6 +160,7 @@ class Committer:
         self,
         current: CurrentInstance,
         manifest: ActorManifest,
+        bundles: Bundles,
         remembered: RememberedCalls,
         thread: BackgroundThread,
         on_close: Callable[[], None],
@@ -175,7 +179,8 @@ class Committer:
         self._is_store_full = False
         """Whether the store had no space for the last records, so that the calls' results were not kept
         (remembered_calls.py)."""
-        self._fields_prefix = current.keys.prefix(manifest.fields_generation)
+        self._manifest = manifest
+        self._bundles = bundles
         self._records_prefix = current.keys.prefix(manifest.records_generation)
         self._area = StagingArea(current.keys, manifest.fields_generation)
         self._thread, self._group = thread, current.connection.group
@@ -397,6 +402,7 @@ class Committer:
         update = RecordsUpdate()
         try:
             if sent is not None and self._was_applied(sent):
+                self._bundles.apply(sent.attributes)
                 update = sent.update
             elif any(checkpoint.writes for checkpoint in checkpoints):
                 update = self._write(checkpoints)
@@ -440,10 +446,12 @@ class Committer:
         if (delete_state := checkpoints[-1].delete_state) is not None:
             delete_state(items, endings)
             return RecordsUpdate()
+        attributes = self._bundles.prepare(changes)
 
         def write_with(update: RecordsUpdate, *, may_overdraw: bool = False) -> RecordsUpdate:
-            began_s, writes = time.monotonic(), self._with_records(changes, update)
+            began_s, writes = time.monotonic(), self._writes(attributes, update)
             write_atomically(self.current, self._area, writes, items, may_overdraw=may_overdraw)
+            self._bundles.apply(attributes)
             self._measure(checkpoints, update, began_s)
             return update
 
@@ -452,7 +460,8 @@ class Committer:
         # Calls that do not grow the state must succeed in a full store, although their commit may take space: for the
         # ids, a diff or staged values. So try again without the results, and let such a commit use the overdraft.
         except StoreFull:
-            growth_bytes = sum(each.growth_bytes for each in checkpoints) + sum(x.size_bytes for x in items)
+            growth_bytes = self._bundles.growth_bytes(attributes, sum(each.growth_bytes for each in checkpoints))
+            growth_bytes += sum(x.size_bytes for x in items)
             if growth_bytes > 0 and not endings:  # no result to leave out and no overdraft, so a retry would fail too
                 raise
             update = self._remembered.prepare_for_full_store(endings, time.monotonic())
@@ -461,16 +470,17 @@ class Committer:
     def _contents(
         self, checkpoints: Sequence[StateCheckpoint]
     ) -> tuple[Changes, list[Outgoing], dict[str, RecordedEnding]]:
-        """Returns the changes by key, the items and the endings of a commit that begins now, and notes its time."""
+        """Returns the changes by path, the items and the endings of a commit that begins now, and notes its time."""
         self.current.committed_s = time_of_day_s(self.current.store)
         if any(each.counts_as_change for each in checkpoints):
             self.current.changed_s = self.current.committed_s
-        changes = {self._fields_prefix + path: x for each in checkpoints for path, x in each.changes.items()}
+        changes = {path: x for each in checkpoints for path, x in each.changes.items()}
         endings = {call_id: ending for each in checkpoints for call_id, ending in each.endings.items()}
         return changes, [item for each in checkpoints for item in each.items], endings
 
-    def _with_records(self, changes: Changes, update: RecordsUpdate) -> Changes:
-        return changes | {self._records_prefix + path: value for path, value in update.changes.items()}
+    def _writes(self, attributes: AttributesUpdate, update: RecordsUpdate) -> Changes:
+        writes = attributes.writes(self.current.keys, self._manifest)
+        return writes | {self._records_prefix + path: value for path, value in update.changes.items()}
 
     def _measure(self, checkpoints: Sequence[StateCheckpoint], update: RecordsUpdate, began_s: float) -> None:
         if self.current.meter.observers:
@@ -494,10 +504,15 @@ class Committer:
             if not _is_small(checkpoints := self._front()):
                 return None
             if not any(checkpoint.writes for checkpoint in checkpoints):
-                return SmallCommit(checkpoints, RecordsUpdate(), *self.current.prepare({}, ()))
+                head, encoded = self.current.prepare({}, ())
+                return SmallCommit(checkpoints, AttributesUpdate({}, {}), RecordsUpdate(), head, encoded)
             changes, items, endings = self._contents(checkpoints)
+            if self._bundles.count_touched(changes) > SMALL_BUNDLES_MAX:  # the other objects would wait for zlib
+                return None
+            attributes = self._bundles.prepare(changes)
             update = self._remembered.prepare(endings, time.monotonic())
-            return SmallCommit(checkpoints, update, *self.current.prepare(self._with_records(changes, update), items))
+            head, encoded = self.current.prepare(self._writes(attributes, update), items)
+            return SmallCommit(checkpoints, attributes, update, head, encoded)
         return None
 
     def finish_small(self, small: SmallCommit, versions: Mapping[str, int]) -> list[Latch]:
@@ -505,6 +520,7 @@ class Committer:
         try:
             if small.head is not None:
                 self.current.note_committed(small.head, versions)
+                self._bundles.apply(small.attributes)
             if not _are_reads(small.checkpoints):
                 self._measure(small.checkpoints, small.update, small.began_s)
             latches = self._note_committed(small.checkpoints, small.update)

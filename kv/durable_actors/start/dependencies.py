@@ -57,6 +57,8 @@ class Dependencies:
     new_object: Callable[..., LiveObject] = LiveObject
     """Creates the `LiveObject`, which runs the dirty checks and queues the checkpoints. Write-behind has a subclass
     that does so later."""
+    uses_bundles: bool = False
+    """Whether the attributes are stored in compressed bundles (commit/bundles.py)."""
     pool: WorkerPool | None = None
     """The threads for loads and commits; None: the instance has its own."""
     observers: Sequence[ActorObserver] = ()

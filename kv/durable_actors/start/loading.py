@@ -26,6 +26,7 @@ from functools import partial
 from typing import Any
 
 from raft_actors.errors import GenerationChanged
+from raft_actors.kv.durable_actors.commit.bundles import open_bundles
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, HeadChanged
 from raft_actors.kv.durable_actors.commit.reading import read_generation
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, apply_changes, in_steps, is_staged
@@ -58,7 +59,8 @@ class StoredState:
     is_inherited: bool
     """Whether the state comes from another Ray actor."""
     attributes: dict[str, Any]
-    """The stored values of the attributes, by path: the key without its generation, such as "a/count"."""
+    """The stored values of the attributes, by path: the key without its generation, such as "a/count". The
+    `Loader` leaves bundles unopened (commit/bundles.py)."""
     records: dict[str, Any]
     """The stored records of past calls, by path. The paths under `DELETED` are those of deleted states."""
     is_replaced: bool
@@ -169,7 +171,7 @@ class Loader:
             if (state := read_generation(self.current.store, self.current.keys, old)) is None:
                 raise HeadChanged  # the manifest has changed during the read, so `load` begins again
             # The running instance may still change these attributes, so `_read` reads them again.
-            self._check_and_record_attempt(admission, lambda: trial(old, state.stored))
+            self._check_and_record_attempt(admission, lambda: trial(old, open_bundles(state.stored)))
         manifest = old or ActorManifest(
             class_name=self.class_name,
             version=self.settings.version,

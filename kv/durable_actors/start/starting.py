@@ -29,6 +29,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raft_actors.kv import stand_ins
+from raft_actors.kv.durable_actors.commit.bundles import VALUE_LIMIT_BYTES_MIN, Bundles
 from raft_actors.kv.durable_actors.commit.committer import Committer
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, OutageWait
@@ -51,7 +52,7 @@ from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.objects.trials import is_due_to_placeholder
 from raft_actors.kv.durable_actors.state.objects.unpickling import readable_attributes
-from raft_actors.kv.durable_actors.store import recorder_of, scope_of, time_of_day_s
+from raft_actors.kv.durable_actors.store import recorder_of, scope_of, time_of_day_s, value_bytes_max
 from raft_actors.kv.errors import StoreFull, TypeMismatch
 from raft_actors.kv.pickling.type_rules import register_types
 
@@ -183,7 +184,7 @@ class ObjectBuilder:
         created, sent = installer.created, tuple(live.unsent.items)
         with live.scheduler.hold():  # steps 2 to 4
             trial = partial(self._try_state, live, installer)
-            stored = await self._in_store(waiter, partial(self._load, trial), waits=waits)
+            stored, bundles = await self._in_store(waiter, partial(self._load, trial), waits=waits)
             # If this actor may have run calls before, a deletion or a copy has removed their records with the old
             # state.
             live.current.may_lack_records |= stored.is_replaced and (self._process.is_restarted() or not is_first)
@@ -211,13 +212,15 @@ class ObjectBuilder:
                     live.unsent.items, live.unsent.endings = [], {}
                 manifest = self._next_manifest(created, stored.manifest)
                 manifest = self._dependencies.before_start_commit(live, stored, sent, manifest)
-                return manifest, self._write_start(live, stored, manifest, changes, remembered, tracker.has_new_fields)
+                return manifest, self._write_start(
+                    live, stored, bundles, manifest, changes, remembered, tracker.has_new_fields
+                )
 
             manifest, deferred = await self._in_store(waiter, commit_start, waits=waits)
             await self._in_store(waiter, partial(self._report, created, stored), waits=waits)
             await self._in_store(waiter, partial(self.meter.loaded, time.monotonic() - began_s, is_first), waits=waits)
         assert self.current is not None
-        live.open(tracker, Committer(self.current, manifest, remembered, self._thread, on_close), deferred)
+        live.open(tracker, Committer(self.current, manifest, bundles, remembered, self._thread, on_close), deferred)
         installer.in_place.wake(has_threads=bool(new_threads) or live.has_threads())
 
     # -- the object ---------------------------------------------------------------------------------------------------
@@ -326,13 +329,19 @@ class ObjectBuilder:
         if (loader := self._loader()).succession.belongs_to_an_actor or self._has_loaded:
             loader.admit()
 
-    def _load(self, trial: Callable[[ActorManifest, dict[str, Any]], object]) -> StoredState:
-        """Only the first load may leave the head to its first commit. Otherwise a busy rival could change the head
+    def _load(self, trial: Callable[[ActorManifest, dict[str, Any]], object]) -> tuple[StoredState, Bundles]:
+        """Returns the state with its bundles opened, and those bundles.
+
+        Only the first load may leave the head to its first commit. Otherwise a busy rival could change the head
         during every run of a call."""
         loader = self._loader()
         stored = None if self._has_loaded else loader.load_at_once()
         self._has_loaded = True
-        return stored or loader.load(trial)
+        stored = stored or loader.load(trial)
+        may_convert = self._dependencies.uses_bundles and value_bytes_max(loader.current.store) >= VALUE_LIMIT_BYTES_MIN
+        bundles = Bundles()
+        values = bundles.load(stored.manifest, stored.attributes, may_convert=may_convert)
+        return replace(stored, attributes=values), bundles
 
     def _loader(self) -> Loader:
         self.current = self.current or self._connect()
@@ -358,12 +367,14 @@ class ObjectBuilder:
 
     def _next_manifest(self, created: CreatedState, old: ActorManifest) -> ActorManifest:
         initial = created.initial(old, self._settings)
-        return replace(old, class_name=self._class_name, version=self._settings.version, initial=initial, format=FORMAT)
+        number = max(old.format, FORMAT)  # a state with bundles keeps its higher number
+        return replace(old, class_name=self._class_name, version=self._settings.version, initial=initial, format=number)
 
     def _write_start(
         self,
         live: LiveObject,
         stored: StoredState,
+        bundles: Bundles,
         manifest: ActorManifest,
         changes: Changes,
         calls: RememberedCalls,
@@ -375,15 +386,16 @@ class ObjectBuilder:
         # before its write, and so could show a change while the previous process still has its lease.
         self.current.outwait_earlier_leases()
         keys, old = self.current.keys, stored.manifest
-        writes = {keys.prefix(manifest.fields_generation) + path: value for path, value in changes.items()}
+        attributes = bundles.prepare(changes)
+        writes = attributes.writes(keys, manifest)
         writes |= {keys.prefix(manifest.records_generation) + path: value for path, value in calls.repairs.items()}
         # A manifest that differs only in `format` or `sent_by_init` is written too, but does not fail the start in a
         # full store (see below).
         must_write_manifest = (
-            manifest != replace(old, format=FORMAT, sent_by_init=manifest.sent_by_init) or not stored.exists
+            manifest != replace(old, format=manifest.format, sent_by_init=manifest.sent_by_init) or not stored.exists
         )
         if must_write_manifest or manifest != old:
-            writes[keys.manifest] = manifest.encode()
+            writes.setdefault(keys.manifest, manifest.encode())  # a conversion has added it, with a higher format
         if manifest.version != old.version:  # a migration is a commit, but no use of the state, so `changed_s` stays
             self.current.committed_s = time_of_day_s(self.current.store)
         unsent = live.unsent
@@ -394,11 +406,15 @@ class ObjectBuilder:
             if writes:
                 area = StagingArea(keys, manifest.fields_generation)
                 began_s, costs = time.monotonic(), [] if unsent.cost is None else [unsent.cost]
-                may_overdraw = stored.exists and unsent.growth_bytes <= 0
+                may_overdraw = stored.exists and bundles.growth_bytes(attributes, unsent.growth_bytes) <= 0
                 write_atomically(self.current, area, writes, unsent.items, may_overdraw=may_overdraw)
                 took_s, size_bytes = time.monotonic() - began_s, stored_bytes(changes.values())
                 self.meter.committed(CommitMeasurement(took_s, size_bytes, 0, None, costs, self.current.last_op_id))
         except StoreFull:
+            # A large conversion is staged, and so needs space. It must not keep a call from shrinking the state.
+            if attributes.converts and stored.exists:
+                bundles.forgo_conversion()
+                return self._write_start(live, stored, bundles, manifest, changes, calls, has_new_fields)
             # A full store should not keep an existing state from loading, so the changes may wait. That is impossible
             # if the manifest has to change, or if the load has given a default to a field that a saved object's class
             # has gained: an answer could show that default, and the next start might compute another one.
@@ -408,6 +424,7 @@ class ObjectBuilder:
             if manifest != old:
                 self.current.write({keys.manifest: manifest.encode()}, unsent.items, may_overdraw=True)
             return changes
+        bundles.apply(attributes)
         if update is not None:
             calls.apply(update)
         return {}

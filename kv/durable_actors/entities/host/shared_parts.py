@@ -12,6 +12,7 @@ An entity runs the same code as an ordinary durable actor, with these difference
   with its first commit.
 - The records of an entity's calls expire, because an entity that is not in memory cannot remove them
   (expiring_calls.py). The host deletes most results sooner (answered_results.py).
+- An entity's attributes are stored in compressed bundles, so that more entities fit into a store (commit/bundles.py).
 - An entity's state belongs to no particular Ray actor. Any host may take the state over, and the previous host is not
   barred from loading it again (`StateSuccession`).
 - In a recorded run, loading an entity counts as a call, and not as an actor's start (`EntityRecording`).
@@ -186,6 +187,7 @@ class SharedParts:
             succession=succession,
             connect=lambda _: self.connection(),
             records=partial(ExpiringCalls, self.time_of_day_s),
+            uses_bundles=True,
             pool=self.pool,
             observers=self.observers,
             recording=EntityRecording,

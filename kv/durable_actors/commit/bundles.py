@@ -1,0 +1,394 @@
+"""Stores the attributes of an entity in a few compressed keys, its *bundles*.
+
+For example, a chat has three small attributes, and seven turns in a `kv.Table`. The dirty check gives each of them a
+*path* (layout.py). A key for each path would waste the quota: a key costs about 300 bytes, and the turns repeat each
+other's words. So the chat is stored in two keys:
+
+    b/0     index, a/user, a/tokens, a/turns
+    b/1     t/0/0, t/0/1, ... t/0/6
+
+A path is in exactly one bundle, or has a key of its own (`_choose_bundle`). A commit rewrites each bundle in which a
+path has changed, so a removed value leaves the store with that commit.
+
+The dirty check compares uncompressed bytes, and knows nothing of bundles. So it does not matter if another version of
+zlib compresses differently. Staging, copies and deletions see only keys, and know nothing of bundles either.
+
+A small state, such as a counter's, has no bundles. The first commit that finds the state larger *converts* it: that
+commit bundles all paths, and raises the manifest's format, so that an earlier release rejects the state.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import zlib
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, NamedTuple, TypeAlias
+
+import msgpack
+
+from raft_actors.kv.durable_actors.commit.staging import apply_changes
+from raft_actors.kv.durable_actors.layout import (
+    ATTRIBUTES,
+    BUNDLED_FORMAT,
+    BUNDLES,
+    CHUNKS,
+    CONTAINERS,
+    INDEX,
+    TABLES,
+    ActorKeys,
+    ActorManifest,
+    Changes,
+    damaged,
+)
+from raft_actors.kv.durable_actors.state.changes.pages import PAGE
+from raft_actors.kv.protocol.conditions import MISSING
+
+PATHS_MAX: Final = 32
+STORED_BYTES_MAX: Final = 16 * 1024
+"""Only a bundle of one path may be larger. These two limits bound what the change of one path costs."""
+RAW_BYTES_MAX: Final = 256 * 1024
+"""The largest bundle before compression. Part of the stored format: a reader takes a larger bundle for damage."""
+VALUE_LIMIT_BYTES_MIN: Final = 128 * 1024
+"""A store with a lower `value_bytes_max` gets no bundles: it could reject a bundle of values that it accepts singly."""
+FULL_BYTES: Final = 12 * 1024
+"""A bundle of this stored size takes no further entry, so that its entries can grow without splitting it."""
+ATTRIBUTES_BUNDLE: Final = BUNDLES + "0"
+"""The bundle that takes the small attributes. The index is either here or under its own key."""
+SMALL_ATTRIBUTE_BYTES_MAX: Final = 512
+SMALL_STATE_BYTES_MAX: Final = 2048
+"""Up to this size, with `KEY_BYTES` for each key, bundles would save too little to be worth a call's time."""
+KEY_BYTES: Final = 300
+"""Roughly what a key takes of the quota, without its value."""
+PATH_CHARACTERS_MAX: Final = 256
+"""A longer path is not bundled. A value has at most 64 KiB (chunks.py), so any one path fits into a bundle."""
+SAMPLED_BYTES_MIN: Final = 1024
+"""A smaller value is bundled even if it does not compress, because that saves its key."""
+SAMPLE_SLICES: Final = 16
+SLICE_BYTES: Final = 256
+COMPRESSIBLE_RATIO_MAX: Final = 7 / 8
+JITTER_BYTES: Final = 64
+"""By so much a bundle may grow without counting as growth. Even `count += 1` can lengthen the compressed form, and such
+a call must succeed in a full store."""
+LEVEL: Final = 6
+CHUNK_LEVEL: Final = 1
+"""zlib's fastest level, because one commit may write thousands of chunks."""
+
+_Contents: TypeAlias = dict[str, bytes]
+"""The values of a bundle, by path."""
+
+
+class _Bundle(NamedTuple):
+    paths: tuple[str, ...]
+    data: bytes
+    """The stored value."""
+
+
+# -- reading ----------------------------------------------------------------------------------------------------------
+
+
+def open_bundles(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the values by path. `stored`: the keys of the attributes' generation, without its prefix. Raises
+    `ValueUnreadable`."""
+    values, _ = _open(stored)
+    return values
+
+
+def _open(stored: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, _Bundle]]:
+    """Returns the values by path, and the bundles by name."""
+    values = dict(stored)
+    bundles = {}
+    for name, data in stored.items():
+        if name.startswith(BUNDLES):
+            contents = _decode(data)
+            if any(path in values for path in contents):
+                raise damaged("bundles")
+            del values[name]
+            values.update(contents)
+            bundles[name] = _Bundle(tuple(contents), data)
+    return values, bundles
+
+
+def _decode(data: bytes) -> _Contents:
+    decompressor = zlib.decompressobj()
+    try:
+        raw = decompressor.decompress(data, RAW_BYTES_MAX + 1)
+        contents = msgpack.unpackb(raw, unicode_errors="surrogatepass")
+    except (TypeError, ValueError, zlib.error):
+        raise damaged("bundles") from None
+    is_whole = decompressor.eof and not decompressor.unused_data and len(raw) <= RAW_BYTES_MAX
+    if not is_whole or type(contents) is not dict or not contents:
+        raise damaged("bundles")
+    if not all(type(path) is str and type(value) is bytes for path, value in contents.items()):
+        raise damaged("bundles")
+    return contents
+
+
+def _number_of(name: str) -> int:
+    try:
+        return int(name.removeprefix(BUNDLES), 16)
+    except ValueError:
+        raise damaged("bundles") from None
+
+
+# -- which paths share a bundle ---------------------------------------------------------------------------------------
+
+
+def _has_own_key(path: str, value: object) -> bool:
+    if type(value) is not bytes or len(path) > PATH_CHARACTERS_MAX:  # a list of chunks is no `bytes`
+        return True
+    if path == INDEX:  # a listing must find the index without opening every bundle
+        return not _is_small_attribute(path, len(value))
+    is_journal = path.startswith(CONTAINERS) and path.count("/") > 1  # each call rewrites a journal's last page
+    return is_journal or not _is_worth_bundling(value)
+
+
+def _is_small_attribute(path: str, size_bytes: int) -> bool:
+    return size_bytes <= SMALL_ATTRIBUTE_BYTES_MAX and (path == INDEX or path.startswith(ATTRIBUTES))
+
+
+def _table_of(path: str) -> str | None:
+    """Returns "t/0" for the entry "t/0/5". None: the path is no entry, or is a page, which has 32 entries already."""
+    table, _, entry = path.rpartition("/")
+    return table if path.startswith(TABLES) and not entry.startswith(PAGE) else None
+
+
+def _is_worth_bundling(value: bytes) -> bool:
+    """Judges a large value by a sample, so that an image is not compressed in vain."""
+    if len(value) < SAMPLED_BYTES_MIN:
+        return True
+    step = max(SLICE_BYTES, len(value) // SAMPLE_SLICES)
+    sample = b"".join(value[start : start + SLICE_BYTES] for start in range(0, len(value), step))
+    return len(zlib.compress(sample, zlib.Z_BEST_SPEED)) <= COMPRESSIBLE_RATIO_MAX * len(sample)
+
+
+def _pack(contents: _Contents) -> Iterator[_Bundle]:
+    """Yields as many bundles as the limits require. The first has the index, if the contents have it."""
+    paths = sorted(contents, key=lambda path: path != INDEX)
+    for start in range(0, len(paths), PATHS_MAX):
+        yield from _pack_by_size(paths[start : start + PATHS_MAX], contents)
+
+
+def _pack_by_size(paths: list[str], contents: _Contents) -> Iterator[_Bundle]:
+    raw = msgpack.packb({path: contents[path] for path in paths}, unicode_errors="surrogatepass")
+    if len(raw) > RAW_BYTES_MAX:
+        part_count = math.ceil(len(raw) / RAW_BYTES_MAX)
+    else:
+        data = zlib.compress(raw, CHUNK_LEVEL if paths[0].startswith(CHUNKS) else LEVEL)
+        if len(data) <= STORED_BYTES_MAX or len(paths) == 1:
+            yield _Bundle(tuple(paths), data)
+            return
+        part_count = math.ceil(len(data) / FULL_BYTES)
+    step = math.ceil(len(paths) / part_count)
+    for start in range(0, len(paths), step):
+        yield from _pack_by_size(paths[start : start + step], contents)
+
+
+def _size_bytes(value: object) -> int:
+    return len(value) if type(value) is bytes else 0
+
+
+def _is_small_state(values: Mapping[str, object]) -> bool:
+    return KEY_BYTES * len(values) + sum(map(_size_bytes, values.values())) <= SMALL_STATE_BYTES_MAX
+
+
+# -- writing ----------------------------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class AttributesUpdate:
+    """What one commit does to the keys of the attributes."""
+
+    changes: Changes
+    """The new values by path, uncompressed."""
+    own_keys: Changes
+    """The writes and removals of the keys that are no bundles, by path."""
+    bundles: dict[str, _Bundle | None] = field(default_factory=dict)
+    """The bundles to write, by name. None removes the bundle."""
+    converts: bool = False
+    """Whether these are the state's first bundles."""
+    tolerated_bytes: int = 0
+    """By how much the bundles may grow without counting as growth."""
+
+    def writes(self, keys: ActorKeys, manifest: ActorManifest) -> Changes:
+        """Returns the writes by key. `manifest`: the state's manifest as of this commit, apart from its format."""
+        prefix = keys.prefix(manifest.fields_generation)
+        writes = {prefix + path: value for path, value in self.own_keys.items()}
+        for name, bundle in self.bundles.items():
+            writes[prefix + name] = MISSING if bundle is None else bundle.data
+        if self.converts:
+            writes[keys.manifest] = replace(manifest, format=BUNDLED_FORMAT).encode()
+        return writes
+
+
+class Bundles:
+    """Knows which key has each path of one state, as of the last commit.
+
+    `prepare` changes nothing, and `apply` follows once the commit is known to be applied. So a rejected commit can be
+    prepared again with fewer changes. One thread at a time uses this object: the one that loads, and then the one that
+    commits."""
+
+    def __init__(self) -> None:
+        self._is_converted = False
+        self._convertible: dict[str, Any] | None = None
+        """All values of a state that may still be converted. None: it is converted, or must stay without bundles."""
+        # The rest is empty until the state is converted.
+        self._bundles: dict[str, _Bundle] = {}
+        self._bundle_of: dict[str, str] = {}
+        """The name of each bundled path's bundle."""
+        self._sizes: dict[str, int] = {}
+        """The uncompressed bytes of every path, bundled or not."""
+        self._last_of_table: dict[str, str] = {}
+        """The name of each table's newest bundle, which takes its new entries."""
+        self._next_number = 1
+
+    def load(self, manifest: ActorManifest, stored: Mapping[str, Any], *, may_convert: bool) -> dict[str, Any]:
+        """Does what `open_bundles` does, and notes where each path is. A state that has bundles keeps them whatever
+        `may_convert` says, as when an entity's state was copied to a durable actor."""
+        values, bundles = _open(stored)
+        if bundles or manifest.format >= BUNDLED_FORMAT:
+            self.apply(AttributesUpdate(values, {}, dict(bundles), converts=True))
+        elif may_convert:
+            self._convertible = dict(values)
+        return values
+
+    def forgo_conversion(self) -> None:
+        """Leaves a state that has no bundles without them, until its next load."""
+        self._convertible = None
+
+    def count_touched(self, changes: Changes) -> int:
+        """Estimates how many bundles `prepare` would compress."""
+        if not self._is_converted:
+            return 0
+        return len({self._bundle_of.get(path) or _table_of(path) or path for path in changes})
+
+    def prepare(self, changes: Changes) -> AttributesUpdate:
+        """Returns the writes that store these changes of paths."""
+        if self._is_converted:
+            return self._bundle(changes, self._sizes)
+        if self._convertible is None or _is_small_state(values := self._convertible | changes):
+            return AttributesUpdate(changes, changes)
+        # A scan has "t/0/10" before "t/0/2". Entries of one age belong together, because they are trimmed together.
+        in_order = {path: values[path] for path in sorted(values, key=len)}
+        update = self._bundle(in_order, self._convertible)
+        update.own_keys = {path: x for path, x in update.own_keys.items() if x is MISSING or path in changes}
+        update.converts = True
+        return update
+
+    def _bundle(self, changes: Changes, stored_paths: Mapping[str, object]) -> AttributesUpdate:
+        update = AttributesUpdate(changes, {})
+        # The changes of each bundle. A bundle that has no name yet is listed under its table, or under its only path.
+        edits = defaultdict[str, Changes](dict)
+        for path, value in changes.items():
+            old = self._bundle_of.get(path)
+            new = self._choose_bundle(path, value)
+            if old is not None:
+                edits[old][path] = MISSING
+            elif path in stored_paths:
+                update.own_keys[path] = MISSING
+            if new is not None:
+                edits[new][path] = value
+            elif value is not MISSING:
+                update.own_keys[path] = value
+        new_names = (f"{BUNDLES}{number:x}" for number in itertools.count(self._next_number))
+        for name, edit in edits.items():
+            parts = list(_pack(self._edited(name, edit)))
+            if all(value is MISSING for value in edit.values()):  # a removal is never growth, however it compresses
+                update.tolerated_bytes += max(0, sum(len(x.data) for x in parts) - len(self._bundles[name].data))
+            else:
+                update.tolerated_bytes += JITTER_BYTES * len(parts)
+            if name.startswith(BUNDLES):
+                update.bundles[name] = parts.pop(0) if parts else None
+            for part in parts:
+                update.bundles[next(new_names)] = part
+        return update
+
+    def _choose_bundle(self, path: str, value: object) -> str | None:
+        """Returns the name of the bundle for this value. For a new bundle, returns the path or its table instead.
+        None: the value is not bundled.
+
+        The small attributes share bundles, and so do the entries of one table. Any other path is alone in its bundle.
+        So `self.tokens += 1` does not compress a history again."""
+        if value is MISSING or _has_own_key(path, value):
+            return None
+        is_small_attribute = _is_small_attribute(path, _size_bytes(value))
+        if path in self._bundle_of and is_small_attribute == _is_small_attribute(path, self._sizes[path]):
+            return self._bundle_of[path]
+        if is_small_attribute:
+            return ATTRIBUTES_BUNDLE
+        table = _table_of(path)
+        if table is None:
+            return path
+        if (name := self._last_of_table.get(table)) is not None:
+            last = self._bundles[name]
+            if len(last.paths) < PATHS_MAX and len(last.data) < FULL_BYTES:
+                return name
+        return table
+
+    def _edited(self, name: str, edit: Changes) -> _Contents:
+        """Returns the contents of a bundle after these changes."""
+        old = self._bundles.get(name)
+        if old is not None and not all(path in edit for path in old.paths):
+            edit = _decode(old.data) | edit
+        return {path: value for path, value in edit.items() if value is not MISSING}
+
+    def growth_bytes(self, update: AttributesUpdate, pickles_growth_bytes: int) -> int:
+        """Returns the growth by which a full store judges an update that is not applied yet.
+
+        That is at least the growth of the pickles, as the dirty check has found it. But lost compression is growth too.
+        Otherwise calls that replace zeros by noise could use up the overdraft, which all actors share."""
+        if not update.bundles:
+            return pickles_growth_bytes
+        sizes = self._sizes
+        if self._convertible is not None:
+            sizes = {path: _size_bytes(value) for path, value in self._convertible.items()}
+        stored_growth_bytes = 0
+        for path, value in update.own_keys.items():
+            stored_growth_bytes += _size_bytes(value)
+            if path not in self._bundle_of:
+                stored_growth_bytes -= sizes.get(path, 0)
+        for name, bundle in update.bundles.items():
+            if bundle is not None:
+                stored_growth_bytes += len(bundle.data)
+            if name in self._bundles:
+                stored_growth_bytes -= len(self._bundles[name].data)
+        # A diff that removes an item takes space, with or without bundles. That is no lost compression.
+        paths_growth_bytes = sum(_size_bytes(value) - sizes.get(path, 0) for path, value in update.changes.items())
+        diffs_bytes = max(0, paths_growth_bytes - pickles_growth_bytes)
+        return max(pickles_growth_bytes, stored_growth_bytes - diffs_bytes - update.tolerated_bytes)
+
+    def apply(self, update: AttributesUpdate) -> None:
+        """Notes that the store has applied the update."""
+        if update.converts:
+            self._is_converted = True
+            self._convertible = None
+        if self._convertible is not None:
+            apply_changes(self._convertible, update.changes)
+        if not self._is_converted:
+            return
+        for path, value in update.changes.items():
+            self._bundle_of.pop(path, None)
+            if value is MISSING:
+                self._sizes.pop(path, None)
+            else:
+                self._sizes[path] = _size_bytes(value)
+        for name in sorted(update.bundles, key=_number_of):
+            if (bundle := update.bundles[name]) is None:
+                self._note_removed(name)
+            else:
+                self._note_written(name, bundle)
+
+    def _note_written(self, name: str, bundle: _Bundle) -> None:
+        if name not in self._bundles:
+            self._next_number = max(self._next_number, _number_of(name) + 1)
+            if (table := _table_of(bundle.paths[0])) is not None:
+                self._last_of_table[table] = name
+        self._bundles[name] = bundle
+        self._bundle_of.update(dict.fromkeys(bundle.paths, name))
+
+    def _note_removed(self, name: str) -> None:
+        table = _table_of(self._bundles.pop(name).paths[0])
+        if table is not None and self._last_of_table.get(table) == name:
+            del self._last_of_table[table]
