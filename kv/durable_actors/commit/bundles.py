@@ -23,7 +23,7 @@ import itertools
 import math
 import zlib
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -44,6 +44,7 @@ from raft_actors.kv.durable_actors.layout import (
     damaged,
 )
 from raft_actors.kv.durable_actors.state.changes.pages import PAGE
+from raft_actors.kv.durable_actors.state.changes.pieces import CHUNK_BYTES
 from raft_actors.kv.protocol.conditions import MISSING
 
 PATHS_MAX: Final = 32
@@ -69,9 +70,11 @@ SAMPLED_BYTES_MIN: Final = 1024
 SAMPLE_SLICES: Final = 16
 SLICE_BYTES: Final = 256
 COMPRESSIBLE_RATIO_MAX: Final = 7 / 8
-JITTER_BYTES: Final = 64
-"""By so much a bundle may grow without counting as growth. Even `count += 1` can lengthen the compressed form, and such
-a call must succeed in a full store."""
+JITTER_BYTES_MIN: Final = 64
+JITTER_SHARE: Final = 0.02
+JITTER_BYTES_MAX: Final = 1024
+"""Even `count += 1` can lengthen a bundle, and such a call must succeed in a full store. So a commit may add this share
+to the bundles that it replaces, within these bounds, without counting as growth."""
 LEVEL: Final = 6
 CHUNK_LEVEL: Final = 1
 """zlib's fastest level, because one commit may write thousands of chunks."""
@@ -136,11 +139,14 @@ def _number_of(name: str) -> int:
 # -- which paths share a bundle ---------------------------------------------------------------------------------------
 
 
-def _has_own_key(path: str, value: object) -> bool:
+def _has_own_key(path: str, value: object, bundled_bytes: int) -> bool:
+    """`bundled_bytes`: the size of the path's present value if that is in a bundle, and otherwise 0."""
     if type(value) is not bytes or len(path) > PATH_CHARACTERS_MAX:  # a list of chunks is no `bytes`
         return True
     if path == INDEX:  # a listing must find the index without opening every bundle
         return not _is_small_attribute(path, len(value))
+    if len(value) < bundled_bytes:  # a value that shrinks must not lose its compression to an unlucky sample
+        return False
     is_journal = path.startswith(CONTAINERS) and path.count("/") > 1  # each call rewrites a journal's last page
     return is_journal or not _is_worth_bundling(value)
 
@@ -190,6 +196,11 @@ def _size_bytes(value: object) -> int:
     return len(value) if type(value) is bytes else 0
 
 
+def _repeated_bytes(value: object) -> int:
+    """Estimates what a list of chunks saves by naming one chunk several times, as for an array of zeros."""
+    return CHUNK_BYTES * (len(value) - len(set(map(str, value)))) if type(value) is list else 0
+
+
 def _is_small_state(values: Mapping[str, object]) -> bool:
     return KEY_BYTES * len(values) + sum(map(_size_bytes, values.values())) <= SMALL_STATE_BYTES_MAX
 
@@ -209,8 +220,8 @@ class AttributesUpdate:
     """The bundles to write, by name. None removes the bundle."""
     converts: bool = False
     """Whether these are the state's first bundles."""
-    tolerated_bytes: int = 0
-    """By how much the bundles may grow without counting as growth."""
+    removals_growth_bytes: int = 0
+    """By how much those bundles grow that only lose paths, as when the other paths repeated a removed one."""
 
     def writes(self, keys: ActorKeys, manifest: ActorManifest) -> Changes:
         """Returns the writes by key. `manifest`: the state's manifest as of this commit, apart from its format."""
@@ -240,6 +251,8 @@ class Bundles:
         """The name of each bundled path's bundle."""
         self._sizes: dict[str, int] = {}
         """The uncompressed bytes of every path, bundled or not."""
+        self._repeated: dict[str, int] = {}
+        """The `_repeated_bytes` of each path that has any."""
         self._last_of_table: dict[str, str] = {}
         """The name of each table's newest bundle, which takes its new entries."""
         self._next_number = 1
@@ -277,7 +290,7 @@ class Bundles:
         update.converts = True
         return update
 
-    def _bundle(self, changes: Changes, stored_paths: Mapping[str, object]) -> AttributesUpdate:
+    def _bundle(self, changes: Changes, stored_paths: Container[str]) -> AttributesUpdate:
         update = AttributesUpdate(changes, {})
         # The changes of each bundle. A bundle that has no name yet is listed under its table, or under its only path.
         edits = defaultdict[str, Changes](dict)
@@ -295,10 +308,9 @@ class Bundles:
         new_names = (f"{BUNDLES}{number:x}" for number in itertools.count(self._next_number))
         for name, edit in edits.items():
             parts = list(_pack(self._edited(name, edit)))
-            if all(value is MISSING for value in edit.values()):  # a removal is never growth, however it compresses
-                update.tolerated_bytes += max(0, sum(len(x.data) for x in parts) - len(self._bundles[name].data))
-            else:
-                update.tolerated_bytes += JITTER_BYTES * len(parts)
+            if all(value is MISSING for value in edit.values()):
+                new_bytes = sum(len(part.data) for part in parts)
+                update.removals_growth_bytes += max(0, new_bytes - len(self._bundles[name].data))
             if name.startswith(BUNDLES):
                 update.bundles[name] = parts.pop(0) if parts else None
             for part in parts:
@@ -311,10 +323,11 @@ class Bundles:
 
         The small attributes share bundles, and so do the entries of one table. Any other path is alone in its bundle.
         So `self.tokens += 1` does not compress a history again."""
-        if value is MISSING or _has_own_key(path, value):
+        bundled_bytes = self._sizes[path] if path in self._bundle_of else 0
+        if value is MISSING or _has_own_key(path, value, bundled_bytes):
             return None
         is_small_attribute = _is_small_attribute(path, _size_bytes(value))
-        if path in self._bundle_of and is_small_attribute == _is_small_attribute(path, self._sizes[path]):
+        if path in self._bundle_of and is_small_attribute == _is_small_attribute(path, bundled_bytes):
             return self._bundle_of[path]
         if is_small_attribute:
             return ATTRIBUTES_BUNDLE
@@ -339,25 +352,23 @@ class Bundles:
 
         That is at least the growth of the pickles, as the dirty check has found it. But lost compression is growth too.
         Otherwise calls that replace zeros by noise could use up the overdraft, which all actors share."""
-        if not update.bundles:
+        if not self._is_converted:  # there is no compression to lose
             return pickles_growth_bytes
-        sizes = self._sizes
-        if self._convertible is not None:
-            sizes = {path: _size_bytes(value) for path, value in self._convertible.items()}
-        stored_growth_bytes = 0
-        for path, value in update.own_keys.items():
-            stored_growth_bytes += _size_bytes(value)
-            if path not in self._bundle_of:
-                stored_growth_bytes -= sizes.get(path, 0)
-        for name, bundle in update.bundles.items():
-            if bundle is not None:
-                stored_growth_bytes += len(bundle.data)
-            if name in self._bundles:
-                stored_growth_bytes -= len(self._bundles[name].data)
-        # A diff that removes an item takes space, with or without bundles. That is no lost compression.
-        paths_growth_bytes = sum(_size_bytes(value) - sizes.get(path, 0) for path, value in update.changes.items())
-        diffs_bytes = max(0, paths_growth_bytes - pickles_growth_bytes)
-        return max(pickles_growth_bytes, stored_growth_bytes - diffs_bytes - update.tolerated_bytes)
+        old_bytes = sum(len(self._bundles[name].data) for name in update.bundles if name in self._bundles)
+        new_bytes = sum(len(bundle.data) for bundle in update.bundles.values() if bundle is not None)
+        jitter_bytes = min(max(int(JITTER_SHARE * old_bytes), JITTER_BYTES_MIN), JITTER_BYTES_MAX)
+        old_bytes += sum(self._sizes.get(path, 0) for path in update.own_keys if path not in self._bundle_of)
+        new_bytes += sum(map(_size_bytes, update.own_keys.values()))
+        # The paths can grow by more than the pickles, even without bundles: by a diff that removes an item, or by the
+        # changes that a start has deferred (live.py). That is no lost compression.
+        overhead_bytes = max(0, self._uncompressed_growth_bytes(update.changes) - pickles_growth_bytes)
+        excused_bytes = jitter_bytes + overhead_bytes + update.removals_growth_bytes
+        return max(pickles_growth_bytes, new_bytes - old_bytes - excused_bytes)
+
+    def _uncompressed_growth_bytes(self, changes: Changes) -> int:
+        old_bytes = sum(self._sizes.get(path, 0) + self._repeated.get(path, 0) for path in changes)
+        new_bytes = sum(_size_bytes(value) + _repeated_bytes(value) for value in changes.values())
+        return new_bytes - old_bytes
 
     def apply(self, update: AttributesUpdate) -> None:
         """Notes that the store has applied the update."""
@@ -370,6 +381,9 @@ class Bundles:
             return
         for path, value in update.changes.items():
             self._bundle_of.pop(path, None)
+            self._repeated.pop(path, None)
+            if repeated_bytes := _repeated_bytes(value):
+                self._repeated[path] = repeated_bytes
             if value is MISSING:
                 self._sizes.pop(path, None)
             else:

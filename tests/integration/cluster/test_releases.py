@@ -22,7 +22,7 @@ from tests.support.repository.blocks import DOCS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 
-COMMITS = {"1.0.0": "840eff2c", "1.1.0": "85a771dd", "2.0.0": "260d569c"}
+COMMITS = {"1.0.0": "840eff2c", "1.1.0": "85a771dd", "2.0.0": "260d569c", "2.1.0": "0d6d9bcd"}
 
 
 def test_an_actor_replaces_another_release_that_its_process_has_imported(ray_cluster: None, tmp_path: Path) -> None:
@@ -274,3 +274,44 @@ def test_the_manuals_steps_upgrade_running_entities_with_timers(tmp_path: Path, 
             assert (numbers, set(versions)) == (tuple(range(len(numbers))), {"2.0.0", __version__})
             assert (each["timers"], each["paid"]) == (["tick", "tomorrow"], [1, 2])
         assert "No problems found." in shell(cluster, sys.executable, steps(5))
+
+
+ONE_TURN = """
+import pathlib, pickle
+from raft_actors import kv
+from raft_actors.kv.testing import memory_store
+
+@kv.durable
+class Chat:
+    def __init__(self, user):
+        self.turns = kv.Table()
+    def say(self, text):
+        self.turns[len(self.turns)] = text
+        return list(self.turns.values()).count(text)
+
+file = pathlib.Path("states.pickle")
+with memory_store() as store:
+    if file.exists():
+        store.put_many(pickle.loads(file.read_bytes()))
+    chats = kv.entities(Chat, "chats")
+    for user, text in [("small", "hi"), ("large", "word " * 1000)]:
+        try:
+            print(chats[user].say.remote(text).result(60))
+        except kv.errors.IncompatibleVersion:
+            print("IncompatibleVersion")
+    file.write_bytes(pickle.dumps({key: x for key, x in store.scan_iter(".durable/") if ".entities" in key}))
+"""
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.parametrize("old_release", ["2.1.0"])
+def test_an_earlier_release_rejects_an_entity_with_bundles_and_leaves_it_intact(
+    tmp_path: Path, old_python: Path
+) -> None:
+    def one_turn(python: Path | str) -> list[str]:
+        return subprocess.check_output([python, "-c", ONE_TURN], cwd=tmp_path, text=True).split()
+
+    assert one_turn(old_python) == ["1", "1"]
+    assert one_turn(sys.executable) == ["2", "2"]
+    assert one_turn(old_python) == ["3", "IncompatibleVersion"]
+    assert one_turn(sys.executable) == ["4", "3"]
