@@ -67,8 +67,8 @@ PATH_CHARACTERS_MAX: Final = 256
 """A longer path is not bundled. A value has at most 64 KiB (chunks.py), so any one path fits into a bundle."""
 SAMPLED_BYTES_MIN: Final = 1024
 """A smaller value is bundled even if it does not compress, because that saves its key."""
-SAMPLE_SLICES: Final = 16
-SLICE_BYTES: Final = 256
+SAMPLE_SLICES: Final = 8
+SLICE_BYTES: Final = 128
 COMPRESSIBLE_RATIO_MAX: Final = 7 / 8
 JITTER_BYTES_MIN: Final = 64
 JITTER_SHARE: Final = 0.02
@@ -165,7 +165,7 @@ def _is_worth_bundling(value: bytes) -> bool:
     """Judges a large value by a sample, so that an image is not compressed in vain."""
     if len(value) < SAMPLED_BYTES_MIN:
         return True
-    step = max(SLICE_BYTES, len(value) // SAMPLE_SLICES)
+    step = math.ceil(len(value) / SAMPLE_SLICES)
     sample = b"".join(value[start : start + SLICE_BYTES] for start in range(0, len(value), step))
     return len(zlib.compress(sample, zlib.Z_BEST_SPEED)) <= COMPRESSIBLE_RATIO_MAX * len(sample)
 
