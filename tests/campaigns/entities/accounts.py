@@ -18,9 +18,11 @@ ROUNDING_S: Final = 0.001
 
 @kv.durable(store=NAME)
 class Account:
-    def __init__(self, _: str) -> None:
+    def __init__(self, account: str) -> None:
         self.balance = OPENING_BALANCE
         self.ledger: list[tuple[str, int]] = []
+        if sum(account.encode()) % 2:  # makes half of the accounts large enough to be stored in bundles
+            self.terms = "terms " * 400
 
     def transfer(self, number: int, amount: int, receiver: str) -> None:
         self._debit(number, amount)
