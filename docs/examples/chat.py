@@ -4,8 +4,6 @@ import asyncio
 import json
 import os
 import signal
-from datetime import datetime, timedelta
-from zoneinfo import ZoneInfo
 
 import chat_agent
 import ray
@@ -17,12 +15,6 @@ from raft_actors import kv
 MODEL = os.environ.get("MODEL")
 INSTRUCTIONS = "You answer the customers of a shop. Be brief."
 EXPIRE_S = 30 * 86400
-
-
-def seconds_until_night():
-    now = datetime.now(ZoneInfo("Europe/Berlin"))
-    night = now.replace(hour=3, minute=0, second=0, microsecond=0) + timedelta(days=0 if now.hour < 3 else 1)
-    return night.timestamp() - now.timestamp()  # night - now would ignore a change of the clocks
 
 
 @kv.durable(store="chat")
@@ -38,15 +30,16 @@ class Account:
 class Session:
     def __init__(self, user):
         self.user, self.tokens, self.refunds = user, 0, []
-        self.turns = kv.Table()  # the messages of each turn, by its request id
+        self.turns = kv.Table()  # the messages of each turn as JSON bytes, by its request id
         self.lock = asyncio.Lock()  # is unlocked after a crash
-        kv.send(self.trim, delay_s=seconds_until_night(), timer="night")
         kv.send(self.expire, delay_s=EXPIRE_S, timer="idle")
 
     async def say(self, request_id, text):
         async with self.lock:  # one turn at a time
             if request_id not in self.turns:
-                history, amounts = [message for turn in self.turns.values() for message in turn], []
+                self.convert_old_turns()
+                history = [message for turn in self.turns.values() for message in chat_agent.from_json(turn)]
+                amounts = []
                 instructions = f"{INSTRUCTIONS} This customer's refunds: {self.refunds}"
                 async with chat_agent.agent(MODEL).run_stream_events(
                     text, instructions=instructions, message_history=history, deps=amounts
@@ -56,10 +49,11 @@ class Session:
                             yield {"token": token}
                 # No await or yield separates these changes, so one commit holds them all.
                 kv.send(self.expire, delay_s=EXPIRE_S, timer="idle")  # replaces the earlier timer
-                self.turns[request_id] = run.new_messages()
+                self.turns[request_id] = chat_agent.to_json(run.new_messages())
+                self.trim()
                 self.tokens += run.usage.total_tokens
                 self.refunds += [{"amount": amount, "status": "waiting"} for amount in amounts]
-            yield {"answer": self.turns[request_id][-1].text}  # is sent after that commit
+            yield {"answer": chat_agent.from_json(self.turns[request_id])[-1].text}  # is sent after that commit
 
     def decide(self, number, approve):
         refund = dict(enumerate(self.refunds)).get(number)  # refunds[-1] could be another refund at a retry
@@ -69,10 +63,14 @@ class Session:
             refund["status"] = "approved" if approve else "rejected"
         return refund
 
-    def trim(self):
-        kv.send(self.trim, delay_s=seconds_until_night(), timer="night")  # first, in case the work raises
+    def trim(self):  # a session of release 2.1 still has a nightly timer that calls this method
         for request_id in list(self.turns)[:-20]:
             del self.turns[request_id]
+
+    def convert_old_turns(self):  # release 2.1 saved lists of objects
+        for request_id, turn in self.turns.items():
+            if isinstance(turn, list):
+                self.turns[request_id] = chat_agent.to_json(turn)
 
     async def expire(self):
         async with self.lock:  # not in mid-turn

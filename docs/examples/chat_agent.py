@@ -6,6 +6,7 @@ import re
 
 from pydantic import PositiveInt
 from pydantic_ai import Agent, PartDeltaEvent, PartStartEvent, RunContext, TextPart, TextPartDelta
+from pydantic_ai.messages import ModelMessagesTypeAdapter
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
 
@@ -35,3 +36,14 @@ def token_in(event):
     match event:  # other events, such as the call of a tool, have no token
         case PartStartEvent(part=TextPart(content=token)) | PartDeltaEvent(delta=TextPartDelta(content_delta=token)):
             return token
+
+
+def to_json(messages):
+    """Returns bytes, without the copy of the instructions that each request has."""
+    return ModelMessagesTypeAdapter.dump_json(messages, exclude={"__all__": {"instructions"}})
+
+
+def from_json(turn):
+    if isinstance(turn, list):  # saved by release 2.1, and not converted yet
+        return turn
+    return ModelMessagesTypeAdapter.validate_json(turn)

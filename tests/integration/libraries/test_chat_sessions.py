@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import lzma
 import runpy
 from collections.abc import AsyncIterator
-from datetime import UTC, datetime, tzinfo
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -14,6 +16,8 @@ import pytest
 pytest.importorskip("pydantic_ai")
 
 from raft_actors import kv
+from raft_actors.kv.durable_actors.layout import MESSAGES
+from raft_actors.kv.durable_actors.messages.stored import id_of_message
 from raft_actors.kv.testing import ManualClock
 from tests.support.cluster.world import eventually
 from tests.support.repository.blocks import DOCS
@@ -23,13 +27,13 @@ DAY_S = 86400
 
 
 class ChatInMemory:
-    """The program up to `ray.init()`. Its clock follows the store's, and its model waits only when a test says so."""
+    """The program up to `ray.init()`. Its model waits only when a test says so."""
 
-    def __init__(self, clock: ManualClock) -> None:
-        self._clock, self.start = clock, datetime.fromisoformat("2027-01-10T12:00+01:00")
+    def __init__(self) -> None:
         self.may_finish = True
         self.histories: list[list[str]] = []
         """The user's texts that each run of the model was given."""
+        self.instructions: list[str] = []
         module = runpy.run_path(str(EXAMPLES / "chat_agent.py"))
         self._fake_model = module["fake_model"]
         self._fake_model.__globals__.update(asyncio=SimpleNamespace(sleep=self._pause), fake_model=self._model)
@@ -37,12 +41,9 @@ class ChatInMemory:
         source = (EXAMPLES / "chat.py").read_text().partition("\nray.init()")[0]
         names: dict[str, Any] = {"__name__": "__main__", "chat_agent": SimpleNamespace(**module)}
         exec(source.replace("import chat_agent\n", "").replace("from ray import serve\n", ""), names)
-        names.update(MODEL=None, datetime=SimpleNamespace(now=self._now))
+        names.update(MODEL=None)
         self.accounts = kv.entities(names["Account"], "accounts")
         self.sessions = kv.entities(names["Session"], "sessions", idle_s=0)  # so each call loads the saved state
-
-    def _now(self, zone: tzinfo) -> datetime:
-        return datetime.fromtimestamp(self.start.timestamp() + self._clock.now_s, UTC).astimezone(zone)
 
     async def _pause(self, _: float) -> None:
         while not self.may_finish:
@@ -50,6 +51,7 @@ class ChatInMemory:
 
     def _model(self, messages: list[Any], info: Any) -> AsyncIterator[Any]:
         self.histories.append([x.content for each in messages for x in each.parts if x.part_kind == "user-prompt"])
+        self.instructions.append(info.instructions)
         return self._fake_model(messages, info)  # type: ignore[no-any-return]
 
     def say(self, user: str, request_id: str, text: str) -> list[dict[str, str]]:
@@ -62,31 +64,68 @@ class ChatInMemory:
 @pytest.fixture
 def chat(kv_store: kv.Client, kv_clock: ManualClock, monkeypatch: pytest.MonkeyPatch) -> ChatInMemory:
     monkeypatch.setenv("DO_NOT_TRACK", "1")
-    return ChatInMemory(kv_clock)
+    return ChatInMemory()
 
 
-@pytest.mark.parametrize(
-    ("start", "hours"),
-    [
-        ("2027-01-10T02:00+01:00", [1, 24]),
-        ("2027-03-26T12:00+01:00", [15, 23, 24]),  # the clocks go forward on the 28th
-        ("2027-10-30T03:00+02:00", [25, 24]),  # and back on the 31st
-        ("2027-10-31T02:30+02:00", [1.5]),  # in the hour that comes twice
-        ("2027-10-31T02:30+01:00", [0.5]),
-    ],
-)
-def test_a_session_is_trimmed_at_three_each_night(
-    chat: ChatInMemory, kv_clock: ManualClock, start: str, hours: list[float]
+@pytest.fixture
+def old_session(kv_store: kv.Client, kv_clock: ManualClock) -> None:
+    """Stores the keys that release 2.1.0 and its chat.py have written for Ann, and sets the clock to that day's noon.
+
+    She has said "hi 0" to "hi 20" as the requests r0 to r20, and "refund 20" as r21."""
+    stored = json.loads(lzma.decompress(Path(__file__).with_name("chat_of_2.1.0.json.xz").read_bytes()))
+    kv_clock._began_ms = stored["began_ms"]
+    for key, value in stored["keys"].items():
+        kv_store.put(key, kv.types.Encoded(bytes.fromhex(value)))
+
+
+def stored_messages(store: kv.Client) -> list[str]:
+    return [id_of_message(key) for key, _ in store.scan_iter(MESSAGES)]
+
+
+def assert_lean(chat: ChatInMemory) -> None:
+    for turn in chat.sessions.to_frame("turns").turns["ann"].values():
+        assert type(turn) is bytes
+        assert b"Be brief." not in turn
+
+
+def test_a_session_keeps_20_turns_without_instructions_and_one_timer(chat: ChatInMemory, kv_store: kv.Client) -> None:
+    texts = [f"refund {number}" for number in range(1, 23)]
+    for text in texts:
+        chat.say("ann", text, text)
+    assert chat.turns("ann") == texts[-20:]
+    assert chat.histories[-1] == texts[-21:]
+    assert all("Be brief." in each for each in chat.instructions)
+    assert_lean(chat)
+    assert stored_messages(kv_store) == ["s/t/idle"]
+
+
+@pytest.mark.parametrize("first", ["night", "turn"])
+def test_a_session_of_release_2_1_continues_and_its_nightly_timer_ends(
+    old_session: None,
+    chat: ChatInMemory,
+    kv_store: kv.Client,
+    kv_clock: ManualClock,
+    caplog: pytest.LogCaptureFixture,
+    first: str,
 ) -> None:
-    chat.start, ids = datetime.fromisoformat(start), [f"r{number}" for number in range(20 + len(hours))]
-    for request_id in ids[:20]:
-        chat.say("ann", request_id, "hi")
-    for night, wait_h in enumerate(hours):
-        chat.say("ann", ids[20 + night], "hi")
-        kv_clock.advance(wait_h * 3600 - 1)
-        assert chat.turns("ann") == ids[night : night + 21]
-        kv_clock.advance(1)
-        assert chat.turns("ann") == ids[night + 1 : night + 21]
+    assert stored_messages(kv_store) == ["s/t/idle", "s/t/night"]
+    kv_store.set_quota(1)  # only a new turn needs space
+    if first == "night":
+        kv_clock.advance(DAY_S)
+        assert len(chat.turns("ann")) == 20
+    assert chat.say("ann", "r21", "refund 20") == [{"answer": "Awaiting approval."}]
+    kv_store.set_quota(2**30)
+    assert chat.say("ann", "r22", "back") == [{"token": "back"}, {"answer": "back"}]
+    assert chat.histories[0][-21:] == [*(f"hi {number}" for number in range(2, 21)), "refund 20", "back"]
+    assert_lean(chat)
+
+    kv_clock.advance(DAY_S)
+    assert stored_messages(kv_store) == ["s/t/idle"]
+    assert chat.turns("ann") == [f"r{number}" for number in range(3, 23)]
+    assert chat.sessions["ann"].decide.remote(0, True).result() == {"amount": 20, "status": "approved"}
+    kv_clock.advance(30 * DAY_S)
+    assert not list(chat.sessions)
+    assert not caplog.text
 
 
 def test_expiry_spares_a_session_in_use_a_waiting_refund_and_the_accounts(

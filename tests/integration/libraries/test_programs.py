@@ -246,4 +246,4 @@ def test_the_chat_splices_no_answer_and_credits_each_refund_once_through_kills_a
         assert [refund["amount"] for refund in sessions.refunds[user]] == list(amounts)
         assert sessions.tokens[user] == 2 * USAGE["total_tokens"] * len(answers)
         assert "Be kind." in last.instructions
-        assert last.texts[-20:] == [f"refund {amount}" for amount in amounts[-20:]]  # it may be night in Berlin
+        assert last.texts == [f"refund {amount}" for amount in amounts[-21:]]  # 20 saved turns, and the new one
