@@ -63,6 +63,9 @@ FSYNC_BYTES: Final = 150
 """About the size of a small put's log record."""
 NEARLY_FULL_SHARE: Final = 0.8
 """The share of the quota above which the doctor warns, like the alert in docs/monitoring/rules.yml."""
+FULL_SHARE: Final = 0.99
+"""The share of the quota from which the doctor fails. A store rejects the write that would exceed its quota, so a full
+store usually stays just below 100%."""
 ARCHIVE_LAG_S_MAX: Final = 60.0
 """The archive's lag in seconds, beyond `upload_every_s`, above which the doctor warns, like the alert."""
 CALL_COUNT: Final = 5
@@ -308,7 +311,7 @@ def _examine_members(found: Findings, nodes: Sequence[RayNode], step_s: float = 
     if any(member.disk_repairs_stopped for member in members) and not any(member.disk_fault for member in members):
         found.risks.append(f"{REPAIRS_STOPPED} {shell_command(found.group, 'member replace ID')}")
     if not found.has_own_class:
-        found.risks.extend(quota_risks(found.group, members))
+        _examine_quota(found, members)
     if (problem := archive_problem(members)) is not None:
         found.problems.append(problem)
     elif any((member.archive_lag_s or 0) > ARCHIVE_LAG_S_MAX + (member.upload_every_s or 0) for member in members):
@@ -344,18 +347,21 @@ def archive_progress(members: Sequence[MemberStatus]) -> str | None:
     return f"the archive at {leader.archive_path}{owner} is {lag}"
 
 
-def quota_risks(group: str, members: Sequence[MemberStatus]) -> list[str]:
-    """Returns a sentence if the state is near its quota, according to the member that has applied most."""
+def _examine_quota(found: Findings, members: Sequence[MemberStatus]) -> None:
+    """Adds a risk or a problem if the state is near its quota, according to the member that has applied most."""
     newest = max(members, key=lambda member: member.last_applied or 0, default=None)
     if newest is None or newest.state_bytes is None or newest.state_bytes_max is None:
-        return []
+        return
     share = newest.state_bytes / newest.state_bytes_max
-    if share <= NEARLY_FULL_SHARE:
-        return []
-    return [
-        f"the store uses {share:.0%} of its quota, and at 100% rejects writes that add data; delete keys, queue items "
-        f"or dead letters, or raise the quota with {shell_command(group, 'quota SIZE')}"
-    ]
+    percent = 100 * newest.state_bytes // newest.state_bytes_max  # rounded down, so that 99% is always a problem
+    finding = (
+        f"the store uses {percent}% of its quota, and at 100% rejects writes that add data; delete keys, entities, "
+        f"queue items or dead letters, or raise the quota with {shell_command(found.group, 'quota SIZE')}"
+    )
+    if share >= FULL_SHARE:
+        found.problems.append(finding)
+    elif share > NEARLY_FULL_SHARE:
+        found.risks.append(finding)
 
 
 def member_problems(group: str, row: dict[str, Any], *, searched: bool = True) -> list[str]:

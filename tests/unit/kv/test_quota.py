@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Any
@@ -17,7 +18,7 @@ from click.testing import CliRunner, Result
 from raft_actors import kv
 from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.cluster.options import differences
-from raft_actors.kv.cli.doctor import quota_risks
+from raft_actors.kv.cli import doctor
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.cli.options import Common
 from raft_actors.kv.protocol import commands, results
@@ -242,11 +243,18 @@ def test_the_quota_count_and_delete_prefix_commands(
     assert (run("delete-prefix", "a/").stdout, run("count").stdout) == ("2\n", "0\n")
 
 
-def test_the_doctor_warns_of_a_state_near_its_quota() -> None:
-    def risks(state_bytes: int) -> list[str]:
-        behind = MemberStatus(id=0, last_applied=1, state_bytes=100, state_bytes_max=100)
-        newest = MemberStatus(id=1, last_applied=2, state_bytes=state_bytes, state_bytes_max=100)
-        return quota_risks("jobs", [behind, newest, MemberStatus(id=2)])
+@pytest.mark.parametrize(
+    ("state_bytes", "risks", "problems"),
+    [(None, [], []), (800, [], []), (810, [81], []), (989, [98], []), (990, [], [99]), (1200, [], [120])],
+)
+def test_the_doctor_warns_of_a_state_near_its_quota_and_fails_from_99_percent(
+    monkeypatch: pytest.MonkeyPatch, state_bytes: int | None, risks: list[int], problems: list[int]
+) -> None:
+    def percents(findings: list[str]) -> list[int]:
+        return [int(number) for number in re.findall(r"(\d+)% of its quota", " ".join(findings))]
 
-    assert risks(80) == quota_risks("jobs", [MemberStatus(id=2)]) == []
-    assert "81% of its quota" in risks(81)[0]
+    behind = MemberStatus(id=0, last_applied=1, state_bytes=1000, state_bytes_max=1000)
+    newest = MemberStatus(id=1, last_applied=2, state_bytes=state_bytes, state_bytes_max=1000)
+    monkeypatch.setattr(doctor, "group_status", lambda *_: [behind, newest, MemberStatus(id=2)])
+    doctor._examine_members(found := doctor.Findings(group="jobs"), [])
+    assert (percents(found.risks), percents(found.problems)) == (risks, problems)
