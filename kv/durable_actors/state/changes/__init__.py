@@ -6,6 +6,7 @@ Start with tracker.py, which runs the *dirty check*: it pickles the attributes a
 - tracker.py: what has changed in the attributes. entries.py: which entries of a `kv.Table` have changed.
 - items.py: the further checks for the items of a `kv.List`.
 - aliases.py: the objects that the entry of a table shares with an attribute, or with another entry.
+- entry_cost.py: warns when the entries that an open call has read make each dirty check slow.
 - diffs/: what has changed in a large dict, list, set or deque of immutable items.
 - pieces.py: holds a pickle as a list of byte strings, so that a large array is compared without a copy.
 - chunks.py: splits a large pickle over several keys. pages.py: joins small entries of a table in one key.

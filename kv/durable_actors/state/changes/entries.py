@@ -127,6 +127,9 @@ class TableEntries:
         True: the entry shares an object in a way that is normally an error, and that dirty check has tolerated it."""
         self.aliases_s = 0.0
         """The CPU time that the last `compare` has spent on the aliases."""
+        self.taken_s = 0.0
+        """The CPU time that the last `compare` has spent on the other entries, if an open call had taken any before
+        (entry_cost.py). Otherwise 0."""
         self._in_background: dict[Any, None] = {}
         """The last entries that background work has taken, oldest first."""
         self._items = ListItems(codec)
@@ -228,7 +231,11 @@ class TableEntries:
         """Encodes the entries that may have changed, and returns those whose bytes differ. The saved entries stay as
         they are, so a dirty check may still fail afterwards. Raises `TypeMismatch`."""
         self.aliases_s = 0.0
+        self.taken_s = 0.0
+        began_s = time.thread_time() if self._takers else None  # a system call, which most dirty checks can skip
         comparison = self._compare_items() if self.is_list else self._compare_each()
+        if began_s is not None:
+            self.taken_s = time.thread_time() - began_s - self.aliases_s
         if self._codec.has_nested_tables and any(kind_of(each) is TypeKind.TABLE for each in comparison.parts):
             message = "%s holds a further kv.Table or kv.List, which each use pickles whole: %s"
             warn_once(message, self.attribute, "make the outer container a plain dict or list")

@@ -24,7 +24,7 @@ There is one shortcut. If all attributes are scalars or tables, and only numbers
 only those numbers.
 
 A dirty check also loads some pickles on trial, to reject a value that no restart could load (`_require_loadable`). And
-it logs warnings: of slow pickling (`_warn_if_slow`), and of the cases in state/warnings/.
+it logs warnings: of slow pickling (`_warn_if_slow`, entry_cost.py), and of the cases in state/warnings/.
 """
 
 from __future__ import annotations
@@ -55,6 +55,7 @@ from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues, si
 from raft_actors.kv.durable_actors.state.changes.diffs.numbers import NUMBERS
 from raft_actors.kv.durable_actors.state.changes.diffs.tracking import TrackedContainers, paths_in
 from raft_actors.kv.durable_actors.state.changes.entries import Comparison, TableEntries
+from raft_actors.kv.durable_actors.state.changes.entry_cost import EntryCost
 from raft_actors.kv.durable_actors.state.changes.pieces import Pieces, same_bytes, size_of
 from raft_actors.kv.durable_actors.state.objects.in_place import InPlaceLoad
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
@@ -136,6 +137,7 @@ class ChangeTracker:
         the attribute last passed a trial load. Saves repeating that trial (`_require_loadable`)."""
         self._loss_check = LossCheck()
         self._alias_cost = AliasCost()
+        self._entry_cost = EntryCost()
         self.has_new_fields = False
         """Whether a loaded object lacked a field that its class has now, and so has got the field's default."""
         self.cancelled = ""
@@ -473,6 +475,8 @@ class ChangeTracker:
         for entries, comparison in compared:
             self.growth_bytes += entries.apply(comparison, changes)
             entries.watch(comparison.shared, authors)
+        if compared:
+            self._entry_cost.check([entries for entries, _ in compared])
 
     def _warn_if_slow(self, seconds: float) -> None:
         if self._slow_count >= SLOW_COUNT or not self._pickles:
