@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.kv.calls import LoopWaiter, ThreadWaiter, Waiter
 from raft_actors.kv.client import Client, _rebuild
-from raft_actors.kv.protocol.commands import ConditionKind, Scanned
+from raft_actors.kv.errors import SizeLimitExceeded
+from raft_actors.kv.protocol.commands import CALL_KEYS_MAX, ConditionKind, Scanned
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Encoded, Versioned
 from raft_actors.kv.protocol.requests import key_ttl_ms
@@ -186,6 +187,22 @@ def read_together(store: Client, keys: list[str]) -> list[Versioned[Any] | None]
     """Reads the keys at one moment, and unpickles no value. None: the key is missing."""
     found = store._calls.wait(store._requests.get_encoded(keys))
     return [each and Versioned(decode_listed(each.value, False), each.version) for each in found.values()]
+
+
+def stored_value_bytes(store: Client, keys: Sequence[str]) -> int:
+    """Returns the total size of the keys' encoded values. A missing key counts as 0."""
+    if not keys:
+        return 0
+    if len(keys) <= CALL_KEYS_MAX:
+        try:
+            found = store._calls.wait(store._requests.get_encoded(keys))
+            return sum(len(each.value.data) for each in found.values() if each is not None)
+        except SizeLimitExceeded:
+            if len(keys) == 1:
+                raise
+    # One answer cannot hold all these values.
+    half = len(keys) // 2
+    return stored_value_bytes(store, keys[:half]) + stored_value_bytes(store, keys[half:])
 
 
 def read_page(

@@ -86,6 +86,8 @@ class StreamBody:
             self._items.is_recorded = True
             live.record_part(call)
         live.find_changes(call)
+        if needs_record and not call.has_changed:
+            call.is_recorded_unchanged = True
         # `compares`: whether this item checks the head key even without changes, to see if this process owns the state.
         compares = not self._method.is_stale and time.monotonic() >= self._compare_at_s
         if compares:

@@ -7,6 +7,7 @@ A *checkpoint* is all that must be committed before a call may answer. An *insta
 - remembered_calls.py: the results of recent calls, so that a repeated call does not run twice.
 - large_calls.py: the calls that Ray may repeat much later, to rebuild a lost result.
 - bundles.py: joins the values of an entity in a few compressed keys.
+- outgoing_growth.py: whether a commit's messages need space in a full store.
 - staging.py: changes that are too large for one commit.
 - owner.py: the head key, which names the current instance and keeps older instances from writing.
 - lease.py: for how long an instance may answer reads without asking the store.

@@ -35,6 +35,7 @@ from typing import Final
 from raft_actors.errors import OperationError, UnknownStore
 from raft_actors.kv.durable_actors.commit.bundles import AttributesUpdate, Bundles
 from raft_actors.kv.durable_actors.commit.gathering import Gathering
+from raft_actors.kv.durable_actors.commit.outgoing_growth import outgoing_growth_bytes
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, KeyChange, Outgoing
 from raft_actors.kv.durable_actors.commit.remembered_calls import RecordsUpdate, RememberedCalls
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atomically
@@ -461,7 +462,7 @@ class Committer:
         # ids, a diff or staged values. So try again without the results, and let such a commit use the overdraft.
         except StoreFull:
             growth_bytes = self._bundles.growth_bytes(attributes, sum(each.growth_bytes for each in checkpoints))
-            growth_bytes += sum(x.size_bytes for x in items)
+            growth_bytes += outgoing_growth_bytes(self.current.store, items)
             if growth_bytes > 0 and not endings:  # no result to leave out and no overdraft, so a retry would fail too
                 raise
             update = self._remembered.prepare_for_full_store(endings, time.monotonic())

@@ -100,6 +100,8 @@ class KeyChange(NamedTuple):
     """By how much the change grows the store, as far as that is known; negative if it frees space."""
     if_version: int | None = None
     """The version that the key must have at the commit; None: any."""
+    may_replace: bool = False
+    """Whether the key may have a stored value that `size_bytes` ignores, as a named timer may (outgoing_growth.py)."""
 
 
 Outgoing: TypeAlias = OutgoingItem | KeyChange

@@ -62,12 +62,12 @@ def new_message(live: LiveObject, method: object, arguments: Arguments, delay_s:
             "under a key of its own, and send that key"
         )
     key = new_message_key(target, is_own=is_own) if timer is None else _timer_key(live, timer)
-    return KeyChange(checked_store_key(store, key), value, len(value.data))
+    return KeyChange(checked_store_key(store, key), value, len(value.data), may_replace=timer is not None)
 
 
 def cancellation(live: LiveObject, timer: str) -> KeyChange:
     """Returns the removal of the timer's key, for `kv.cancel_timer`. Raises `InvalidArgument`."""
-    return KeyChange(_timer_key(live, timer), MISSING, 0)
+    return KeyChange(_timer_key(live, timer), MISSING, 0, may_replace=True)
 
 
 def _timer_key(live: LiveObject, name: object) -> str:

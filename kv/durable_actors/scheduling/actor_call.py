@@ -54,7 +54,7 @@ from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind,
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.objects.trials import has_finalizer
 from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
-from raft_actors.kv.errors import Conflict, InvalidArgument
+from raft_actors.kv.errors import Conflict, InvalidArgument, StoreFull
 from raft_actors.kv.pickling import classes, pickles
 from raft_actors.kv.pickling.type_rules import reducers_of
 
@@ -112,7 +112,7 @@ class ActorCall:
     """Why the call's changes could not be committed. The error's traceback leads back to this call and its object, so
     the last reader resets this field. Otherwise only the cycle collector could free the discarded object."""
 
-    # These four are independent of each other, and only ever become true.
+    # These five are independent of each other, and only ever become true.
     is_duplicate: bool = False
     """Whether the call arrived while a call with its id was open."""
     has_changed: bool = False
@@ -123,6 +123,8 @@ class ActorCall:
     `kv.enqueue`, `kv.send` or a nested `once` method, and for the delivery of a message."""
     has_blocks: bool = False
     """Whether the call has entered a `kv.atomic` block."""
+    is_recorded_unchanged: bool = False
+    """Whether the call is a stream whose first checkpoint has its partial record, but none of its changes."""
 
     open_blocks: int = 0
     """How many `kv.atomic` blocks and nested `once` or `exclusive` methods the call is in."""
@@ -216,7 +218,11 @@ class ActorCall:
             self.stage = ENDED if self.stage.has_run else CallStage.SKIPPED
 
     def note_committed(self) -> None:
-        self.commit = CommitState.COMMITTED
+        """Called once for each committed checkpoint of this run, and for a committed record of an earlier run."""
+        if self.is_recorded_unchanged and self.commit is CommitState.UNCOMMITTED:
+            self.commit = CommitState.RECORDED
+        else:
+            self.commit = CommitState.COMMITTED
 
     def note_in_doubt(self) -> None:
         self.commit = CommitState.REST_IN_DOUBT if self.commit.has_part else CommitState.IN_DOUBT
@@ -245,6 +251,9 @@ class ActorCall:
 
     def error(self) -> Exception:
         """Returns the error of a call that can neither be committed nor run again."""
+        may_have_changed_store = self.commit.may_have_change or self.earlier_runs.may_have_part
+        if isinstance(self.failure, StoreFull) and not may_have_changed_store:
+            return own_copy(self.failure)
         if self.has_committed_part:
             if self.items is not None:
                 return interrupted_stream(self.name, self.failure)
@@ -379,6 +388,11 @@ def is_a_crash(failure: BaseException) -> bool:
 
 
 def interrupted_stream(name: str, cause: Exception | None = None) -> Interrupted:
+    if isinstance(cause, StoreFull):
+        return Interrupted(
+            f"the stream of {name} was interrupted by a full store, after a part of its changes had been committed "
+            f"({cause}). Once the store has space, read the actor's state before you call again"
+        )
     reason = cause or "as by a crash of the actor, or the loss of a large item with its node"
     return Interrupted(
         f"the stream of {name} was interrupted ({reason}), so its items may be incomplete, and it was not run again: "

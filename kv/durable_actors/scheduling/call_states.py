@@ -46,17 +46,19 @@ class CommitState(Enum):
     After a commit whose outcome stays unknown, the object is discarded and commits nothing more. So `IN_DOUBT` and
     `REST_IN_DOUBT` are final."""
 
-    # has_part, is_in_doubt
-    UNCOMMITTED = False, False
-    COMMITTED = True, False
+    # has_part, is_in_doubt, may_have_change
+    UNCOMMITTED = False, False, False
+    RECORDED = True, False, False
+    """Only the partial record that precedes a stream's first item is committed, and none of the stream's changes."""
+    COMMITTED = True, False, True
     """At least a part of the run is committed. For a repeat: the record of the first run is committed."""
-    IN_DOUBT = False, True
+    IN_DOUBT = False, True, True
     """The only commit that may hold a part of the run has an unknown outcome."""
-    REST_IN_DOUBT = True, True
+    REST_IN_DOUBT = True, True, True
     """One part is committed, and the commit of a later part has an unknown outcome."""
 
-    def __init__(self, has_part: bool, is_in_doubt: bool) -> None:
-        self.has_part, self.is_in_doubt = has_part, is_in_doubt
+    def __init__(self, has_part: bool, is_in_doubt: bool, may_have_change: bool) -> None:
+        self.has_part, self.is_in_doubt, self.may_have_change = has_part, is_in_doubt, may_have_change
 
 
 class Sharing(Enum):

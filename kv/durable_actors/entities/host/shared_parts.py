@@ -49,6 +49,7 @@ from raft_actors.kv.durable_actors.start.loading import StoredState
 from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.durable_actors.start.succession import StateSuccession
 from raft_actors.kv.durable_actors.store import time_of_day_ms
+from raft_actors.kv.errors import StoreFull
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Encoded, Versioned
 from raft_actors.recording.schema import ACTIVATION
@@ -201,6 +202,9 @@ class SharedParts:
         if not isinstance(failure, StateRejected) and (context.cause or isinstance(failure, Interrupted | KeyChanged)):
             return  # the class is not at fault
         warn, self._warn_of_load = self._warn_of_load, renew_event
+        if isinstance(failure, StoreFull):
+            warn("the entity %r cannot load, because the store is full: %s", entity_id, failure)
+            return
         warn(
             "the entity %r cannot load, so its calls raise: if the class is at fault, deploy one that fits with "
             "kv.entities(..., replace=True). The cause: %s",

@@ -1203,3 +1203,48 @@ async def test_a_timer_waits_for_a_transient_lock_that_a_helper_has_acquired(kv_
     await saying
     await asyncio.to_thread(kv_clock.advance, 1)
     assert await room.read.remote() == (False, ["said", "reminded"])
+
+
+@kv.durable
+class Talk:
+    def __init__(self, user: str) -> None:
+        self.turns: list[str] = []
+        self.touch()
+
+    def touch(self) -> None:
+        kv.send(self.touch, delay_s=60, timer="idle")
+
+    def say(self, text: str) -> Iterator[str]:
+        yield "token"
+        self.touch()
+        self.turns.append(text)
+
+
+class AsyncTalk(Talk):
+    async def unused(self) -> None: ...
+
+
+@pytest.mark.parametrize("cls", [Talk, AsyncTalk])
+def test_a_full_store_lets_an_entity_replace_its_timer(store: kv.Client, cls: type) -> None:
+    ann = kv.entities(cls, "talks", idle_s=0)["ann"]
+    ann.touch.remote().result()
+    before = store.get_versioned(key := timer_key(".entities/talks/ann", "idle"))
+    store.set_quota(1)
+    ann.touch.remote().result()
+    assert store.get_versioned(key) != before
+
+
+@pytest.mark.parametrize("cls", [Talk, AsyncTalk])
+@pytest.mark.parametrize("user", ["ann", "new"])
+def test_a_stream_in_a_full_store_raises_store_full_and_the_log_does_not_blame_the_class(
+    store: kv.Client, caplog: pytest.LogCaptureFixture, cls: type, user: str
+) -> None:
+    talks = kv.entities(cls, "talks")
+    talks["ann"].touch.remote().result()
+    store.set_quota(1)
+    with pytest.raises(kv.StoreFull):
+        [item.result() for item in talks[user].say.remote("hello")]
+    assert "at fault" not in caplog.text
+    store.set_quota(2**30)
+    assert [item.result() for item in talks[user].say.remote("hello")] == ["token"]
+    assert talks.to_frame("turns").turns[user] == ["hello"]

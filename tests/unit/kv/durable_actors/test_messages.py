@@ -939,6 +939,70 @@ def test_a_rejected_commit_sends_nothing(rig: DurableRig, store: kv.Client) -> N
     assert (RUNS, store.count(MESSAGES)) == ([], 0)
 
 
+@pytest.mark.parametrize("base", [Diary, AsyncDiary])
+@pytest.mark.parametrize("texts", [["new"], ["n"], ["a longer text", "new"]])
+@pytest.mark.parametrize("cancels_first", [False, True])
+def test_a_full_store_lets_a_timer_be_replaced_by_one_that_is_no_larger(
+    rig: DurableRig, store: kv.Client, base: type, texts: list[str], cancels_first: bool
+) -> None:
+    def replace(self: Diary) -> None:
+        if cancels_first:
+            self.cancel("idle")
+        self.later(*texts, delay_s=20, timer="idle")
+
+    actor = diary(base)
+    actor.later("old", delay_s=10, timer="idle")
+    store.set_quota(1)
+    call("its record needs space", actor.do, replace)
+    store.set_quota(2**30)
+    rig.clock.advance(20)
+    assert notes(store) == texts[-1:]
+
+
+@pytest.mark.parametrize(("timer", "text"), [("idle", "long"), ("id", "new"), (None, "new")])
+def test_a_full_store_rejects_a_larger_timer_and_a_further_one(store: kv.Client, timer: str | None, text: str) -> None:
+    actor = diary()
+    actor.later("old", delay_s=10, timer="idle")
+    store.set_quota(1)
+    with pytest.raises(kv.StoreFull):
+        actor.later(text, delay_s=10, timer=timer)
+
+
+def test_the_space_of_a_timer_that_sets_itself_again_counts_once(rig: DurableRig, store: kv.Client) -> None:
+    actor = diary()
+    actor.later("a", method="tick", delay_s=10, timer="tick")
+    store.set_quota(1)
+    rig.clock.advance(10)
+    assert RUNS
+    assert notes(store) == []
+
+
+def test_a_full_store_lets_more_timers_be_replaced_than_one_read_returns(rig: DurableRig, store: kv.Client) -> None:
+    def shorten(self: Diary) -> None:
+        for name in names:
+            self.later("short", delay_s=10, timer=name)
+
+    actor = diary()
+    names = [str(number) for number in range(rig.limits.batch_bytes_max // 900_000 + 1)]
+    for name in names:
+        actor.later("x" * 900_000, delay_s=10, timer=name)
+    rig.writes.append(full)
+    actor.do(shorten)
+    assert store.quota().state_bytes < 900_000
+
+
+def test_an_outage_while_a_replaced_timer_is_measured_keeps_the_old_timer(rig: DurableRig, store: kv.Client) -> None:
+    actor = diary()
+    actor.later("old", delay_s=10, timer="idle")
+    stop(rig)  # so that the next read is the committer's
+    rig.writes.append(full)
+    rig.reads.append(down)
+    with pytest.raises(kv.NoQuorum) as raised:
+        actor.later("new", delay_s=10, timer="idle")
+    assert raised.value.outcome == "not_done"
+    assert b"old" in StoredMessage.decode(store.get(timer_key("it", "idle"))).data
+
+
 def test_a_staged_change_and_its_message_survive_a_crash_together(
     rig: DurableRig, store: kv.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -1230,7 +1294,7 @@ def test_a_full_store_keeps_a_failed_message_and_lets_it_be_removed(rig: Durable
 
 def test_a_timer_stays_if_the_commit_that_moves_it_fails(rig: DurableRig, store: kv.Client) -> None:
     (actor := diary()).later("old", delay_s=10, timer="tea")
-    rig.writes.append(full)
+    rig.writes.extend([full, full])  # the overdraft is used up too
     with pytest.raises(kv.StoreFull):
         actor.later("new", delay_s=20, timer="tea")
     rig.clock.advance(60)

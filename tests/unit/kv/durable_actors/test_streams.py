@@ -315,6 +315,55 @@ def test_the_item_of_a_failed_commit_does_not_leave(rig: DurableRig, stream: Ope
     assert feed.run(lambda self: self.log) == [0]
 
 
+@kv.durable(write_behind_s=60)
+class WritingBehind(Feed):
+    pass
+
+
+@pytest.mark.parametrize("cls", [Feed, WritingBehind, marked(kv.resumable)])
+@pytest.mark.parametrize("last_items", [[], ["answer"]])
+def test_a_rejected_stream_without_a_committed_change_raises_store_full(
+    store: kv.Client, stream: Opener, cls: type[Feed], last_items: list[str]
+) -> None:
+    def answer(self: Any) -> Generator[str, Any, None]:
+        yield "token"
+        self.log.append("turn" * 100)
+        yield from last_items
+
+    items = stream(feed := cls(), answer)
+    store.set_quota(1)
+    assert next(items) == "token"
+    with pytest.raises(kv.StoreFull, match="raise the quota") as raised:
+        next(items)
+    assert (raised.value.outcome, saved()) == ("not_done", [])
+
+    store.set_quota(2**30)
+    if cls in (Feed, WritingBehind):
+        assert_retry_is_interrupted(stream(feed, answer))  # Ray would splice the items of two runs
+    assert list(feed.items(answer)) == ["token", *last_items]
+    assert saved() == ["turn" * 100]
+
+
+@pytest.mark.parametrize("cls", [Feed, WritingBehind, marked(kv.resumable)])
+@pytest.mark.parametrize("items_before", [0, 1])
+@pytest.mark.parametrize("change", [lambda self: self.log.append(0), lambda self: kv.send(self.add, delay_s=60)])
+def test_a_rejected_stream_with_a_committed_change_is_interrupted(
+    store: kv.Client, stream: Opener, cls: type[Feed], items_before: int, change: Callable[[Any], None]
+) -> None:
+    def answer(self: Any) -> Generator[str, Any, None]:
+        yield from ["token"] * items_before
+        change(self)
+        yield "changed"
+        self.log.append("turn" * 100)
+
+    items = stream(cls(), answer)
+    assert "changed" in items
+    store.set_quota(1)
+    with pytest.raises(kv.Interrupted, match="raise the quota") as raised:
+        next(items)
+    assert "resumable" not in str(raised.value)
+
+
 @pytest.mark.parametrize(("cls", "error"), [(Feed, kv.Interrupted), (marked(kv.resumable), kv.Conflict)])
 def test_a_stream_does_not_start_over_in_the_same_process(stream: Opener, cls: type[Feed], error: Any) -> None:
     items = stream(feed := cls(), reading)

@@ -1,0 +1,29 @@
+"""Computes by how much a commit's messages and queue items grow the store.
+
+For example, a session sets its timer "idle" again at each call. The new timer replaces the stored timer, so the store
+does not grow, and a full store has to accept the call. An object does not know the sizes of its stored timers. So
+this module reads them, which the committer asks for only after a full store has rejected the commit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.commit.owner import KeyChange, Outgoing
+from raft_actors.kv.durable_actors.store import stored_value_bytes
+from raft_actors.kv.protocol.conditions import MISSING
+
+
+def outgoing_growth_bytes(store: Client, outgoing: Sequence[Outgoing]) -> int:
+    """Returns the growth of the stored values, which is negative if they shrink. Raises the errors of a read."""
+    replaced_keys = {each.key for each in outgoing if isinstance(each, KeyChange) and each.may_replace}
+    new_bytes_by_key: dict[str, int] = {}
+    other_bytes = 0
+    for each in outgoing:
+        if isinstance(each, KeyChange) and each.key in replaced_keys:
+            # Only the last change of a key takes effect.
+            new_bytes_by_key[each.key] = 0 if each.value is MISSING else each.size_bytes
+        else:
+            other_bytes += each.size_bytes
+    return other_bytes + sum(new_bytes_by_key.values()) - stored_value_bytes(store, list(replaced_keys))
