@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import logging
 import os
 import signal
 
@@ -15,6 +16,7 @@ from raft_actors import kv
 MODEL = os.environ.get("MODEL")
 INSTRUCTIONS = "You answer the customers of a shop. Be brief."
 EXPIRE_S = 30 * 86400
+TRY_LATER = {"error": "Please try again later."}
 
 
 @kv.durable(store="chat")
@@ -55,6 +57,9 @@ class Session:
                 self.refunds += [{"amount": amount, "status": "waiting"} for amount in amounts]
             yield {"answer": chat_agent.from_json(self.turns[request_id])[-1].text}  # is sent after that commit
 
+    def has_turn(self, request_id):
+        return request_id in self.turns
+
     def decide(self, number, approve):
         refund = dict(enumerate(self.refunds)).get(number)  # refunds[-1] could be another refund at a retry
         if refund and refund["status"] == "waiting":  # the first decision stays
@@ -81,10 +86,27 @@ class Session:
 
 
 ray.init()
-kv.start("chat", storage_path=os.environ.get("STORAGE_PATH"))
+store = kv.start("chat", storage_path=os.environ.get("STORAGE_PATH"))
 accounts = kv.entities(Account, "accounts", hosts=1, replace=True)  # replace: deploys this file's code
 sessions = kv.entities(Session, "sessions", replace=True)
 api = FastAPI()
+
+
+async def can_answer(user, request_id):
+    quota = await store.aio.quota()
+    if quota.state_bytes < 0.99 * quota.state_bytes_max:  # the rest is for open turns, and for the staff
+        return True
+    has_session = await asyncio.to_thread(lambda: user in sessions)  # a call would create the session
+    return has_session and await sessions[user].has_turn.remote(request_id)
+
+
+async def json_lines(items):
+    try:
+        async for item in items:
+            yield json.dumps(await item) + "\n"
+    except kv.RaftActorsError:  # such as kv.StoreFull. The status 200 has already been sent
+        logging.exception("A turn has failed")
+        yield json.dumps(TRY_LATER) + "\n"
 
 
 @serve.deployment(max_ongoing_requests=100, graceful_shutdown_timeout_s=60)  # the defaults are too low for streams
@@ -92,8 +114,12 @@ api = FastAPI()
 class Chat:
     @api.post("/chat/{user}/{request_id}")
     async def say(self, user: str, request_id: str, text: str):
-        items = sessions[user].say.remote(request_id, text)
-        return responses.StreamingResponse(json.dumps(await item) + "\n" async for item in items)
+        try:
+            if await can_answer(user, request_id):
+                return responses.StreamingResponse(json_lines(sessions[user].say.remote(request_id, text)))
+        except kv.errors.ServiceUnavailable:
+            logging.exception("The store is down")
+        return responses.JSONResponse(TRY_LATER, status_code=503)
 
     @api.post("/staff/refunds/{user}/{number}")
     async def decide(self, user: str, number: int, approve: bool):

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -27,10 +28,12 @@ DAY_S = 86400
 
 
 class ChatInMemory:
-    """The program up to `ray.init()`. Its model waits only when a test says so."""
+    """The program without Ray and Serve. Its model waits only when a test says so."""
 
     def __init__(self) -> None:
         self.may_finish = True
+        self.free_tokens = 0
+        """How many further tokens do not wait for `may_finish`."""
         self.histories: list[list[str]] = []
         """The user's texts that each run of the model was given."""
         self.instructions: list[str] = []
@@ -38,14 +41,24 @@ class ChatInMemory:
         self._fake_model = module["fake_model"]
         self._fake_model.__globals__.update(asyncio=SimpleNamespace(sleep=self._pause), fake_model=self._model)
 
-        source = (EXAMPLES / "chat.py").read_text().partition("\nray.init()")[0]
+        source, _, rest = (EXAMPLES / "chat.py").read_text().partition("\nray.init()")
         names: dict[str, Any] = {"__name__": "__main__", "chat_agent": SimpleNamespace(**module)}
         exec(source.replace("import chat_agent\n", "").replace("from ray import serve\n", ""), names)
         names.update(MODEL=None)
         self.accounts = kv.entities(names["Account"], "accounts")
         self.sessions = kv.entities(names["Session"], "sessions", idle_s=0)  # so each call loads the saved state
 
+        self.store = kv.connect("chat")
+        no_decorator = Mock(return_value=lambda cls: cls)
+        names.update(store=self.store, sessions=self.sessions)
+        names.update(serve=SimpleNamespace(deployment=no_decorator, ingress=no_decorator))
+        exec(rest[rest.index("api = FastAPI()") : rest.index("serve.run(")], names)
+        self.handler = names["Chat"]()
+
     async def _pause(self, _: float) -> None:
+        if self.free_tokens:
+            self.free_tokens -= 1
+            return
         while not self.may_finish:
             await asyncio.sleep(0.01)
 
@@ -190,3 +203,30 @@ def test_a_session_does_not_expire_in_mid_turn(chat: ChatInMemory, kv_clock: Man
     assert [item.result() for item in stream][-1] == {"answer": "back"}
     kv_clock.advance(DAY_S)
     assert chat.turns("ann") == ["r1", "r2"]
+
+
+def test_a_turn_ends_with_an_error_line_if_a_full_store_rejects_another_call_of_its_session(chat: ChatInMemory) -> None:
+    async def lines() -> list[str]:
+        response = await chat.handler.say("ann", "r2", "one two")
+        first = await anext(response.body_iterator)
+        await chat.store.aio.set_quota(1)
+        with pytest.raises(kv.StoreFull):
+            await chat.handler.decide("ann", 0, True)
+        return [first, *[line async for line in response.body_iterator]]
+
+    chat.say("ann", "r1", "refund 20")
+    chat.may_finish = False
+    chat.free_tokens = 1
+    assert [json.loads(line) for line in asyncio.run(lines())] == [
+        {"token": "one "},
+        {"error": "Please try again later."},
+    ]
+
+
+@pytest.mark.parametrize("outage", [kv.NoQuorum, kv.Timeout])
+def test_a_turn_gets_503_while_the_store_is_down(
+    chat: ChatInMemory, monkeypatch: pytest.MonkeyPatch, outage: type[Exception]
+) -> None:
+    monkeypatch.setattr(type(chat.store.aio), "quota", AsyncMock(side_effect=outage("the store is down")))
+    assert asyncio.run(chat.handler.say("ann", "r1", "hi")).status_code == 503
+    assert not chat.histories

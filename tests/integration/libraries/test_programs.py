@@ -21,6 +21,7 @@ import pytest
 
 pytest.importorskip("ray.serve")
 
+import ray
 from ray import serve
 
 from raft_actors import kv
@@ -39,6 +40,7 @@ pytestmark = [
 
 ACCOUNTS = kv.types.Entities("chat", "accounts")
 SESSIONS = kv.types.Entities("chat", "sessions")
+TRY_LATER = {"error": "Please try again later."}
 
 
 def test_the_pipeline_loses_no_row_of_a_file_that_it_processes_twice(tmp_path: Path) -> None:
@@ -97,6 +99,14 @@ class Chat:
             with connection.getresponse() as response:
                 yield from (json.loads(line) for line in response if response.status == 200 and b"{" in line)
 
+    @contextlib.contextmanager
+    def request(self, user: str, text: str) -> Iterator[http.client.HTTPResponse]:
+        """Yields the response of a turn. Its `read` raises if the connection breaks."""
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self._port, timeout=PROGRAM_S)) as connection:
+            connection.request("POST", f"/chat/{user}/{quote(text)}?text={quote(text)}")
+            with connection.getresponse() as response:
+                yield response
+
     def stream(self, user: str, text: str) -> Generator[dict[str, str]]:
         """The text serves as the request's id too."""
         self.responses.append(lines := [])
@@ -147,6 +157,39 @@ def test_the_chat_answers_as_its_page_shows(chat: Chat) -> None:
         assert chat.curl(1, "--write-out '%{http_code}'", refund="ann/1") == ["404"]
         SESSIONS.delete("ann")  # as its expiry would
         assert chat.curl(2)[-1].split() == ["ann", "NaN", "NaN", "20"]
+
+
+def test_a_full_store_refuses_a_new_turn_before_the_model_runs_and_ends_an_open_turn_with_an_error(chat: Chat) -> None:
+    def ask(user: str, text: str) -> tuple[int, dict[str, str]]:
+        """Returns the status and the last line."""
+        with chat.request(user, text) as response:
+            return response.status, json.loads(response.read().splitlines()[-1])
+
+    def fill_to(share: float) -> None:
+        store.set_quota(int(store.quota().state_bytes / share))
+
+    with model_server() as model, chat.killed_afterwards(model), kv.connect("chat") as store:
+        store.put("other data", bytes(1_000_000))
+        fill_to(0.98)
+        answer = chat.say("ann", "refund 20")
+
+        fill_to(0.992)
+        assert ask("ann", "hi") == ask("new", "hi") == (503, TRY_LATER)
+        assert ask("ann", "refund 20") == (200, {"answer": answer})
+        assert (len(model.runs), list(SESSIONS)) == (1, ["ann"])
+        chat.decide("ann", 0, approve=True)
+
+        fill_to(0.5)
+        with chat.request("ann", "hi slowly") as response:
+            assert "token" in json.loads(response.readline())
+            fill_to(1.01)
+            model.may_finish.set()
+            assert json.loads(response.read().splitlines()[-1]) == TRY_LATER
+        with pytest.raises(kv.StoreFull):  # what the handler has seen
+            ray.get(list(SESSIONS["ann"].say.remote("direct", "hi")))
+
+        fill_to(0.5)
+        assert model.runs[chat.say("ann", "hi slowly")].texts == ["refund 20", "hi slowly"]
 
 
 class Customers:
@@ -218,7 +261,7 @@ def test_the_chat_splices_no_answer_and_credits_each_refund_once_through_kills_a
             kill_actors("SessionHost")
             kill_actors("AccountHost")
             model.may_finish.set()
-            assert not list(stream)
+            assert list(stream) == [TRY_LATER]
             chat.say("killed", "refund 50 slowly")
 
         customers.wait_for_new_turns()  # without a driver
