@@ -10,7 +10,6 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
@@ -23,8 +22,10 @@ from raft_actors.kv.protocol.encoded import Encoded, Versioned
 from raft_actors.kv.protocol.requests import key_ttl_ms
 from raft_actors.kv.protocol.results import Committed
 from raft_actors.kv.protocol.values import decode_listed
+from raft_actors.kv.recipes.paged_watch import PagedWatch
 from raft_actors.kv.recipes.subscription import ReadSubscription
-from raft_actors.kv.recipes.watch import Change, PointInTimeRead, Watch
+from raft_actors.kv.recipes.watch import PointInTimeRead
+from raft_actors.kv.recipes.watch_defaults import SILENCE_S
 from raft_actors.kv.stand_ins import StandIn, StoreScope
 from raft_actors.recording.recorder import Recorder
 
@@ -256,6 +257,6 @@ def writes_so_far(store: Client, subscription: ReadSubscription) -> dict[str, En
     return {key.decode(): Encoded(value) for key, value in last_values.items() if value is not None}
 
 
-def changes_at_hand(watch: Watch) -> list[Change]:
-    """Takes the changes that have already arrived, without waiting."""
-    return list(islice(watch, len(watch._ready)))
+def watch_in_pages(store: Client, prefix: str) -> PagedWatch:
+    """Returns a `with` block that reads the keys under the prefix page by page, and then their changes."""
+    return PagedWatch(store._waiter, prefix, SILENCE_S)

@@ -33,9 +33,11 @@ from raft_actors.kv.durable_actors.messages.schedule import DueMessage, Schedule
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage, is_failed_message, target_of_message
 from raft_actors.kv.durable_actors.process.advice import log_error, warn_of_event
 from raft_actors.kv.durable_actors.scheduling.waiting import submit_once
-from raft_actors.kv.durable_actors.store import changes_at_hand, read_page, scope_of, stand_in_of, time_of_day_ms
+from raft_actors.kv.durable_actors.store import read_page, scope_of, stand_in_of, time_of_day_ms, watch_in_pages
+from raft_actors.kv.errors import HistoryGone
 from raft_actors.kv.protocol.conditions import MISSING, version_of
-from raft_actors.kv.recipes.watch import Change, Watch
+from raft_actors.kv.protocol.values import decode_listed
+from raft_actors.kv.recipes.paged_watch import Batch, PagedWatch
 from raft_actors.network.actors import connection
 from raft_actors.network.disconnecting import IN_USE, before_disconnect
 
@@ -91,7 +93,7 @@ class Dispatcher:
         self._deliver, self._is_mine, self._is_blocked = deliver, is_mine, is_blocked
         self._changed = threading.Condition()
         self._schedule = Schedule()
-        self._watch: Watch | None = None
+        self._watch: PagedWatch | None = None
         self.is_synced = False
         """Whether the schedule has every message that was stored when the present watch began. No delivery begins
         until then, because an earlier message of its target could still be missing."""
@@ -143,7 +145,7 @@ class Dispatcher:
     def _keep_watching(self) -> None:
         while not self._is_closed:
             try:
-                with self._store.watch(self._prefix) as self._watch:
+                with watch_in_pages(self._store, self._prefix) as self._watch:
                     self._follow(self._watch)
             except Exception as failure:  # whatever it is, the messages must not wait for ever
                 with self._changed:
@@ -152,39 +154,55 @@ class Dispatcher:
                     self.is_synced = False
                     self._changed.wait_for(lambda: self._is_closed, WATCH_AGAIN_S)
 
-    def _follow(self, watch: Watch) -> None:
-        """Copies the watch's changes into the schedule, and returns when the dispatcher is closed.
+    def _follow(self, watch: PagedWatch) -> None:
+        """Copies the stored messages and their changes into the schedule, until the dispatcher is closed."""
+        while not self._is_closed:
+            with contextlib.suppress(HistoryGone):  # after a gap, only a new read tells what has changed
+                self._read_all(watch)
+                while not self._is_closed:
+                    # Writes that arrive together are noted together, because the last of them may be due first.
+                    self._note(self._own_part(watch.next_writes()))
 
-        A watch first reports all stored keys, and is then `synced`. If the schedule has a key from an earlier watch
-        that the new watch has not reported by then, the key was removed between the two watches."""
+    def _read_all(self, watch: PagedWatch) -> None:
+        """Makes the schedule equal to the stored messages, and then allows deliveries.
+
+        No delivery may see half of the read, because pages are in the order of keys, not of messages. At a start
+        nothing is delivered yet, so each page goes straight into the schedule. After a gap the deliveries of the known
+        messages continue, so the changes are collected, and noted in one step."""
         with self._changed:
-            vanished = set(self._schedule.versions())  # the keys that this watch has not yet reported
-        while not watch.synced:
-            vanished.discard((change := next(watch)).key)
-            self._note([change])
+            unseen_versions = self._schedule.versions()
+        changes: Batch = {}
+        for batch in watch.read_all():
+            for key, found in self._own_part(batch).items():
+                known_version = unseen_versions.pop(key, None)
+                if found is None or found.version != known_version:
+                    changes[key] = found
+            if not self.is_synced:
+                self._note(changes)
+                changes = {}
+        changes.update(dict.fromkeys(unseen_versions))  # these messages were removed while nothing watched them
+        self._note(changes)
         with self._changed:
-            for key in vanished:
-                self._schedule.remove(key)
             self.is_synced = True
             self._changed.notify_all()
-        while not self._is_closed and (later := next(watch, None)) is not None:
-            # Changes that arrive together are noted together, because the last of them may be due first.
-            self._note([later, *changes_at_hand(watch)])
 
-    def _note(self, changes: list[Change]) -> None:
+    def _note(self, changes: Batch) -> None:
         with self._changed:
-            for change in (each for each in changes if self._has_to_deliver(each.key)):
-                if change.kind != "put":
-                    self._schedule.remove(change.key)
+            now_ms = time_of_day_ms(self._store)
+            for key, found in changes.items():
+                if found is None:
+                    self._schedule.remove(key)
                     continue
-                stored = StoredMessage.summary_of(change.value)
-                self._check_method(change.key, stored.method)
+                stored = StoredMessage.decode_leniently(decode_listed(found.value, allow_pickle=False))
+                self._check_method(key, stored.method)
                 # A message whose method has raised normally pauses before its next attempt. A message that a new watch
                 # finds skips that pause, because a restart or a deployment may have fixed the method.
-                now_ms, skips_pause = time_of_day_ms(self._store), not self.is_synced
-                self._schedule.put(change.key, change.version, stored, now_ms, skips_pause=skips_pause)
+                self._schedule.put(key, found.version, stored, now_ms, skips_pause=not self.is_synced)
             if self.is_synced:
                 self._changed.notify_all()
+
+    def _own_part(self, batch: Batch) -> Batch:
+        return {key: found for key, found in batch.items() if self._has_to_deliver(key)}
 
     def _has_to_deliver(self, key: str) -> bool:
         return self._is_mine(target_of_message(key)) and not is_failed_message(key)

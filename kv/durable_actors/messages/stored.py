@@ -100,7 +100,9 @@ def failed_message_key(target: str, message: StoredMessage) -> str:
 
 def target_of_message(message_key: str) -> str:
     """Returns the key of the actor for which a message waits."""
-    return unquote(message_key.removeprefix(MESSAGES).partition("/")[0], errors="surrogatepass")
+    quoted = message_key.removeprefix(MESSAGES).partition("/")[0]
+    # `unquote` is slow unless it finds no escape, and in most keys only the slashes are escaped.
+    return unquote(quoted.replace("%2F", "/"), errors="surrogatepass")
 
 
 def id_of_message(message_key: str) -> str:

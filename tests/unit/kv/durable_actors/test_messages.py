@@ -32,9 +32,19 @@ from raft_actors.kv.durable_actors.messages.addresses import Addressed
 from raft_actors.kv.durable_actors.messages.dispatcher import Dispatcher, is_waiting
 from raft_actors.kv.durable_actors.messages.own_messages import OwnMessages
 from raft_actors.kv.durable_actors.messages.schedule import DueMessage, Schedule
-from raft_actors.kv.durable_actors.messages.stored import StoredMessage, new_message_key, target_of_message, timer_key
+from raft_actors.kv.durable_actors.messages.stored import (
+    StoredMessage,
+    new_message_key,
+    target_of_message,
+    timer_key,
+    timer_of_message,
+)
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Suspending, submit_once
+from raft_actors.kv.durable_actors.store import time_of_day_ms, watch_in_pages
 from raft_actors.kv.durable_actors.wrapping.wrappers import instance_of
+from raft_actors.kv.recipes import paged_watch, watch_hub
+from raft_actors.kv.recipes.subscription import Subscription
+from raft_actors.kv.server import change_log
 from raft_actors.kv.testing import ManualClock, clock, memory_store
 from raft_actors.network import disconnecting
 from tests.support.kv.durable import (
@@ -1396,6 +1406,131 @@ def test_the_arguments_are_copies(rig: DurableRig) -> None:
     rig.clock.advance(1)
     _, (sent_notes, sent_table) = actor.notes
     assert (sent_notes, dict(sent_table)) == ([], {"a": 1})
+
+
+# -- reading the stored messages --------------------------------------------------------------------------------------
+
+
+class PagedRead:
+    """A dispatcher that reads the timers of one target, with one timer in each page. A delivery removes its timer."""
+
+    subscription: Subscription
+    dispatcher: Dispatcher
+
+    def __init__(self, rig: DurableRig, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._rig = rig
+        self._store = store
+        self._monkeypatch = monkeypatch
+        self.delivered: list[str | None] = []
+        self.page_count = 0
+        self.before_page: dict[int, Callable[[], object]] = {}
+        """What happens before the request with this number, from 1."""
+        send = Subscription.call
+
+        async def send_later(subscription: Subscription, request: Any) -> Any:
+            self.subscription = subscription
+            self.page_count += 1
+            self.before_page.get(self.page_count, lambda: None)()
+            return await send(subscription, request)
+
+        monkeypatch.setattr(Subscription, "call", send_later)
+        monkeypatch.setattr(paged_watch, "SCAN_LIMIT_DEFAULT", 1)
+
+    def write(self, **due_ms: int | None) -> None:
+        """Sets these timers in one commit. None cancels a timer."""
+        self._store.commit(
+            then={
+                timer_key("it", name): kv.MISSING if due is None else StoredMessage(due, "note", b"", None).encode()
+                for name, due in due_ms.items()
+            }
+        )
+
+    def write_and_wait(self, **due_ms: int | None) -> None:
+        """Also waits until the write is in the dispatcher's inbox."""
+        inbox = self.subscription.inbox
+        before = inbox.delivered_bytes
+        self.write(**due_ms)
+        until(lambda: inbox.delivered_bytes > before)
+
+    def write_in_a_gap(self, **due_ms: int | None) -> None:
+        with self._monkeypatch.context() as patch:
+            patch.setattr(change_log, "BYTES_MAX", 0)
+            self.write(**due_ms)
+
+    def start(self) -> None:
+        self.dispatcher = Dispatcher(self._store, MESSAGES, Diary, self._deliver)
+        self._rig.clock.advance(0)
+
+    def _deliver(self, message: DueMessage) -> Future[bool]:
+        self.delivered.append(timer_of_message(message.key))
+        return submit_once(lambda: self._store.commit(then={message.key: kv.MISSING}).held)
+
+
+@pytest.fixture
+def read(rig: DurableRig, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> PagedRead:
+    return PagedRead(rig, store, monkeypatch)
+
+
+@pytest.mark.parametrize("page", [3, 5])
+@pytest.mark.parametrize("write", [PagedRead.write, PagedRead.write_and_wait, PagedRead.write_in_a_gap])
+def test_the_writes_during_the_read_are_applied_before_the_first_delivery(
+    read: PagedRead, write: Callable[..., None], page: int
+) -> None:
+    read.write(b=2, c=3, d=6, e=5, f=4)
+    read.before_page[page] = lambda: write(read, a=1, b=None, c=7)
+    read.start()
+    assert read.delivered == ["a", "f", "e", "d", "c"]
+    assert (read.page_count > 5) == (write is PagedRead.write_in_a_gap)
+
+
+def test_writes_that_fill_the_inbox_at_each_page_do_not_restart_the_read(
+    read: PagedRead, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watch_hub, "UNREAD_BYTES_MAX", 5)
+    read.write(a=1, b=2, c=3, d=4)
+    read.before_page = dict.fromkeys(range(1, 5), lambda: read.write_and_wait(a=5))
+    read.start()
+    assert (read.delivered, read.page_count) == (["b", "c", "d", "a"], 4)
+
+
+def test_the_read_continues_at_the_page_that_has_failed(read: PagedRead) -> None:
+    read.write(a=3, b=2, c=1)
+    read.before_page[3] = lambda: down(print)
+    read.start()
+    assert (read.delivered, read.page_count) == (["c", "b", "a"], 4)
+
+
+def test_a_closed_watch_reads_no_further_page(read: PagedRead, store: kv.Client) -> None:
+    read.write(a=1, b=2, c=3)
+    watch = watch_in_pages(store, MESSAGES)
+    batches = watch.read_all()
+    next(batches)
+    watch.close()
+    with pytest.raises(kv.errors.ClientClosed):
+        next(batches)
+    assert read.page_count == 1
+
+
+def test_after_a_gap_known_timers_fire_and_new_ones_wait_for_the_whole_read(
+    read: PagedRead, rig: DurableRig, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def let_the_known_timer_fire() -> None:
+        monkeypatch.setattr(f"{Dispatcher.__module__}.time_of_day_ms", lambda _: now_ms + 10)
+        until(lambda: read.delivered)
+
+    now_ms = time_of_day_ms(store)
+    read.write(known=now_ms + 10, removed=now_ms + 20)
+    read.start()
+    read.before_page[read.page_count + 2] = let_the_known_timer_fire
+    read.write_in_a_gap(a=2, b=1, removed=None)
+    rig.clock.advance(0)
+    assert read.delivered == ["known", "b", "a"]
+    assert read.dispatcher._schedule.versions() == {}
+
+
+@pytest.mark.parametrize("target", ["a/b", "a%2Fb", "%/2F", "ä/\ud800 %"])
+def test_a_key_names_its_target_whatever_is_escaped(target: str) -> None:
+    assert target_of_message(timer_key(target, "a/b")) == target
 
 
 # -- between states ---------------------------------------------------------------------------------------------------
