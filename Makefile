@@ -263,6 +263,7 @@ campaign.full-disks = $(RUN) tests.campaigns.full_disks
 ##@ Benchmarks
 
 bench: NAME = rivals
+bench: $(if $(filter capacity large-%,$(NAME)),build/libraries/.extras)
 bench: $(STAMP) $(if $(filter serve,$(NAME)),build/libraries/.celery) $(if $(filter entities,$(NAME)),build/restate/.installed) $(if $(RIVALS),build/rivals/.installed) ## Run the benchmark NAME with the options ARGS.
 	$(call command,bench) $(ARGS)
 
@@ -279,6 +280,12 @@ bench.durable-actors = $(if $(RIVALS),$(WITH_RIVALS) $(RUN) tests.benchmarks dur
 ## Compare entities with durable actors and Restate, and time a host's start among 100,000 entities. Takes BASE.
 bench.entities = PATH="$$PWD/build/restate/bin:$$PATH" PYTHONPATH="$$PWD/build/restate/python" \
 	$(RUN) tests.benchmarks entities $(if $(BASE),--base $(BASE))
+## Count the agent sessions that fit into 1 GiB, and measure their cost. ARGS=--sessions=FILE: your own. Takes BASE.
+bench.capacity = $(WITH_AGENTS) tests.benchmarks capacity $(if $(BASE),--base $(BASE))
+## Store a million sessions on one member, and restart it. ARGS=--count=50000: fewer.
+bench.large-restart = $(WITH_AGENTS) tests.benchmarks large-restart
+## Store 2 GiB of sessions on three members, and replace one under load. ARGS=--gib=0.2: less.
+bench.large-replace = $(WITH_AGENTS) tests.benchmarks large-replace
 ## Compare Serve task throughput with Ray's Celery adapter on redis.
 bench.serve = build/libraries/bin/python -m tests.benchmarks.serve_tasks
 ## Measure the time from killing the leader to the next acknowledged write.
@@ -296,6 +303,7 @@ build/libraries/.celery: build/libraries/.extras
 	$(call install,build/libraries,--constraint tests/integration/libraries/constraints.txt celery redis)
 	touch $@
 
+WITH_AGENTS = DO_NOT_TRACK=1 build/libraries/bin/python -m
 WITH_RIVALS = PATH="$$PWD/build/rivals/servers/bin:$$PATH" PYTHONPATH="$$PWD/build/rivals/python"
 
 # Needs micromamba. Restate's npm package has an install script that reports to its makers, so scripts are off.

@@ -26,6 +26,8 @@ from raft_actors.kv.cli.render import rows_text
 from tests.benchmarks.against import compared_trees, cpu_rows, gain_rows, run_against, running_sides
 from tests.benchmarks.archiving import local_s3, run_archive, run_day
 from tests.benchmarks.busy import run_busy
+from tests.benchmarks.capacity import tables as capacity_tables
+from tests.benchmarks.capacity.comparison import run_capacity
 from tests.benchmarks.coordination import run_coordination
 from tests.benchmarks.durable.comparison import (
     GOALS,
@@ -39,7 +41,6 @@ from tests.benchmarks.durable.comparison import (
 from tests.benchmarks.durable.rivals.comparison import COUNTER_SHAPES, counter_rows, run_counters
 from tests.benchmarks.entities.comparison import (
     PARTS,
-    capacity_rows,
     entity_figures,
     factor_rows,
     result_rows,
@@ -78,6 +79,11 @@ def _record_option(command: Callable[..., None]) -> Callable[..., None]:
 def _base_option(default: str | None = None) -> Callable[[Callable[..., None]], Callable[..., None]]:
     text = "Compare the working tree with this commit, or folder with a checkout. `make bench` passes BASE here."
     return click.option("--base", default=default, show_default=True, metavar="COMMIT", help=text)
+
+
+def _sessions_option(command: Callable[..., None]) -> Callable[..., None]:
+    text = "A JSON list of sessions, each a list of messages in OpenAI's chat format. Default: made-up sessions."
+    return click.option("--sessions", type=click.Path(exists=True, dir_okay=False, path_type=Path), help=text)(command)
 
 
 def _turn_options(shapes: Sequence[str]) -> Callable[[Callable[..., None]], Callable[..., None]]:
@@ -193,10 +199,51 @@ def entities(base: str | None, shapes: Sequence[str], **size: Any) -> None:
     run = run_entities(base, chosen, Size(**size), _say)
     if figures := entity_figures(run.results, size["keys"]):
         click.echo(f"\n{table(figures)}")
-    for rows in filter(None, (result_rows(run.results), capacity_rows(run.results), factor_rows(run.results))):
+    for rows in filter(None, (result_rows(run.results), factor_rows(run.results))):
         click.echo(f"\n{_text(rows)}")
     click.echo(f"\n{run.conditions}")
     _keep("entities", run, chosen)
+
+
+@main.command(cls=Question)
+@_base_option()
+@_sessions_option
+@click.option(
+    "--shape", "shapes", multiple=True, type=click.Choice(capacity_tables.PARTS), help="Only this one; repeatable."
+)
+@click.option("--turns", default=5, show_default=True, type=click.IntRange(1))
+def capacity(base: str | None, sessions: Path | None, shapes: Sequence[str], turns: int) -> None:
+    """How many sessions of an agent fit into 1 GiB, and what their turns, snapshots and timers cost, in turns."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
+    chosen = [part for part in capacity_tables.PARTS if not shapes or part in shapes]
+    if base is None and "base-service" in chosen:
+        chosen.remove("base-service")
+    run = run_capacity(base, chosen, sessions, turns, _say)
+    rows = capacity_tables.result_rows if base is None else capacity_tables.target_rows
+    click.echo(f"\n{_text(rows(run.results))}\n\n{run.conditions}")
+    _keep("capacity", run, chosen)
+
+
+@main.command("large-restart", cls=Question)
+@_sessions_option
+@click.option("--count", default=1_000_000, show_default=True, type=click.IntRange(1000), help="Sessions to store.")
+def large_restart(sessions: Path | None, count: int) -> None:
+    """One member stores a million sessions with their timers, and restarts."""
+    from tests.benchmarks.capacity.large import run_restart  # needs pydantic-ai
+
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the data is removed
+    _report_steps("large-restart", run_restart(count, sessions, _say))
+
+
+@main.command("large-replace", cls=Question)
+@_sessions_option
+@click.option("--gib", default=2.0, show_default=True, type=click.FloatRange(0.01), help="GiB of sessions to store.")
+def large_replace(sessions: Path | None, gib: float) -> None:
+    """Three members store 2 GiB of sessions, and one of them is replaced under load."""
+    from tests.benchmarks.capacity.large import run_replacement  # needs pydantic-ai
+
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the data is removed
+    _report_steps("large-replace", run_replacement(gib, sessions, _say))
 
 
 @main.command(cls=Question)
@@ -287,6 +334,11 @@ def _report(what: str, figures: Sequence[Figure], record: Path | None) -> None:
             if file.tell() == 0:
                 file.write(MARKDOWN_HEAD)
             file.write(markdown_row(what, figures, facts) + "\n")
+
+
+def _report_steps(name: str, run: Run) -> None:
+    click.echo(f"\n{_text(capacity_tables.step_rows(run.results['steps']))}\n\n{run.conditions}")
+    _keep(name, run, ["steps"])
 
 
 def _keep(name: str, run: Run, chosen: Sequence[str]) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.benchmarks.against import HERE, cpu_rows
+from tests.benchmarks.capacity import tables as capacity
 from tests.benchmarks.durable.actors import DURABLE, EVERY_CALL
 from tests.benchmarks.durable.comparison import GOALS, call_rows, cost_rows, rate
 from tests.benchmarks.durable.rivals.comparison import counter_rows
@@ -24,7 +25,15 @@ from tests.benchmarks.shapes.table import SHAPES
 from tests.benchmarks.shapes.turns import REPOSITORY, Results, Run
 
 PUBLISHED: Final = REPOSITORY / "docs" / "results"
-PUBLISHABLE: Final = ("rivals.json", "durable-actors.json", "durable-rivals.json", "entities.json")
+PUBLISHABLE: Final = (
+    "rivals.json",
+    "durable-actors.json",
+    "durable-rivals.json",
+    "entities.json",
+    "capacity.json",
+    "large-restart.json",
+    "large-replace.json",
+)
 DOCUMENTS: Final = (REPOSITORY / "README.md", REPOSITORY / "docs" / "performance.md")
 PART: Final = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 IN_THE_README: Final = ("far-16-put", "far-16-lease-get", "aio-256", "far-put")
@@ -46,7 +55,8 @@ def publish_benchmark(path: Path, published: Path) -> None:
     if path.name not in PUBLISHABLE or (run := Run.read(path)) is None:
         raise ValueError(f"no document shows {path.name}: give {' or '.join(PUBLISHABLE)}")
     results = earlier.results | run.results if (earlier := Run.read(published / path.name)) else run.results
-    Run({shape: results[shape] for shape in in_table_order(results)}, run.conditions).write(published / path.name)
+    shapes = dict.fromkeys([*in_table_order(results), *results])  # the capacity benchmarks keep their own order
+    Run({shape: results[shape] for shape in shapes}, run.conditions).write(published / path.name)
 
 
 def write_documents() -> None:
@@ -72,7 +82,11 @@ def filled(text: str, folder: Path) -> str:
         parts["durable_rivals"] = f"{markdown(counter_rows(counters.results))}\n\n{counters.conditions}"
     if (hosts := Run.read(folder / "entities.json")) is not None:
         parts["entities"] = f"{markdown(entities.result_rows(hosts.results))}\n\n{hosts.conditions}"
-        parts["capacity"] = markdown(entities.capacity_rows(hosts.results))
+    if (sessions := Run.read(folder / "capacity.json")) is not None:
+        parts["capacity"] = f"{markdown(capacity.result_rows(sessions.results))}\n\n{sessions.conditions}"
+    for name in ("restart", "replace"):
+        if (large := Run.read(folder / f"large-{name}.json")) is not None:
+            parts[f"large_{name}"] = f"{markdown(capacity.step_rows(large.results['steps']))}\n\n{large.conditions}"
     if durable is not None and counters is not None and hosts is not None:
         parts["readme_durable"] = markdown(_durable_summary(durable.results, counters.results, hosts.results))
     return PART.sub(lambda part: f"{part[1]}\n{parts.get(part[2], 'No run is published.')}\n\n{part[3]}", text)

@@ -16,6 +16,7 @@ from raft_actors.core.types import MemberId
 from raft_actors.network.names import server_name
 from tests.benchmarks import publish
 from tests.benchmarks.against import BASE, HERE
+from tests.benchmarks.capacity.tables import target_rows
 from tests.benchmarks.durable.actors import DURABLE
 from tests.benchmarks.durable.rivals.comparison import CONTENDERS, COUNTER_SHAPES
 from tests.benchmarks.durable.table import DURABLE_SHAPES, NOT_SAVED
@@ -107,6 +108,14 @@ def test_only_a_far_server_is_out_of_reach(monkeypatch: pytest.MonkeyPatch, is_f
         assert (caller.connect_ex(address) != 0) == is_far_server
 
 
+@pytest.mark.parametrize(("quota_bytes", "cpu_ms", "verdict"), [(80, 9, "aim"), (100, 13, "must"), (120, 14, "MISSED")])
+def test_more_sessions_and_less_cpu_time_reach_a_target(quota_bytes: int, cpu_ms: int, verdict: str) -> None:
+    base = {"sessions": 1, "quota_bytes": 1000, "cpu_ms": 10}
+    here = {"sessions": 1, "quota_bytes": quota_bytes, "cpu_ms": cpu_ms}
+    rows = target_rows({"service": {"base": [base], "here": [here]}})
+    assert [row["reached"] for row in rows] == [verdict, verdict]
+
+
 def test_published_runs_fill_the_documents(tmp_path: Path) -> None:
     measures = {*KINDS, "cpu_us", "bytes", *(target.measure for shape in SHAPES.values() for target in shape.targets)}
     slow, fast = [dict.fromkeys(measures, 2.0)], [dict.fromkeys(measures, 3000.123456)]
@@ -118,6 +127,13 @@ def test_published_runs_fill_the_documents(tmp_path: Path) -> None:
     Run(dict.fromkeys(COUNTER_SHAPES, counters), "On a Wednesday.").write(tmp_path / "durable-rivals.json")
     sides = {"here": [{"per_s": 5.0}], "Restate": [{"per_s": 10.0}], "empty Ray actor": fast}
     Run({"restate": sides}, "On a Thursday.").write(tmp_path / "entities.json")
+    sessions = {"here": [{"sessions": 2, "quota_bytes": 2**20, "cpu_ms": 1}]}
+    step = {"took_s": 7, "member_bytes": 2**31, "disk_bytes": 2**30, "host_bytes": 0}
+    large = {"steps": {"fill": [step]}}
+    for name, results in {"capacity": {"list": sessions}, "large-restart": large, "large-replace": large}.items():
+        saved = tmp_path / "build" / f"{name}.json"
+        Run(results, "On a Friday.").write(saved)
+        publish.publish_benchmark(saved, tmp_path)
     part = publish.filled("<!-- measured: durable_rivals -->\n<!-- end -->", tmp_path)
     assert "| durable actor, default | 1,200 (1.0×) |" in part
     assert "| DBOS on PostgreSQL | 3,000 (2.5×) |" in part
@@ -128,6 +144,8 @@ def test_published_runs_fill_the_documents(tmp_path: Path) -> None:
     assert "| calls a second with one host | 5 |\n| calls a second of Restate, under the same load | 10 |" in page
     assert "| restart with a counter | 0.5 s |" in page
     assert "| `start` of a new store, s | 3,000 |" in page
+    assert "| sessions in 1 GiB: dicts in a list | 2,000 |" in page
+    assert page.count("| fill | 7 | 2.00 | 1.00 | - | - |") == 2
     assert "On a Monday." in page
     assert "On a Tuesday." in page
     assert "No run is published" not in readme + page

@@ -11,7 +11,6 @@ from statistics import median
 from typing import Final, NamedTuple
 
 from tests.benchmarks.against import BASE, HERE, reached, running_sides
-from tests.benchmarks.entities.capacity import LARGE_GIB, MESSAGE_BYTES, MESSAGE_COUNT, Capacity
 from tests.benchmarks.entities.workloads import (
     ACTOR,
     EACH,
@@ -63,7 +62,7 @@ _ON_BOTH_SIDES: Final[dict[str, Callable[[str], object]]] = {
     "results-quota": Quotas,
 }
 """The parts that the base runs too, if there is a base."""
-PARTS: Final = ("sizes", "activation", "frame", "starts", *_ON_BOTH_SIDES, "restate", "chats", "capacity")
+PARTS: Final = ("sizes", "activation", "frame", "starts", *_ON_BOTH_SIDES, "restate")
 _QUOTA_FUNCTIONS: Final = {"calls-quota": "calls_quota_bytes", "results-quota": "results_quota_bytes"}
 RESTATE_SIDE: Final = ("unshare", "--map-root-user", "--net", sys.executable, "-m", f"{__package__}.restate_side")
 LONG_TURN: Final = 2.0
@@ -149,9 +148,6 @@ def _measure(part: str, sides: Mapping[str, SideProcess], size: Size) -> dict[st
     if part == "starts":
         here.call("prepare_workload", partial(Starts, count=size.keys))
         return alternate({name: Contender(here, name) for name in (EMPTY, LARGE)}, min(size.turns, STARTS_MAX), 0)
-    if part in ("chats", "capacity"):
-        here.call("prepare_workload", Capacity)
-        return alternate({HERE: Contender(here, part)}, 1, 0)
     if part == "sizes":
         here.call("prepare_workload", Sizes)
         return alternate({name: Contender(here, name) for name in (ENTITY, ACTOR)}, 1, 0)
@@ -210,25 +206,6 @@ def factor_rows(results: Results) -> list[dict[str, str]]:
             }
         )
     return rows
-
-
-def capacity_rows(results: Results) -> list[dict[str, str]]:
-    rows = {}
-    if "restate" in results:
-        rows["throughput of one entity host, calls per second"] = short(
-            median(each["per_s"] for each in results["restate"][HERE])
-        )
-    for turn in results.get("chats", {}).get(HERE, ()):
-        chats = f"chats of {MESSAGE_COUNT} messages of {MESSAGE_BYTES} bytes"
-        rows[f"{chats} in the default quota"] = f"{round(turn['count'], -3):,.0f}"
-    for turn in results.get("capacity", {}).get(HERE, ()):
-        full = f"a member with {LARGE_GIB} GiB of chats"
-        rows |= {
-            f"{full}: its memory, GiB": short(turn["memory_bytes"] / 2**30),
-            f"{full}: longest call while it fills, s": short(turn["longest_s"]),
-            f"{full}: its restart, s": short(turn["restart_s"]),
-        }
-    return [{"measure": measure, "result": result} for measure, result in rows.items()]
 
 
 def entity_figures(results: Results, timer_count: int) -> list[Figure]:

@@ -78,7 +78,8 @@ def conditions(size: Size) -> str:
     finally:
         directory.rmdir()
     date = time.strftime("%Y-%m-%d", time.gmtime())
-    return f"Medians of {size.turns} turns on {date}: {', '.join(facts)}"
+    extent = "Measured once" if size.turns == 1 else f"Medians of {size.turns} turns"
+    return f"{extent} on {date}: {', '.join(facts)}"
 
 
 class SideProcess:
