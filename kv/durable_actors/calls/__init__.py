@@ -7,6 +7,8 @@
 - lifecycle.py: builds the object for the calls, at the start and after a failed commit.
 - nested.py: methods and blocks that run inside a call, or as background work.
 - progress.py: commits in the middle of a method, as in a resumable loop.
-- streams.py: runs a generator method, and commits before each item. generators.py: hands the items to the consumer.
-- hints.py: advice on overlapping calls and on timers. watchdog.py: the warnings about long calls and background work.
+- streams.py: runs a generator method, and commits before each item.
+- generators.py: hands the items to the consumer.
+- hints.py: advice on overlapping calls and on timers.
+- watchdog.py: the warnings about long calls and background work.
 """

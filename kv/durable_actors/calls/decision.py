@@ -9,6 +9,8 @@ Ray repeats a call after a crash, so a call that arrives may have run before:
     an exception that this process has raised   `RunMethod`, because the repeat is Ray's `retry_exceptions`
     any other                                   `ReplayRecord`
 
+A *partial* record says that a commit holds some of the call's changes, and that the call had not ended by then.
+
 A failed commit can also undo a call within one process, and the call then runs again. Such a call is rejected instead
 if its arguments were not copied, or if it has no id and a commit may hold some of its changes.
 
@@ -68,24 +70,32 @@ def decide(
     """Applies the table at the top of this file.
 
     `has_arguments`: False if an undone run may have changed the arguments, and there is no copy of them."""
-    # The user chooses the id of a `kv.once` call, and only such a call has `call.arguments`. Every other call has Ray's
-    # task id, which a retry keeps and a new call never shares.
-    has_task_id = call.id is not None and call.arguments is None
-    if record is None and loss == "expired":
+    resumes = False
+    if record is not None:
+        resumes = record.kind == "partial" and call.is_resumable
+        if not resumes and not _retries_an_exception(call, record):
+            return ReplayRecord(record)
+    elif loss == "expired":
         return RejectCall(may_have_run(call.name), checks_owner=True)
-    if record is None and loss == "deleted" and call.method is not None and not call.method.may_run_again_after_items:
+    elif loss == "deleted" and call.method is not None and not call.method.may_run_again_after_items:
         return RejectCall(interrupted_stream(call.name), checks_owner=True)
-    resumes = record is not None and record.kind == "partial" and call.is_resumable
-    # Suppose that the record holds an exception. If this process has already raised it (`was_raised`), the repeat comes
-    # from `retry_exceptions`, and has to run. Otherwise the answer may have been lost in a crash, so the record
-    # answers. The record also answers a duplicate, which arrived while the first run was open and so is no reaction to
-    # the exception.
-    if record is not None and not (resumes or (record.was_raised and has_task_id and not call.is_duplicate)):
-        return ReplayRecord(record)
+
     # Without an id, no record could tell whether an undone run has left changes in the store.
-    if not has_arguments or (call.id is None and call.earlier_runs.may_have_part):
+    may_have_unrecorded_part = call.id is None and call.earlier_runs.may_have_part
+    if not has_arguments or may_have_unrecorded_part:
         return RejectCall(call.error(), checks_owner=False)
     return RunMethod(resumes=True) if resumes else _RUN
+
+
+def _retries_an_exception(call: ActorCall, record: RecordedEnding) -> bool:
+    """Whether this repeat comes from Ray's `retry_exceptions`, and so has to run although it has a record."""
+    if not record.was_raised:
+        return False  # this process has raised no exception for the call, whose answer a crash may have lost
+    if call.is_duplicate:
+        return False  # the repeat arrived while the first run was open, and so is no reaction to the exception
+    # Ray's task id is shared only by retries. But the user chooses the id of a `kv.once` call, and may use it again.
+    is_once_call = call.arguments is not None
+    return call.id is not None and not is_once_call
 
 
 def needs_record(call: ActorCall, earlier: RecordedEnding | None, ending: BodyEnding) -> bool:
@@ -95,7 +105,8 @@ def needs_record(call: ActorCall, earlier: RecordedEnding | None, ending: BodyEn
     - The call is a stream that wrote a partial record before its first item, which has to be replaced too.
     - The call is a `kv.once` call that has returned, and so must never run again."""
     has_partial_record = call.items is not None and call.items.is_recorded
-    return earlier is not None or has_partial_record or (call.arguments is not None and ending.failure is None)
+    is_returned_once_call = call.arguments is not None and ending.failure is None
+    return earlier is not None or has_partial_record or is_returned_once_call
 
 
 def may_have_run(name: str) -> Interrupted:

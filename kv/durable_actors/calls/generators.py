@@ -42,21 +42,27 @@ _COLLECTING: Final[set[int]] = set()
 
 def _note_collection(phase: str, _: object) -> None:
     """The garbage collector calls this when it starts and when it stops."""
-    (_COLLECTING.add if phase == "start" else _COLLECTING.discard)(threading.get_ident())
+    if phase == "start":
+        _COLLECTING.add(threading.get_ident())
+    else:
+        _COLLECTING.discard(threading.get_ident())
 
 
 class _Driver:
     """Runs a call's coroutine step by step, in a context of its own."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, BodyEnding]) -> None:
-        self._coroutine, self._context, self._has_begun = coroutine, copy_context(), False
+        self._coroutine = coroutine
+        self._context = copy_context()
+        self._has_begun = False
 
     def _reply(self, reply: BodyEnding) -> Any:
         """Resumes the coroutine with `reply` as the result of its `emit`, or starts it. Returns what `_step`
         returns."""
-        has_begun, self._has_begun = self._has_begun, True
+        sent = reply if self._has_begun else None  # Python starts a coroutine with `send(None)`
+        self._has_begun = True
         _SUSPENDED.discard(self._coroutine)
-        return self._step(BodyEnding(reply if has_begun else None))
+        return self._step(BodyEnding(sent))
 
     def _step(self, given: BodyEnding) -> Any:
         """Sends or throws `given` into the coroutine, and runs the coroutine until it stops. Returns an `_Emitted` if
@@ -77,7 +83,10 @@ class SyncItems(_Driver):
         if _note_collection not in gc.callbacks:
             gc.callbacks.append(_note_collection)
         reply = BodyEnding()
-        while isinstance(outcome := self._reply(reply), _Emitted):
+        while True:
+            outcome = self._reply(reply)
+            if not isinstance(outcome, _Emitted):
+                return outcome.unwrap()  # the call has ended
             try:
                 reply = BodyEnding((yield outcome.item))
             except BaseException as failure:
@@ -89,7 +98,6 @@ class SyncItems(_Driver):
                 if threading.get_ident() in _COLLECTING:
                     threading.Thread(target=self._reply, args=(reply,), name="kv-durable-close", daemon=True).start()
                     raise
-        return outcome.unwrap()
 
 
 class AsyncItems(_Driver):
@@ -118,6 +126,6 @@ class AsyncItems(_Driver):
                 given = BodyEnding(failure=failure)
             outcome = self._step(given)
         if isinstance(outcome, BodyEnding):
-            outcome.unwrap()
+            outcome.unwrap()  # raises the call's exception, if it has one
             raise StopAsyncIteration
         return outcome.item

@@ -31,7 +31,9 @@ def warn_of_loop_timers(cls: type) -> None:
         return
     _CHECKED.add(cls)
     for name, method in inspect.getmembers_static(cls, inspect.isfunction):
-        if name != "__init__" and any(cpython.uses_name(method, each) for each in ("call_later", "call_at")):
+        if name == "__init__":
+            continue
+        if cpython.uses_name(method, "call_later") or cpython.uses_name(method, "call_at"):
             warn_once(
                 "%s uses loop.call_later or loop.call_at, and a crash loses such a timer: use "
                 "kv.send(self.method, delay_s=...), which is committed with the call",
@@ -50,11 +52,13 @@ class ConcurrencyHint:
     def note_wait(self, began_s: float, ended_s: float) -> None:
         """Records that a call has waited for its commit from `began_s` to `ended_s`, by `time.monotonic`."""
         if self._window_began_s is None:
-            self._window_began_s, self._waited_s = began_s, 0.0
+            self._window_began_s = began_s
+            self._waited_s = 0.0
         # A wait counts for at most 1 % of the window. A longer wait is an outage, which overlapping calls would not
         # shorten.
         self._waited_s += min(ended_s - began_s, WINDOW_S / 100)
-        if (window_s := ended_s - self._window_began_s) < WINDOW_S:
+        window_s = ended_s - self._window_began_s
+        if window_s < WINDOW_S:
             return
         self._window_began_s = None
         if self._waited_s > window_s / 2:

@@ -74,7 +74,9 @@ class DurableInstance(ObjectLifecycle):
         items: StreamItems | None = None,
         hooks: CallHooks = ACTOR_HOOKS,
     ) -> BodyEnding:
-        """Runs a method as one call, and returns its ending once that may leave the actor."""
+        """Runs a method as one call, and returns its ending once that may leave the actor.
+
+        `items`: given only for a *stream*, which is the call of a generator method."""
         measured = self._builder.meter.call_arrived(method.name, is_starting=self.live is None)
         try:
             self._dependencies.before_call()
@@ -100,7 +102,8 @@ class DurableInstance(ObjectLifecycle):
         """Gives the call its id, and runs it once no other call with that id is open."""
         name = f"{self._class_name}.{method.name}"
         if method.once_by is not None:
-            call = ActorCall(name, *identify(method, *arguments), method, None, measured)
+            once_id, fingerprint = identify(method, *arguments)
+            call = ActorCall(name, once_id, fingerprint, method, items=None, measured=measured)
             measured.identified(call.id, is_once=True)
             return await self._call(waiter, method, call, arguments, hooks)
         call_id = None if method.is_internal else hooks.call_id(self.process, method)
@@ -111,9 +114,13 @@ class DurableInstance(ObjectLifecycle):
         if call.id is None or (method.runs_alone and not method.may_commit_midway):
             return await self._call(waiter, method, call, arguments, hooks)
         ended = Latch()
-        while (first := self._open_calls.setdefault(call.id, ended)) is not ended:
+        while True:
+            # `setdefault` is atomic, so of several calls with this id only one gets its own latch back.
+            open_call_ended = self._open_calls.setdefault(call.id, ended)
+            if open_call_ended is ended:
+                break
             call.is_duplicate = True
-            await waiter.wait(first)
+            await waiter.wait(open_call_ended)
         try:
             return await self._call(waiter, method, call, arguments, hooks)
         finally:
@@ -147,8 +154,11 @@ class DurableInstance(ObjectLifecycle):
         If that code kills the process, Ray would retry it forever. So the code is noted in the crash history like a
         call, and this block raises once the code has killed the process too often (start/crashes.py)."""
         call = ActorCall(f"{self._class_name}.{name}")
-        if (poison := self._poison_error(call, name, has_progress=False)) is not None:
-            raise self.process.failed_stream(poison) if is_stream else poison
+        poison = self._poison_error(call, name, has_progress=False)
+        if poison is not None:
+            if is_stream:
+                raise self.process.failed_stream(poison)
+            raise poison
         try:
             yield
         finally:
@@ -170,7 +180,10 @@ class DurableInstance(ObjectLifecycle):
         next_arguments: Arguments | None = arguments
         """The arguments for the next run of the body. None: they could not be copied, so the body cannot run again."""
         while True:
-            live = await (self.ready_to_resume if method.is_resumable else self.ready)(waiter, call, hooks)
+            if method.is_resumable:
+                live = await self.ready_to_resume(waiter, call, hooks)
+            else:
+                live = await self.ready(waiter, call, hooks)
             given = next_arguments
             next_arguments = self._prepare(live, method, call, given)
             ending, checkpoint = await self._attempt(waiter, live, method, call, given, hooks)
@@ -182,23 +195,27 @@ class DurableInstance(ObjectLifecycle):
             # The checkpoint was not committed. `call.failure` is set if this call has to report the cause.
             with call.reading_failure():
                 if isinstance(ending.failure, _STOPS) and not live.scheduler.has_cancelled(call):
-                    return ending  # the call was stopped from outside, and not because its object was discarded
+                    return ending  # case 1: stopped from outside, and not because its object was discarded
                 if call.failure is not None and call.commit.has_part and not call.stage.has_run:
-                    return ending  # a repeat of a committed call, which must not fail as not done
+                    return ending  # case 2: a repeat of a committed call must not fail as not done
                 if live.is_outgoing_error(call.failure) and not call.has_committed_part:
                     # `kv.send` or `kv.enqueue` has failed. The ending is that same error, with the method's traceback.
                     return ending
                 resumes = method.is_resumable and call.commit.has_part and isinstance(call.failure, NO_STORE)
-                if (call.failure is not None and not resumes) or call.has_sent_items:
-                    raise _final_error(call)
-            # If the body has not run, the arguments of this pass are still untouched.
-            next_arguments = next_arguments if call.stage.has_run else given
+                is_blamed = call.failure is not None and not resumes
+                if is_blamed or call.has_sent_items:
+                    raise _final_error(call)  # case 3
+            # Case 4.
+            if not call.stage.has_run:
+                next_arguments = given  # the body has not touched them
             call = call.next_run()
 
     def _prepare(self, live: LiveObject, method: Method, call: ActorCall, given: Arguments | None) -> Arguments | None:
         """Returns a copy of the arguments, in case the call has to run again, because the body may change the `given`
         ones. Returns None if no copy is possible. Write-behind extends this method."""
-        return given and copy_arguments(given, may_pickle=method.is_resumable)
+        if given is None:
+            return None
+        return copy_arguments(given, may_pickle=method.is_resumable)
 
     async def _commit(
         self, waiter: CallWaiter, live: LiveObject, call: ActorCall, checkpoint: StateCheckpoint, hooks: CallHooks
@@ -233,11 +250,16 @@ class DurableInstance(ObjectLifecycle):
         with live.scheduler.scoped(Scope(call, None, once_ids)):
             await _begin_first_step(waiter, live, call)
             try:
-                record, is_committed = (None, False) if call.id is None else live.find(call.id)
+                record = None
+                is_committed = False
+                if call.id is not None:
+                    record, is_committed = live.find(call.id)
                 if live.is_discarded:
                     return BodyEnding(), live.checkpoint(call)  # cannot commit, so no caller sees this empty ending
                 if record is None:
                     self._before_new_call(call, method)
+
+                # Decide, and answer at once if the method must not run.
                 loss = hooks.record_loss(self.process, live, method)
                 decision = decide(call, record, loss, has_arguments=arguments is not None)
                 if isinstance(decision, RejectCall):
@@ -245,16 +267,16 @@ class DurableInstance(ObjectLifecycle):
                 if is_committed and (isinstance(decision, ReplayRecord) or decision.resumes):
                     call.note_committed()
                 if isinstance(decision, ReplayRecord):
-                    call.measured.replayed()
-                    is_stream = method.is_generator
-                    ending = replay(decision.record, live.codec, call.name, call.arguments, is_stream=is_stream)
-                    return ending, live.checkpoint(call)
-                if (poison := self._poison_error(call, method.name, has_progress=record is not None)) is not None:
+                    return _replayed(live, method, call, decision.record)
+                poison = self._poison_error(call, method.name, has_progress=record is not None)
+                if poison is not None:
                     return BodyEnding(failure=poison), live.checkpoint(call)
+
+                # Run the method, and queue its changes.
                 assert arguments is not None
                 hooks.before_body(live, call)
                 ending = await self._run_body(waiter, live, method, call, arguments, record)
-                objection = live.objection_to_answer(call)
+                objection = live.objection_to_answer(call)  # such as that another call is deleting the entity
                 if objection is not None and not isinstance(ending.failure, _STOPS):
                     ending = BodyEnding(failure=objection)
                 is_recorded = needs_record(call, record, ending)
@@ -270,7 +292,9 @@ class DurableInstance(ObjectLifecycle):
     def _poison_error(self, call: ActorCall, name: str, *, has_progress: bool) -> Exception | None:
         """Returns an error if this call has killed the process too often. Otherwise lets the crash history note that
         the body begins (start/crashes.py). `has_progress`: whether an earlier run of the call has left a record."""
-        return self._crashes.before_body(call, name, has_progress=has_progress) if self._crashes.is_restarted else None
+        if not self._crashes.is_restarted:
+            return None
+        return self._crashes.before_body(call, name, has_progress=has_progress)
 
     async def _run_body(
         self,
@@ -284,15 +308,17 @@ class DurableInstance(ObjectLifecycle):
         """Runs the user's method, and returns a copy of its ending, which later calls cannot change."""
         call.begin_body(has_record=record is not None)
         live.running.add(call)
+        args, kwargs = arguments
         try:
+            # A hold keeps the mutex even while the method awaits.
             with live.scheduler.hold() if method.runs_alone else contextlib.nullcontext():
-                result = method.function(live.actor, *arguments[0], **arguments[1])
+                result = method.function(live.actor, *args, **kwargs)
                 if method.is_generator:
                     return (await StreamBody(live, waiter, call, result).run()).copy()
                 if method.is_async:
                     result = await live.scheduler.run_body(result)
             if type(result) in SCALARS:
-                return BodyEnding(result)
+                return BodyEnding(result)  # a number or a string needs no check and no copy
             # A coroutine that the method has returned would run after the commit, and beside other calls.
             if discard_coroutine(result):
                 raise InvalidArgument(
@@ -346,12 +372,25 @@ def _rejected(live: LiveObject, call: ActorCall, rejection: RejectCall) -> tuple
     return BodyEnding(failure=rejection.error), live.checkpoint(call)
 
 
+def _replayed(
+    live: LiveObject, method: Method, call: ActorCall, record: RecordedEnding
+) -> tuple[BodyEnding, StateCheckpoint]:
+    """Returns the recorded ending of an earlier run, with a checkpoint that checks who owns the state."""
+    call.measured.replayed()
+    ending = replay(record, live.codec, call.name, call.arguments, is_stream=method.is_generator)
+    return ending, live.checkpoint(call)
+
+
 def _note_raised(live: LiveObject, call: ActorCall) -> None:
     """Notes in the call's committed record that this process is about to raise the recorded exception. A later repeat
     then comes from `retry_exceptions`, and runs the method again (decision.py)."""
-    record, is_committed = (None, False) if call.id is None else live.committer.find(call.id)
+    if call.id is None:
+        return
+    record, is_committed = live.committer.find(call.id)
+    if record is None or not is_committed or record.kind != "raised":
+        return
     # A replay of a record without `data` raises `Interrupted`, and not the method's own exception.
-    if record is not None and is_committed and record.kind == "raised" and (call.stage.has_run or record.data):
+    if call.stage.has_run or record.data:
         record.was_raised = True
 
 

@@ -19,7 +19,7 @@ import logging
 import time
 import weakref
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from raft_actors.errors import RaftActorsError, Superseded, UnknownStore
 from raft_actors.kv import cpython
@@ -55,6 +55,14 @@ NO_STORE: Final = (*OUTAGES, UnknownStore, Superseded)
 MAY_BE_COMMITTED: Final = "an earlier attempt of this call may have been committed"
 
 
+class _Outage(NamedTuple):
+    """A build that has failed because the store was down."""
+
+    failed_s: float
+    """By the monotonic clock."""
+    error: Exception
+
+
 class ObjectLifecycle:
     """Provides an object that matches the store. `DurableInstance` adds the calls. Thread-safe."""
 
@@ -73,8 +81,8 @@ class ObjectLifecycle:
         self._monitor = ActorMonitor(settings, self.process, self._class_name, construction.key, self._builder.meter)
         self._build_mutex = BodyMutex(is_used_on_a_loop=construction.is_async)
         """Lets one call at a time build an object."""
-        self._outage: tuple[float, Exception] | None = None
-        """The monotonic time and the error of the last build that failed because the store was down."""
+        self._outage: _Outage | None = None
+        """The last build that has met an outage."""
         self._start_failure: Exception | None = None
         """Why the start has failed. After `start`, this stays set only if `__init__` has left threads, tasks or child
         actors behind, so that another try needs a new process."""
@@ -114,8 +122,7 @@ class ObjectLifecycle:
             raise rejection.with_traceback(None) from None  # the message says it all
         except ClassFailed as failed:
             failure = self._start_failure = failed.failure
-            is_ours = isinstance(failure, RaftActorsError)
-            if not (isinstance(failure, NO_STORE) or (is_ours and self.process.is_restarted())):
+            if not self._may_retry_start(failure):
                 if failed.has_state or self._crashes.is_restarted:
                     self._report_start(failure)
                 raise failure from failure.__cause__
@@ -128,9 +135,16 @@ class ObjectLifecycle:
         if self._start_failure is not None and not isinstance(self._start_failure, NO_STORE):
             self._report_start(self._start_failure)
         if self._crashes.is_restarted and isinstance(self._start_failure, NO_STORE):
-            _build_later(weakref.ref(self), self._builder.timers, cpython.running_loop() if self.is_async else None)
+            loop = cpython.running_loop() if self.is_async else None
+            _build_later(weakref.ref(self), self._builder.timers, loop)
         if not self._builder.has_left_resources:
             self._start_failure = None
+
+    def _may_retry_start(self, failure: Exception) -> bool:
+        """Whether the next call tries again after the class's code has raised this error at the start."""
+        if isinstance(failure, NO_STORE):
+            return True
+        return isinstance(failure, RaftActorsError) and self.process.is_restarted()
 
     def close(self) -> None:
         """Ends the object and its timers, and builds no further object. Open calls fail, unless they are committing."""
@@ -151,18 +165,20 @@ class ObjectLifecycle:
         arrived_s = time.monotonic()
         await self._build_mutex.acquire(waiter, f"{self._class_name}.__init__")
         try:
-            if (old := self.live) is not None and not old.is_discarded:
-                return old
+            old = self.live
             if old is not None:
+                if not old.is_discarded:
+                    return old  # another call has built it while this call waited
                 await old.committer.drain(waiter)  # the load must follow the discarded object's last commit
             may_have_run = self._may_have_run(call)
             # A call that may be committed already waits through any outage (`waits`), except for the call that
             # builds an entity's first object. No records are loaded yet, so every such call may be a repeat, but few
             # are. That call therefore gives up after `timeout_s`, and fails with an unknown outcome.
-            waits = may_have_run and (self._has_started or old is not None)
-            if not waits and self._outage is not None and self._outage[0] > arrived_s:
+            is_first_object_of_entity = not self._has_started and old is None
+            waits = may_have_run and not is_first_object_of_entity
+            if not waits and self._outage is not None and self._outage.failed_s > arrived_s:
                 # Another call's build has met an outage while this call waited. Do not wait for a second timeout.
-                raise own_copy(self._outage[1])
+                raise own_copy(self._outage.error)
             return await self._build_for_a_call(waiter, hooks, may_have_run=may_have_run, waits=waits)
         finally:
             self._build_mutex.release()
@@ -174,7 +190,10 @@ class ObjectLifecycle:
             try:
                 return await self.ready(waiter, call, hooks)
             except Exception as failure:
-                if self._builder.is_closed or not (call.earlier_runs.exist or self._may_have_run(call)):
+                if self._builder.is_closed:
+                    raise
+                may_have_begun = call.earlier_runs.exist or self._may_have_run(call)
+                if not may_have_begun:
                     raise
                 if not self._is_worth_waiting(failure):
                     call.log_final_error(failure)
@@ -185,15 +204,22 @@ class ObjectLifecycle:
         """Whether a build that has failed in this way can succeed once the store is back."""
         if not self.process.has_own_process:  # an ordinary object's caller should not wait for a store that is gone
             return isinstance(failure, OUTAGES)
-        return isinstance(failure, NO_STORE) and (self._start_failure is None or self.process.will_restart())
+        if not isinstance(failure, NO_STORE):
+            return False
+        needs_new_process = self._start_failure is not None
+        return not needs_new_process or self.process.will_restart()
 
     def _may_have_run(self, call: ActorCall) -> bool:
         """Whether an earlier run of this call may be committed. The call's error must then not say that nothing was
         done."""
         if self.live is None:  # no records are loaded yet, so after a restart any call may be a repeat
             return self.process.is_restarted()
-        # `find(...)[1]`: whether the id has a committed record.
-        return call.earlier_runs.may_have_part or (call.id is not None and self.live.committer.find(call.id)[1])
+        if call.earlier_runs.may_have_part:
+            return True
+        if call.id is None:
+            return False
+        _, has_committed_record = self.live.committer.find(call.id)
+        return has_committed_record
 
     async def _build_for_a_call(
         self, waiter: CallWaiter, hooks: CallHooks, *, may_have_run: bool, waits: bool
@@ -206,10 +232,7 @@ class ObjectLifecycle:
             try:
                 return await self._build(waiter, hooks, waits=waits)
             except StateRejected as rejection:
-                self.rejection = own_copy(rejection)
-                LOG.error("%s", rejection)
-                self._report_start(rejection)
-                self.process.end()
+                self._end_as_rejected(rejection)
                 raise own_copy(rejection) from None
             except ClassFailed as failed:
                 self._restart_if_stuck(failed.failure)
@@ -224,8 +247,15 @@ class ObjectLifecycle:
             if may_have_run:
                 note_unknown_outcome(failure)
             if not waits and isinstance(failure, OUTAGES):
-                self._outage = time.monotonic(), own_copy(failure)
+                self._outage = _Outage(time.monotonic(), own_copy(failure))
             raise
+
+    def _end_as_rejected(self, rejection: StateRejected) -> None:
+        """Ends the actor, because its class may not use the stored state."""
+        self.rejection = own_copy(rejection)
+        LOG.error("%s", rejection)
+        self._report_start(rejection)
+        self.process.end()
 
     def _restart_if_stuck(self, failure: BaseException) -> None:
         """Restarts the process if `__init__` has worked once and now fails. The discarded object may still have a port
@@ -250,13 +280,15 @@ class ObjectLifecycle:
         has failed and calls have got its error for less than `FAILED_START_S`."""
         if not self.process.has_own_process:
             return
-        if not (self._builder.has_left_resources or (self.live is not None and self.live.has_resources)):
+        resources_remain = self._builder.has_left_resources or (self.live is not None and self.live.has_resources)
+        if not resources_remain:
             return
         will_restart = self.process.will_restart()
         if self._start_failure is not None:
             # Give the calls the error for a while first. The next start may fail in the same way, and with immediate
             # restarts no call would ever be answered.
-            self._first_raised_s = self._first_raised_s or time.monotonic()
+            if self._first_raised_s is None:
+                self._first_raised_s = time.monotonic()
             if not will_restart or time.monotonic() < self._first_raised_s + FAILED_START_S:
                 raise own_copy(self._start_failure).with_traceback(None)
         if not will_restart:
@@ -270,7 +302,7 @@ class ObjectLifecycle:
             "%s has to load its state again, and restarts its process to end its threads, tasks or child actors",
             self._class_name,
         )
-        await waiter.wait(Latch(), max(EXIT_AFTER_S, self._crashes.pause_s))
+        await waiter.wait(Latch(), max(EXIT_AFTER_S, self._crashes.pause_s))  # a sleep: nothing opens this latch
         self._crashes.exit_as_planned()
 
     def _adopt(self, live: LiveObject) -> None:
@@ -279,7 +311,8 @@ class ObjectLifecycle:
 
     async def _build(self, waiter: CallWaiter, hooks: CallHooks, *, waits: bool) -> LiveObject:
         """Builds an object, makes it the one on which calls run, and hands it to the watchdog and the monitor."""
-        old, instance = self.live, weakref.ref(self)
+        old = self.live
+        instance = weakref.ref(self)
         before_init = partial(self._before_init, hooks)
         live = await self._builder.build(waiter, lambda live: _discard(live, instance), before_init, waits=waits)
         self._adopt(live)
@@ -287,24 +320,30 @@ class ObjectLifecycle:
             live.committer.close()
         # `live.current` is this instance's access to the stored state (commit/owner.py). An object that a test has
         # created directly from Ray's subclass has a generated key, so its state is deleted with the object.
-        if old is None and (current := live.current).key.startswith(UNNAMED_OBJECTS):
-            cleanup.delete_with(self, current.store, current.key)
+        if old is None and live.current.key.startswith(UNNAMED_OBJECTS):
+            cleanup.delete_with(self, live.current.store, live.current.key)
         self._dependencies.on_built(live)
         # Only a test's store has a scope. The object ends when that test ends.
-        if (scope := scope_of(live.current.store)) is not None:
+        scope = scope_of(live.current.store)
+        if scope is not None:
             scope.at_end(live, _end_with_test)
             scope.at_end(watchdog, lambda _: watchdog.check_now())  # the object may be freed by then
         watchdog.watch(live)
         self._monitor.follow(live)
-        # Warn if a restore, a deletion or a copy has replaced the state under the running actor. Either a commit has
-        # found another head key, or the load has found this instance's last write undone (`has_gone_back`).
-        has_gone_back, live.current.has_gone_back = live.current.has_gone_back, False
+        self._warn_if_state_replaced(old, live)
+        return live
+
+    def _warn_if_state_replaced(self, old: LiveObject | None, live: LiveObject) -> None:
+        """Warns if a restore, a deletion or a copy has replaced the state under the running actor. Either a commit of
+        the `old` object has found another head key, or the load has found this instance's last write undone."""
+        has_gone_back = live.current.has_gone_back
+        live.current.has_gone_back = False
         if old is not None and (old.committer.has_head_changed or has_gone_back):
             self._dependencies.succession.note_state_replaced(live.current.key)
-        return live
 
 
 def note_unknown_outcome(failure: RaftActorsError) -> None:
+    """Changes the error so that it no longer claims that nothing was done."""
     if MAY_BE_COMMITTED not in getattr(failure, "__notes__", ()):
         failure.add_note(MAY_BE_COMMITTED)
     failure.outcome = "unknown"
@@ -331,7 +370,8 @@ def _build_later(
     """Builds the object by a timer, which tries again for as long as the store is missing."""
 
     async def build(waiter: CallWaiter) -> None:
-        if (alive := instance()) is None:
+        alive = instance()
+        if alive is None:
             return
         try:
             await alive.ready(waiter, ActorCall("the timer that restarts background work"))

@@ -102,17 +102,26 @@ def target_of(actor: object) -> DurableInstance | LiveObject | None:
     - None: the method runs as in the plain class, for example on a copy, or while Ray takes the facade's `repr`.
 
     Raises `DurableActorError` after `reject_methods`."""
-    if (instance := INSTANCES.get(id(actor))) is None or IS_INSPECTING.get():
-        if (live := live_object_of(actor)) is None and id(actor) in DEACTIVATED:
+    instance = INSTANCES.get(id(actor))
+    if instance is None or IS_INSPECTING.get():
+        live = live_object_of(actor)
+        if live is None and id(actor) in DEACTIVATED:
             warn_once(_USED_AFTER_DEACTIVATION, type(actor).__name__)
             raise DurableActorError(_USED_AFTER_DEACTIVATION % type(actor).__name__, outcome="not_done")
         return live
     live = instance.live
     # The actor's own code may reach the facade too, as through a global variable. That begins no new call.
-    return live if live is not None and live.scheduler.has_scope else instance
+    if live is not None and live.scheduler.has_scope:
+        return live
+    return instance
+
+
+# -- the four forms of a wrapper --------------------------------------------------------------------------------------
 
 
 def _blocking(method: Method) -> Callable[..., Any]:
+    """Returns a wrapper that is a plain function."""
+
     @functools.wraps(method.function)
     def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         target = target_of(self)
@@ -126,6 +135,8 @@ def _blocking(method: Method) -> Callable[..., Any]:
 
 
 def _suspending(method: Method) -> Callable[..., Any]:
+    """Returns a wrapper that is a coroutine function."""
+
     @functools.wraps(method.function)
     async def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         target = target_of(self)
@@ -141,24 +152,30 @@ def _suspending(method: Method) -> Callable[..., Any]:
 
 
 def _blocking_stream(method: Method) -> Callable[..., Any]:
+    """Returns a wrapper that is a generator function."""
+
     @functools.wraps(method.function)
     def stream(self: Any, /, *args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
         target = target_of(self)
         if isinstance(target, DurableInstance):
             return (yield from SyncItems(target.stream(Blocking(), method, args, kwargs)))
-        return (yield from method.function(self if target is None else target.actor, *args, **kwargs))
+        actor = self if target is None else target.actor
+        return (yield from method.function(actor, *args, **kwargs))
 
     return stream
 
 
 def _suspending_stream(method: Method) -> Callable[..., Any]:
+    """Returns a wrapper that is an async generator function."""
+
     @functools.wraps(method.function)
     async def stream(self: Any, /, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, Any]:
         target = target_of(self)
         if isinstance(target, DurableInstance):
             items = AsyncItems(target.stream(Suspending(), method, args, kwargs))
         else:
-            items = method.function(self if target is None else target.actor, *args, **kwargs)
+            actor = self if target is None else target.actor
+            items = method.function(actor, *args, **kwargs)
         step = items.asend(None)
         while True:  # what `yield from` would do, which an async generator lacks
             try:

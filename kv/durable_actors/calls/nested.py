@@ -81,7 +81,9 @@ def _counting_open_block(call: ActorCall) -> Iterator[None]:
 async def _invoke(live: LiveObject, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> BodyEnding:
     try:
         result = method.function(live.actor, *args, **kwargs)
-        return BodyEnding(await result if method.is_async else result)
+        if method.is_async:
+            return BodyEnding(await result)
+        return BodyEnding(result)
     except ENDINGS as failure:
         return BodyEnding(failure=failure)
 
@@ -97,7 +99,7 @@ async def _run_once(
     live: LiveObject, waiter: CallWaiter, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> BodyEnding:
     """Runs a nested `kv.once` method, unless its id has a record. The new record joins the running call's changes."""
-    call_id, arguments = identify(method, args, kwargs)
+    call_id, fingerprint = identify(method, args, kwargs)
     # The running code is already inside a `once` method with this id, as when `pay(id)` invokes `super().pay(id)`.
     if call_id in live.scheduler.scope.once_ids:
         return await _invoke(live, method, args, kwargs)
@@ -105,24 +107,30 @@ async def _run_once(
         # The tasks of one hold share the mutex, so another of them may be running this id now. Wait for its record.
         while method.is_async and call_id in live.running_once:
             await live.running_once[call_id].wait()
-        if (recorded := live.find(call_id)[0]) is not None:
+        recorded, _ = live.find(call_id)
+        if recorded is not None:
             live.require_commit()  # the record may be uncommitted, so the running call must not answer early
-            return replay(recorded, live.codec, method.name, arguments)
+            return replay(recorded, live.codec, method.name, fingerprint)
+
         has_changed(live)  # a dirty check, so that the next one shows only this method's changes
         # `unsent` collects the next checkpoint. No dirty check shows its queue items and records, so count them.
-        scope, unsent = live.scheduler.scope, live.unsent
+        unsent = live.unsent
         count_before = len(unsent.items) + len(unsent.endings)
-        live.running_once[call_id] = ended = asyncio.Event()
+
+        scope = live.scheduler.scope
+        ended = asyncio.Event()
+        live.running_once[call_id] = ended
         try:
             with live.scheduler.scoped(replace(scope, once_ids=scope.once_ids | {call_id})):
                 ending = await _invoke(live, method, args, kwargs)
         finally:
             del live.running_once[call_id]
             ended.set()
+
         # A method that has raised gets no record, and so may run again, unless it has changed, enqueued or recorded
         # something.
         if ending.failure is None or has_changed(live) or len(unsent.items) + len(unsent.endings) > count_before:
-            live.record(call_id, ending.record(live.codec, arguments))
+            live.record(call_id, ending.record(live.codec, fingerprint))
         return ending
 
 
@@ -159,11 +167,14 @@ class InnerBlock:
 
     def __init__(self, live: LiveObject) -> None:
         self._live = live
-        self._call = call = live.scheduler.call
-        is_resumable = call.method is not None and call.method.is_resumable and not call.method.is_async
-        self._commits = is_resumable and call.stage.has_run and not call.open_blocks and live.scheduler.is_step_thread()
+        call = live.scheduler.call
+        self._call = call
+        is_sync_resumable = call.method is not None and call.method.is_resumable and not call.method.is_async
+        is_outermost_in_body = call.stage.has_run and not call.open_blocks
+        self._commits = is_sync_resumable and is_outermost_in_body and live.scheduler.is_step_thread()
         """Whether this is the outermost block in the body of a sync resumable call, in that body's own thread."""
-        call.has_blocks |= self._commits
+        if self._commits:
+            call.has_blocks = True
         call.open_blocks += 1
 
     async def end(self, failure: BaseException | None) -> None:
@@ -207,12 +218,13 @@ class AtomicBlock:
         - An error of `kv.send` or `kv.enqueue`: no commit. The changes of background work are undone at once. Those of
           a call are undone at the call's end, unless the call catches the error.
         - Anything else, such as `GeneratorExit`: the block makes no commit."""
-        block = ActorCall(self._name)
+        block = ActorCall(self._name)  # waits for the commit, and gets its failure
         with self._hold:
-            if not isinstance(failure, (*ENDINGS, type(None))):
+            if failure is not None and not isinstance(failure, ENDINGS):
                 return
             if isinstance(failure, Exception) and self._live.is_outgoing_error(failure):
-                if (call := self._live.scheduler.call).is_background:
+                call = self._live.scheduler.call
+                if call.is_background:
                     self._live.undo(call, failure)
                 return
             # To save a lock, a dirty check has to know which tasks are inside an `async with` of that lock

@@ -30,7 +30,8 @@ async def commit_block(live: LiveObject, call: ActorCall) -> None:
     """Commits what a sync resumable call has changed so far. Raises `ObjectDiscarded`."""
     # If the store is down, the call that waits for the checkpoint gets the error. So a separate `ActorCall` waits here,
     # and the resumable call can run again once the store is back.
-    block, waiter = ActorCall(call.name), Blocking()
+    block = ActorCall(call.name)
+    waiter = Blocking()
     live.find_changes(block)
     checkpoint = live.checkpoint(block, is_stale=True)  # `is_stale`: without changes, do not contact the store
     # A sync method on the actor's event loop keeps the mutex: no other call could run while it blocks that loop.

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from raft_actors.kv.durable_actors.calls.generators import emit
 from raft_actors.kv.durable_actors.calls.progress import letting_others_run
+from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.monitoring.measuring import COMMIT, WAIT
@@ -33,8 +34,12 @@ class StreamBody:
     def __init__(self, live: LiveObject, waiter: CallWaiter, call: ActorCall, generator: Any) -> None:
         assert call.method is not None
         assert call.items is not None
-        self._live, self._waiter, self._call, self._generator = live, waiter, call, generator
-        self._method, self._items = call.method, call.items
+        self._live = live
+        self._waiter = waiter
+        self._call = call
+        self._generator = generator
+        self._method = call.method
+        self._items = call.items
         self._compare_at_s = 0.0
         """From this time on, by the monotonic clock, the next item checks that this process still owns the state."""
 
@@ -53,7 +58,7 @@ class StreamBody:
                     else:
                         item = reply.pass_to(self._generator.send, self._generator.throw)
                 except (StopIteration, StopAsyncIteration) as end:
-                    return BodyEnding(getattr(end, "value", None))
+                    return BodyEnding(getattr(end, "value", None))  # an async generator returns no value
                 try:
                     reply = await self._deliver(item)
                 except ENDINGS:
@@ -66,35 +71,22 @@ class StreamBody:
 
     async def _deliver(self, item: Any) -> BodyEnding:
         """Commits the state that the item shows, hands the item over, and returns the consumer's reply."""
-        live, call = self._live, self._call
+        live = self._live
+        call = self._call
         if call.open_blocks:
             raise DurableActorError(
                 f"{call.name} yields inside a kv.atomic block, so the item would show changes that are not committed: "
                 "move the `yield` after the block"
             )
-        if (objection := live.objection_to_answer(call)) is not None:
+        objection = live.objection_to_answer(call)  # such as that another call is deleting the entity
+        if objection is not None:
             try:
                 raise objection
             finally:
                 del objection  # its traceback holds this frame, and such a cycle would keep the discarded object
         # The item may refer to the actor's state, which other calls can change before the item leaves.
         item = BodyEnding(item).copy().result
-        # Only the first item needs the partial record. A call without an id is never repeated, and a `kv.resumable` or
-        # `kv.stale` generator promises that a second run yields the same items.
-        needs_record = not (call.id is None or self._items.has_sent or self._method.may_run_again_after_items)
-        if needs_record:
-            self._items.is_recorded = True
-            live.record_part(call)
-        live.find_changes(call)
-        if needs_record and not call.has_changed:
-            call.is_recorded_unchanged = True
-        # `compares`: whether this item checks the head key even without changes, to see if this process owns the state.
-        compares = not self._method.is_stale and time.monotonic() >= self._compare_at_s
-        if compares:
-            self._compare_at_s = time.monotonic() + COMPARE_EVERY_S
-        # Only write-behind can let an item leave without a checkpoint.
-        waits = needs_record or not live.may_send_uncommitted(call, is_stale=not compares)
-        checkpoint = live.checkpoint(call, is_stale=not compares) if waits else None
+        checkpoint = self._checkpoint_for_item()
         reply = None  # stays None if the commit fails, so that the item does not leave
         async with letting_others_run(live, self._waiter, call):
             with call.in_phase(COMMIT):
@@ -103,9 +95,36 @@ class StreamBody:
                 self._items.has_sent = True
                 with call.in_phase(WAIT):
                     reply = await emit(item)
-        if reply is None or (live.is_discarded and not isinstance(reply.failure, GeneratorExit)):
+        if reply is None:
+            raise call.error()
+        is_closed_by_consumer = isinstance(reply.failure, GeneratorExit)
+        if live.is_discarded and not is_closed_by_consumer:
             raise call.error()
         return reply
+
+    def _checkpoint_for_item(self) -> StateCheckpoint | None:
+        """Runs a dirty check, and returns the checkpoint that has to be committed before the next item may leave.
+        Returns None if the item may leave at once, which only write-behind allows."""
+        live = self._live
+        call = self._call
+        # Only the first item needs the partial record. A call without an id is never repeated, and a `kv.resumable` or
+        # `kv.stale` generator promises that a second run yields the same items.
+        needs_record = call.id is not None and not self._items.has_sent and not self._method.may_run_again_after_items
+        if needs_record:
+            self._items.is_recorded = True
+            live.record_part(call)
+        live.find_changes(call)
+        if needs_record and not call.has_changed:
+            call.is_recorded_unchanged = True
+
+        # From time to time, even an item without changes compares the head key, to see if this process owns the state.
+        skips_owner_check = self._method.is_stale or time.monotonic() < self._compare_at_s
+        if not skips_owner_check:
+            self._compare_at_s = time.monotonic() + COMPARE_EVERY_S
+
+        if not needs_record and live.may_send_uncommitted(call, is_stale=skips_owner_check):
+            return None
+        return live.checkpoint(call, is_stale=skips_owner_check)
 
     async def _close(self) -> None:
         """Runs the generator's `finally` blocks as part of the call."""

@@ -37,7 +37,8 @@ class _Stopwatches(Generic[K]):
         """Returns the keys that have been present at every check for `LONG_S`, and starts their time again."""
         self.since_s = {key: self.since_s.get(key, now_s) for key in present}
         overdue = [key for key, since_s in self.since_s.items() if now_s - since_s >= LONG_S]
-        self.since_s.update(dict.fromkeys(overdue, now_s))
+        for key in overdue:
+            self.since_s[key] = now_s
         return overdue
 
 
@@ -54,8 +55,14 @@ class _Watch:
     def check(self, live: LiveObject, now_s: float) -> None:
         if not (live.running or live.has_background_work or self._calls.since_s or self._starters.since_s):
             return  # a process may have thousands of idle objects
-        for on_check in filter(None, [call.on_check for call in live.running.copy()]):
-            on_check(now_s)
+        for call in live.running.copy():
+            on_check = call.on_check
+            if on_check is not None:
+                on_check(now_s)
+        self._check_long_calls(live, now_s)
+        self._check_background_work(live, now_s)
+
+    def _check_long_calls(self, live: LiveObject, now_s: float) -> None:
         running = [(call, call.checkpoints) for call in live.running.copy() if _could_commit_sooner(call)]
         suspended = []
         for call, _ in self._calls.overdue(running, now_s):
@@ -67,16 +74,18 @@ class _Watch:
         # runs.
         if suspended:
             live.timers.run_later(live.scheduler.loop, 0, partial(_warn_if_changed, live, suspended))
-        # `__setstate__` runs after a crash, so a class that has one may restart its tasks and threads there.
-        if not hasattr(type(live.actor), "__setstate__"):
-            ended = [call for call in live.starters() if call.method is not None and not call.is_open]
-            for call in self._starters.overdue(ended, now_s):
-                warn_once(
-                    "%s has started a task or thread that still runs %g s after the call, and that nothing would "
-                    "restart after a crash: " + RESTART_THE_WORK,
-                    call.name,
-                    LONG_S,
-                )
+
+    def _check_background_work(self, live: LiveObject, now_s: float) -> None:
+        if hasattr(type(live.actor), "__setstate__"):
+            return  # `__setstate__` runs after a crash, so the class may restart its tasks and threads there
+        ended = [call for call in live.starters() if call.method is not None and not call.is_open]
+        for call in self._starters.overdue(ended, now_s):
+            warn_once(
+                "%s has started a task or thread that still runs %g s after the call, and that nothing would "
+                "restart after a crash: " + RESTART_THE_WORK,
+                call.name,
+                LONG_S,
+            )
 
 
 def _could_commit_sooner(call: ActorCall) -> bool:
@@ -135,9 +144,10 @@ def _run() -> None:
 
 def _check_all() -> bool:
     """Checks each watched object, and forgets those that are discarded or freed. Returns whether any object is left."""
-    for reference, each in list(_WATCHES.items()):
-        if (live := reference()) is None or live.is_discarded:
+    for reference, object_watch in list(_WATCHES.items()):
+        live = reference()
+        if live is None or live.is_discarded:
             del _WATCHES[reference]
         else:
-            each.check(live, time.monotonic())
+            object_watch.check(live, time.monotonic())
     return bool(_WATCHES)
