@@ -1,8 +1,11 @@
 """Decides whose code runs when in a durable object, so that each change belongs to a known call.
 
-- actor_call.py: a call, and its result or exception. arguments.py: the call's id, and copies of its arguments.
+- actor_call.py: a call, and its result or exception.
+- arguments.py: the call's id, and copies of its arguments.
 - call_states.py: the states of a call, and which thread writes each.
-- scheduler.py: runs calls and tasks under one mutex. mutex.py: that mutex.
-- waiting.py: how a call waits, in a thread or on an event loop. pool.py: threads on demand.
+- scheduler.py: runs calls and tasks under one mutex.
+- mutex.py: that mutex.
+- waiting.py: how a call waits, in a thread or on an event loop.
+- pool.py: threads on demand.
 - threads.py: finds the threads that can change the object without the mutex.
 """

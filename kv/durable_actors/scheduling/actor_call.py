@@ -60,7 +60,7 @@ from raft_actors.kv.pickling.type_rules import reducers_of
 
 ENDINGS: Final = (Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit)
 """The exceptions that end a method in the regular way, so that its changes are committed. Ray raises the last three to
-cancel a call or to exit an actor. `is_a_crash` excepts a `SystemExit` with an error code."""
+cancel a call or to exit an actor. But a `SystemExit` with an error code is no regular end (`is_a_crash`)."""
 
 
 @dataclass(slots=True)
@@ -167,7 +167,9 @@ class ActorCall:
     def commits_in_steps(self) -> bool:
         """Whether this is a resumable call that has entered a `kv.atomic` block, or whose code contains the name
         `atomic`."""
-        return self.method is not None and self.method.is_resumable and (self.has_blocks or self.method.names_atomic)
+        if self.method is None or not self.method.is_resumable:
+            return False
+        return self.has_blocks or self.method.names_atomic
 
     @property
     def lacks_resumable(self) -> bool:
@@ -184,7 +186,9 @@ class ActorCall:
 
         A `kv.stale` method may. So may a stream that has sent an item, because a stream makes that check when it sends
         items (calls/streams.py), and its end need not repeat the check."""
-        return self.has_sent_items or (self.method is not None and self.method.is_stale and not self.needs_commit)
+        if self.has_sent_items:
+            return True
+        return self.method is not None and self.method.is_stale and not self.needs_commit
 
     @contextlib.contextmanager
     def in_phase(self, phase: int) -> Iterator[None]:
@@ -199,11 +203,12 @@ class ActorCall:
 
     @contextlib.contextmanager
     def reading_failure(self) -> Iterator[None]:
-        """Resets `failure` after the `with` block. The delivery of a message reads the field later, and resets it."""
+        """Resets `failure` after the `with` block, so that the discarded object can be freed. An internal call keeps
+        the field, because the delivery of a message reads it later, and then resets it."""
         try:
             yield
         finally:
-            if self.method is None or not self.method.is_internal:
+            if not self.is_internal:
                 self.failure = None
 
     def begin_body(self, *, has_record: bool) -> None:
@@ -240,8 +245,13 @@ class ActorCall:
 
     def partial_record(self) -> RecordedEnding:
         """Returns the record of the call while it is open."""
-        kinds = {"is_stream": self.items is not None, "is_resumable": self.is_resumable}
-        return RecordedEnding("partial", None, self.arguments, (), self.task_id, **kinds)
+        return RecordedEnding(
+            "partial",
+            arguments=self.arguments,
+            task_id=self.task_id,
+            is_stream=self.items is not None,
+            is_resumable=self.is_resumable,
+        )
 
     def final_record(self, ending: BodyEnding, codec: StateCodec) -> RecordedEnding:
         """Returns the record of the ended call. A stream's record has no result, because `replay` never returns one."""
@@ -270,8 +280,10 @@ class ActorCall:
         """Returns a new run of this call, for the object that was rebuilt from the store."""
         if self.has_committed_part:
             earlier = EarlierRuns.COMMITTED
+        elif self.may_have_committed_part:
+            earlier = EarlierRuns.IN_DOUBT
         else:
-            earlier = EarlierRuns.IN_DOUBT if self.may_have_committed_part else EarlierRuns.UNDONE
+            earlier = EarlierRuns.UNDONE
         self.measured.runs_again()
         return ActorCall(
             self.name,
@@ -319,22 +331,33 @@ class BodyEnding:
         before the answer is sent. An ending that holds only numbers, strings and the like needs no copy."""
         failure = self.failure
         if failure is None:
-            return self if type(self.result) in SCALARS else BodyEnding(pickled_copy(self.result))
-        if SCALARS.issuperset(map(type, (*failure.args, *vars(failure).values()))):
+            if type(self.result) in SCALARS:
+                return self
+            return BodyEnding(pickled_copy(self.result))
+        contents = (*failure.args, *vars(failure).values())
+        if SCALARS.issuperset(map(type, contents)):
             return self
         copied = pickled_copy(failure)
-        copied.__cause__, copied.__context__ = failure.__cause__, failure.__context__
+        copied.__cause__ = failure.__cause__
+        copied.__context__ = failure.__context__
         copied.__suppress_context__ = failure.__suppress_context__
         return BodyEnding(failure=copied.with_traceback(failure.__traceback__))
 
     def record(self, codec: StateCodec, arguments: str | None, task_id: str | None = None) -> RecordedEnding:
         """Returns the ending in its stored form. `arguments` and `task_id`: as in `ActorCall`."""
-        recorded = RecordedEnding("returned" if self.failure is None else "raised", None, arguments, (), task_id)
-        if self.failure is None or isinstance(self.failure, Exception):
-            try:
-                recorded.data = codec.encode(self.result if self.failure is None else self.failure, is_state=False)
-            except Unsaveable:  # the caller still gets the value, but a repeat of the call gets `Interrupted`
-                return recorded
+        recorded = RecordedEnding("returned" if self.failure is None else "raised")
+        recorded.arguments = arguments
+        recorded.task_id = task_id
+        if self.failure is None:
+            value = self.result
+        elif isinstance(self.failure, Exception):
+            value = self.failure
+        else:
+            return recorded  # the exception of a cancellation or an exit is not stored
+        try:
+            recorded.data = codec.encode(value, is_state=False)
+        except Unsaveable:  # the caller still gets the value, but a repeat of the call gets `Interrupted`
+            return recorded
         return recorded
 
 
@@ -372,10 +395,11 @@ def replay(
 
 def interrupted(name: str, cause: Exception | None = None, *, advises: bool) -> Interrupted:
     """Returns the error of a call of which only a part is committed. `advises`: whether to recommend `kv.resumable`."""
+    reason = f" ({cause})" if cause else ""
+    advice = f". To prevent this error, {RESUME}" if advises else ""
     return Interrupted(
-        f"{name} was interrupted after a part of its changes had been committed{f' ({cause})' if cause else ''}, and "
-        "was not run again: read the actor's state before you call again"
-        + (f". To prevent this error, {RESUME}" if advises else "")
+        f"{name} was interrupted after a part of its changes had been committed{reason}, and "
+        f"was not run again: read the actor's state before you call again{advice}"
     )
 
 
@@ -384,10 +408,13 @@ def is_a_crash(failure: BaseException) -> bool:
 
     At a SIGTERM, Ray raises `SystemExit(1)` wherever the method is. `ray.actor.exit_actor` raises a `SystemExit` with
     code 0, which is a regular end."""
-    return bool(failure.code) if isinstance(failure, SystemExit) else not isinstance(failure, ENDINGS)
+    if isinstance(failure, SystemExit):
+        return bool(failure.code)
+    return not isinstance(failure, ENDINGS)
 
 
 def interrupted_stream(name: str, cause: Exception | None = None) -> Interrupted:
+    """Returns the error of a stream whose caller may have received only some of the items."""
     if isinstance(cause, StoreFull):
         return Interrupted(
             f"the stream of {name} was interrupted by a full store, after a part of its changes had been committed "
@@ -404,7 +431,9 @@ def interrupted_stream(name: str, cause: Exception | None = None) -> Interrupted
 def own_copy(failure: Exception) -> Exception:
     """Returns a copy of an error, so that several calls that fail with the same error do not share one traceback. Only
     this library's `OperationError`s without a cause are copied. Any other error is returned as it is."""
-    return copy.copy(failure) if isinstance(failure, OperationError) and not failure.__cause__ else failure
+    if isinstance(failure, OperationError) and not failure.__cause__:
+        return copy.copy(failure)
+    return failure
 
 
 def undone(*, is_in_doubt: bool) -> Conflict:
@@ -451,7 +480,8 @@ def _reduce_without_rules(obj: Any) -> Any:
 
     Those rules reject some objects that could not be saved whole. Ray can still send such an object as a result, so it
     needs a copy too."""
-    if (reduction := _reduce_shared(obj)) is NotImplemented and reducers_of(type(obj)):
+    reduction = _reduce_shared(obj)
+    if reduction is NotImplemented and reducers_of(type(obj)):
         return obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
     return reduction
 
@@ -460,7 +490,8 @@ def _reduce_shared(obj: Any) -> Any:
     """Pickles an object that must not be copied, such as an `ObjectRef` or a local class, as its position in `_SHARED`.
     Unpickling then returns the very same object. Returns `NotImplemented` for any other object."""
     shared, copied_classes = _SHARED.get()
-    if (cls := type(obj)) in copied_classes or obj is _shared:  # the pickle names the function `_shared` itself
+    cls = type(obj)
+    if cls in copied_classes or obj is _shared:  # the pickle names the function `_shared` itself
         return NotImplemented
     is_definition = cls is FunctionType or issubclass(cls, type)
     if is_definition and classes.is_importable(obj):
@@ -473,4 +504,6 @@ def _reduce_shared(obj: Any) -> Any:
 
 
 def _shared(position: int) -> Any:
-    return _SHARED.get()[0][position]
+    """Unpickles an object that `_reduce_shared` has replaced by its position."""
+    shared, _ = _SHARED.get()
+    return shared[position]

@@ -23,6 +23,7 @@ from raft_actors.kv.errors import InvalidArgument
 from raft_actors.network.ray_internals import added_parameters
 
 Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
+"""The `args` and the `kwargs` of a call."""
 
 ID_LENGTH_MAX: Final = 1024
 """A longer id is replaced by its fingerprint."""
@@ -41,7 +42,9 @@ def identify(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> t
         bound.arguments.pop(name, None)
     match bound.arguments.pop(method.once_by):
         case str(text):
-            call_id = method.name + "/" + (text if len(text) <= ID_LENGTH_MAX else fingerprint(text)[:DIGITS])
+            if len(text) > ID_LENGTH_MAX:
+                text = fingerprint(text)[:DIGITS]
+            call_id = method.name + "/" + text
         case uuid.UUID() as value:
             call_id = f"{method.name}/{value}"
         case Integral() as number:
@@ -55,8 +58,11 @@ def identify(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> t
 
 
 def are_scalars(arguments: Arguments) -> bool:
+    """Whether all arguments are numbers, strings and the like, which no method can change."""
     args, kwargs = arguments
-    return not (args or kwargs) or SCALARS.issuperset(map(type, (*args, *kwargs.values())))
+    if not args and not kwargs:
+        return True
+    return SCALARS.issuperset(map(type, (*args, *kwargs.values())))
 
 
 def copy_arguments(arguments: Arguments, *, may_pickle: bool = False) -> Arguments | None:
@@ -70,8 +76,10 @@ def copy_arguments(arguments: Arguments, *, may_pickle: bool = False) -> Argumen
     try:
         copied: Arguments = _copy_containers(arguments, {})
     except (_MayChange, RecursionError):
-        # `pickled_copy` returns the original if the pickling fails.
-        if not may_pickle or (copied := pickled_copy(arguments, _SmallFile)) is arguments:
+        if not may_pickle:
+            return None
+        copied = pickled_copy(arguments, _SmallFile)
+        if copied is arguments:  # the pickling has failed
             return None
     return copied
 
@@ -96,14 +104,15 @@ def _copy_containers(value: Any, copies: dict[int, Any]) -> Any:
         return copies[id(value)]
     if kind is dict:
         copy = {_copy_containers(key, copies): _copy_containers(entry, copies) for key, entry in value.items()}
-    elif kind is not tuple and kind is not list and kind is not set:
-        if not (is_constant(value) or is_read_only(value)):
-            raise _MayChange
+    elif kind is tuple or kind is list or kind is set:
+        if SCALARS.issuperset(map(type, value)):  # saves a Python call for each element
+            copy = kind(value)
+        else:
+            copy = kind([_copy_containers(element, copies) for element in value])
+    elif is_constant(value) or is_read_only(value):
         copy = value
-    elif SCALARS.issuperset(map(type, value)):
-        copy = kind(value)
     else:
-        copy = kind([_copy_containers(element, copies) for element in value])
+        raise _MayChange
     copies[id(value)] = copy
     return copy
 

@@ -37,7 +37,9 @@ class CallStage(Enum):
     """Stands for all work that belongs to no open call, and never ends."""
 
     def __init__(self, is_open: bool, has_run: bool, is_background: bool) -> None:
-        self.is_open, self.has_run, self.is_background = is_open, has_run, is_background
+        self.is_open = is_open
+        self.has_run = has_run
+        self.is_background = is_background
 
 
 class CommitState(Enum):
@@ -58,7 +60,9 @@ class CommitState(Enum):
     """One part is committed, and the commit of a later part has an unknown outcome."""
 
     def __init__(self, has_part: bool, is_in_doubt: bool, may_have_change: bool) -> None:
-        self.has_part, self.is_in_doubt, self.may_have_change = has_part, is_in_doubt, may_have_change
+        self.has_part = has_part
+        self.is_in_doubt = is_in_doubt
+        self.may_have_change = may_have_change
 
 
 class Sharing(Enum):
@@ -78,7 +82,8 @@ class Sharing(Enum):
     """The call's changes cannot be told from those of another call, because no dirty check ran between the two."""
 
     def __init__(self, is_allowed: bool, has_happened: bool) -> None:
-        self.is_allowed, self.has_happened = is_allowed, has_happened
+        self.is_allowed = is_allowed
+        self.has_happened = has_happened
 
 
 class EarlierRuns(Enum):
@@ -92,7 +97,9 @@ class EarlierRuns(Enum):
     """At least a part of an earlier run is committed."""
 
     def __init__(self, exist: bool, may_have_part: bool, have_part: bool) -> None:
-        self.exist, self.may_have_part, self.have_part = exist, may_have_part, have_part
+        self.exist = exist
+        self.may_have_part = may_have_part
+        self.have_part = have_part
 
 
 # Shortcuts for the states that are set in every call, because Python 3.11 takes 100 ns to look up a member of an enum.

@@ -27,6 +27,8 @@ the user does not expect any wait."""
 
 @dataclass(slots=True, eq=False)
 class _Ticket:
+    """A place in the mutex's queue. `name` and `call`: as in `BodyMutex.acquire`."""
+
     name: str
     call: ActorCall | None
     granted: Latch | None = None
@@ -57,7 +59,8 @@ class BodyMutex:
         Raises `UseAio` if sync code would have to wait in an async object's event loop, which the holder may need."""
         if self.try_acquire(name, call):
             return
-        if self._is_used_on_a_loop and isinstance(waiter, Blocking) and not waiter.may_call_store:
+        would_block_the_loop = self._is_used_on_a_loop and isinstance(waiter, Blocking) and not waiter.may_call_store
+        if would_block_the_loop:
             raise UseAio(
                 f"{name} would block the event loop on which another call of this object runs, and nothing was done: "
                 "await that call first, or make this method `async def`"
@@ -68,9 +71,10 @@ class BodyMutex:
             with self._lock:
                 self._tickets.append(ticket)
                 if len(self._tickets) == 1:
-                    return
+                    return  # the holder has left since `try_acquire`
             while not granted.is_open:
-                await waiter.wait(granted, self.check_holder(call))
+                next_check_s = self.check_holder(call)
+                await waiter.wait(granted, next_check_s)
         except BaseException:
             self._leave(ticket)
             raise
@@ -84,7 +88,7 @@ class BodyMutex:
         with self._lock:
             held_mutex = self._tickets[0] is ticket
             self._tickets.remove(ticket)
-            if not (held_mutex and self._tickets):
+            if not held_mutex or not self._tickets:
                 return
             successor = self._tickets[0]
             successor.blocks_since_s = time.monotonic() if len(self._tickets) > 1 else None
@@ -106,7 +110,8 @@ class BodyMutex:
         with self._lock:
             if not self._tickets:
                 return SLOW_S
-            holder, now_s = self._tickets[0], time.monotonic()
+            holder = self._tickets[0]
+            now_s = time.monotonic()
             if holder.blocks_since_s is None:
                 holder.blocks_since_s = now_s
             blocked_s = now_s - holder.blocks_since_s
@@ -114,12 +119,14 @@ class BodyMutex:
             return SLOW_S  # the holder logs a more specific warning itself
         # In an actor without an event loop, a call waits here only if the actor runs its calls in several threads.
         is_threaded = waiting is not None and not self._is_used_on_a_loop
-        if is_threaded and blocked_s < SLOW_SYNC_S:
-            return SLOW_SYNC_S - blocked_s
-        if is_threaded and holder.call is not None:
-            _warn_of_sync_method(holder.call)
+        if is_threaded:
+            if blocked_s < SLOW_SYNC_S:
+                return SLOW_SYNC_S - blocked_s
+            if holder.call is not None:
+                _warn_of_sync_method(holder.call)
         if blocked_s < SLOW_S:
-            return min(SLOW_S - blocked_s, SLOW_SYNC_S if is_threaded else SLOW_S)
+            check_every_s = SLOW_SYNC_S if is_threaded else SLOW_S
+            return min(SLOW_S - blocked_s, check_every_s)
         warn_once(
             "%s has kept the other calls of its durable actor waiting for %g s, because it runs alone: if it waits "
             "for one of them or for their lock, make it an `async def` method without @kv.exclusive or @kv.once; "

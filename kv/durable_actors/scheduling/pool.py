@@ -61,7 +61,8 @@ class WorkerPool:
             self._changed.notify_all()
 
     def submit(self, job: Callable[[], T]) -> Future[T]:
-        """Raises `RuntimeError` if the process can start no thread. The job then never runs."""
+        """Runs the job in a thread of the pool. Raises `RuntimeError` if the process can start no thread, and the job
+        then never runs."""
         future: Future[T] = Future()
         future.set_running_or_notify_cancel()  # a cancelled future would reject its result, and so end the thread
         with self._changed:
@@ -89,6 +90,7 @@ class WorkerPool:
                 self._idle_count += 1
 
     def _wait_for_stall(self) -> None:
+        """Lets the standby thread sleep until no job has begun for `STALL_S`, or no job waits any more."""
         while True:
             with self._changed:
                 wait_s = self._last_begun_s + STALL_S - time.monotonic()
@@ -105,7 +107,8 @@ class WorkerPool:
             if not self._jobs:
                 self._thread_count -= 1
                 return None
-            job, self._last_begun_s = self._jobs.popleft(), time.monotonic()
+            job = self._jobs.popleft()
+            self._last_begun_s = time.monotonic()
             with contextlib.suppress(RuntimeError):  # no thread can start, so the jobs wait for an existing one
                 self._grow_for(len(self._jobs))
             return job

@@ -68,10 +68,16 @@ class Scope:
 
 @dataclass(slots=True)
 class _Task:
+    """What the scheduler knows of an asyncio task: the user's coroutine, and the call in which the task began."""
+
     coroutine: Coroutine[Any, Any, Any]
     call: ActorCall
     is_foreign: bool
     """Whether the coroutine does not refer to the actor, like the task of a client library."""
+
+    @property
+    def belongs_to_open_call(self) -> bool:
+        return self.call.is_open and not self.call.is_background
 
 
 class Scheduler:
@@ -87,9 +93,11 @@ class Scheduler:
         """The generators of the open streams."""
         self._is_async = is_async
         self._actor: Callable[[], object] = lambda: actor
+        """Returns the user's object. `detach` replaces this function by one that does not keep the object alive."""
         self._observer = observer
         self._present_scope: ContextVar[Scope | None] = ContextVar("durable call", default=None)
         self._no_call = Scope(self.background)
+        """The scope of code that has inherited none."""
         self._thread_id: int | None = None
         """The thread that runs the present step."""
         self._hold: object | None = None
@@ -121,6 +129,7 @@ class Scheduler:
         return call if call.stage.is_open else self.background
 
     def holds_mutex(self) -> bool:
+        """Whether the running code has the mutex: as a part of the present hold, or else as the present step."""
         if self._hold is not None:
             return self.scope.hold is self._hold
         return self._thread_id == threading.get_ident()
@@ -134,25 +143,36 @@ class Scheduler:
         `holds_mutex` is true there, but this is false."""
         return self._thread_id == threading.get_ident()
 
+    def _all_tasks(self) -> list[_Task]:
+        """Returns the bodies and the tasks that they have started. The dicts are copied first, here and below, because
+        the event loop may change them while another thread asks."""
+        return [*self._bodies.copy().values(), *self._children.copy().values()]
+
     def coroutines(self) -> list[Any]:
         """Returns the coroutines and generators of the object's calls and tasks."""
-        tasks = (*self._bodies.copy().values(), *self._children.copy().values())
-        return [*(task.coroutine for task in tasks), *self.generators.copy().values()]
+        coroutines = [task.coroutine for task in self._all_tasks()]
+        return [*coroutines, *self.generators.copy().values()]
 
     def open_calls(self) -> list[ActorCall]:
         """Returns the async calls and the streams whose bodies have begun and not ended."""
-        return [*(task.call for task in self._bodies.copy().values()), *self.generators.copy()]
+        async_calls = [body.call for body in self._bodies.copy().values()]
+        streams = list(self.generators.copy())
+        return async_calls + streams
 
     def tasks_of(self, call: ActorCall) -> dict[asyncio.Task[Any], Any]:
         """Returns the task of the call's body and those that the call has started, each with its coroutine."""
-        return {task: each.coroutine for task, each in (self._bodies | self._children).items() if each.call is call}
+        tasks = self._bodies | self._children
+        return {task: details.coroutine for task, details in tasks.items() if details.call is call}
 
     def coroutines_stopped_by(self, call: ActorCall) -> list[Any]:
         """Returns the coroutines and generators that cannot continue while this call keeps the mutex."""
-        tasks = [*self._bodies.copy().values(), *self._children.copy().values()]
-        # A task that does not refer to the actor needs the mutex only while its call is open (`_needs_mutex`).
-        needing_mutex = [x for x in tasks if not x.is_foreign or (x.call.is_open and not x.call.is_background)]
-        return [*(x.coroutine for x in needing_mutex if x.call is not call), *self.generators.copy().values()]
+        stopped = []
+        for task in self._all_tasks():
+            # A task that does not refer to the actor needs the mutex only while its call is open (`_needs_mutex`).
+            needs_mutex = not task.is_foreign or task.belongs_to_open_call
+            if needs_mutex and task.call is not call:
+                stopped.append(task.coroutine)
+        return [*stopped, *self.generators.copy().values()]
 
     def task_starters(self) -> list[ActorCall]:
         """Returns the calls that have started the running tasks which refer to the actor."""
@@ -169,10 +189,13 @@ class Scheduler:
         return _Scoped(self, scope)
 
     def _install_task_factory(self) -> None:
-        if (loop := cpython.running_loop()) is not None:
-            self.loop = loop if self._is_async else None
-            if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
-                loop.set_task_factory(_TaskFactory(factory))
+        loop = cpython.running_loop()
+        if loop is None:
+            return
+        self.loop = loop if self._is_async else None
+        factory = loop.get_task_factory()
+        if not isinstance(factory, _TaskFactory):
+            loop.set_task_factory(_TaskFactory(factory))
 
     # -- steps and holds ----------------------------------------------------------------------------------------------
 
@@ -209,11 +232,13 @@ class Scheduler:
             return contextlib.nullcontext()
         self._install_task_factory()
         outer = self.scope
-        return _Hold(self, Scope(outer.call, object(), outer.once_ids))
+        token = object()
+        return _Hold(self, Scope(outer.call, token, outer.once_ids))
 
     def pause(self) -> object | None:
         """Releases the mutex in the middle of a body. Returns the body's hold, for `resume`."""
-        hold, self._hold = self._hold, None
+        hold = self._hold
+        self._hold = None
         self.leave()
         return hold
 
@@ -237,7 +262,8 @@ class Scheduler:
     async def run_body(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Runs the body of an async method. The caller has begun the first step, and so has the mutex. When the body
         ends, the caller has the mutex again, and can run the call's last dirty check."""
-        task, call = asyncio.current_task(), self.scope.call
+        task = asyncio.current_task()
+        call = self.scope.call
         assert task is not None
         self._bodies[task] = _Task(coroutine, call, is_foreign=False)
         if self._has_ended:  # another thread has called `cancel_all` since this step began
@@ -246,11 +272,11 @@ class Scheduler:
             return await self._steps(coroutine, call.name)
         finally:
             del self._bodies[task]
-            # Take back the cancellation by `cancel_all`, because the call may run again in this task. `uncancel`
-            # returns how many cancellations remain. If one does, the caller has cancelled the call too, and
-            # `has_cancelled` must be false.
-            if call in self._cancelled and task.uncancel():
-                self._cancelled.remove(call)
+            if call in self._cancelled:
+                # Take back the cancellation by `cancel_all`, because the call may run again in this task.
+                remaining_cancellations = task.uncancel()
+                if remaining_cancellations:  # the caller has cancelled the call too, so `has_cancelled` must be false
+                    self._cancelled.remove(call)
             del task  # the task will hold the body's exception, whose traceback holds this frame
 
     async def run_task(self, coroutine: Coroutine[Any, Any, T], *, is_foreign: bool = False) -> T:
@@ -273,6 +299,7 @@ class Scheduler:
         """Does what `await coroutine` does, and gives the mutex up while the coroutine is suspended."""
         thrown: BaseException | None = None
         while True:
+            # Run one step, up to the coroutine's next suspension.
             try:
                 awaited = coroutine.send(None) if thrown is None else coroutine.throw(thrown)
             except StopIteration as end:
@@ -280,6 +307,8 @@ class Scheduler:
             except BaseException:
                 awaited = thrown = None  # either may hold the exception, whose traceback holds this frame
                 raise
+
+            # Without the mutex, let the asyncio task wait for what the coroutine awaits.
             self.leave()
             try:
                 thrown = yield awaited
@@ -288,6 +317,8 @@ class Scheduler:
                 raise
             except BaseException as failure:  # the task passes on a cancellation, or the exception of `awaited`
                 thrown = failure
+
+            # Get the mutex back for the next step.
             while self._needs_mutex(is_foreign):
                 try:
                     yield from self.enter(Suspending(), name).__await__()
@@ -333,14 +364,16 @@ class Scheduler:
         `has_neighbours`: whether other durable objects share the process, as entities do. A task that does not refer to
         the actor is then never cancelled, because it may serve all of them, like the task of a shared HTTP client."""
         self._has_ended = True
-        for task, each in (*self._bodies.copy().items(), *self._children.copy().items()):
-            has_own_starter = each.call is constructor or (each.call.is_open and not each.call.is_background)
-            if not each.is_foreign or (has_own_starter and not has_neighbours):
+        for task, details in (*self._bodies.copy().items(), *self._children.copy().items()):
+            has_own_starter = details.call is constructor or details.belongs_to_open_call
+            serves_only_this_object = has_own_starter and not has_neighbours
+            if not details.is_foreign or serves_only_this_object:
                 self._cancel_soon(task)
 
     def detach(self, actor: Callable[[], object]) -> None:
         """Stops keeping the discarded object alive. `actor`: returns the object, without holding it."""
-        self._actor, self._observer = actor, _NoObserver()
+        self._actor = actor
+        self._observer = _NoObserver()
         self.background.failure = None
 
     def _cancel_soon(self, task: asyncio.Task[Any]) -> None:
@@ -360,9 +393,13 @@ class Scheduler:
 
 
 def _refers_to(coroutine: Any, actor: object) -> bool:
-    """Whether the actor is an argument of the coroutine, or a variable of its closure."""
-    variables = cpython.variables_of_coroutine(coroutine)
-    return any(each is actor or (type(each) is types.MethodType and each.__self__ is actor) for each in variables)
+    """Whether the actor, or a method of it, is an argument of the coroutine or a variable of its closure."""
+    for value in cpython.variables_of_coroutine(coroutine):
+        if value is actor:
+            return True
+        if type(value) is types.MethodType and value.__self__ is actor:
+            return True
+    return False
 
 
 _SCHEDULER: Final[ContextVar[Scheduler | None]] = ContextVar("durable scheduler", default=None)
@@ -380,7 +417,8 @@ class _Scoped:
     `contextlib.contextmanager` would cost several times as much."""
 
     def __init__(self, scheduler: Scheduler, scope: Scope) -> None:
-        self._scheduler, self._scope = scheduler, scope
+        self._scheduler = scheduler
+        self._scope = scope
 
     def __enter__(self) -> None:
         self._scope_token = self._scheduler._present_scope.set(self._scope)
@@ -410,7 +448,8 @@ class _Hold(_Scoped):
 class _TaskFactory:
     """Hands each task that a durable object's code starts to its scheduler. Other tasks are created as before."""
 
-    def __init__(self, earlier: Any) -> None:
+    def __init__(self, earlier: Callable[..., asyncio.Future[Any]] | None) -> None:
+        """`earlier`: the factory that the event loop had before, if any."""
         self._earlier = earlier
 
     def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
@@ -419,6 +458,7 @@ class _TaskFactory:
                 return asyncio.Task(wrapped, loop=loop, **options)
             return self._earlier(loop, wrapped, **options)
 
-        if (scheduler := _SCHEDULER.get()) is None or not asyncio.iscoroutine(coroutine):
+        scheduler = _SCHEDULER.get()
+        if scheduler is None or not asyncio.iscoroutine(coroutine):
             return create(coroutine)
         return scheduler.adopt(coroutine, create)

@@ -33,17 +33,25 @@ class ActorThreads:
         """Returns whether a thread that refers to the actor is running, or was at the last poll. `author`: the call
         that has run since the last poll, and so counts as the starter of any new thread."""
         earlier = self.running
-        if (threads := threading.enumerate()) != self._known:
-            new, self._known = set(outside_pools(threads)).difference(self._known), threads
-            alive = {thread: earlier[thread] for thread in threads if thread in earlier}
-            self.running = alive | dict.fromkeys(filter(self._has_the_actor, new), author)
+        threads = threading.enumerate()
+        if threads != self._known:
+            new_threads = set(outside_pools(threads)).difference(self._known)
+            self._known = threads
+            running = {thread: earlier[thread] for thread in threads if thread in earlier}
+            for thread in new_threads:
+                if self._has_the_actor(thread):
+                    running[thread] = author
+            self.running = running  # replaced as a whole, because the watchdog's thread reads it
         return bool(earlier or self.running)
 
     def starters(self) -> list[ActorCall]:
         """Returns the calls that have started a thread which still refers to the actor. Each thread is examined again,
         because an executor's thread may have referred to the actor only during one job."""
-        started = self.running.items()
-        return [call for thread, call in started if call and thread.is_alive() and self._has_the_actor(thread)]
+        calls = []
+        for thread, call in self.running.items():
+            if call is not None and thread.is_alive() and self._has_the_actor(thread):
+                calls.append(call)
+        return calls
 
     def _has_the_actor(self, thread: threading.Thread) -> bool:
-        return any(each is self._actor for each in reachable([thread], limit=OBJECTS_MAX))
+        return any(part is self._actor for part in reachable([thread], limit=OBJECTS_MAX))

@@ -87,7 +87,7 @@ class BackgroundThread:
         self._pool.stop_lingering()
 
     def submit(self, job: Callable[[], Any]) -> Future[Any]:
-        """Raises `RuntimeError` if the process can start no thread. The job then never runs."""
+        """Queues the job. Raises `RuntimeError` if the process can start no thread, and the job then never runs."""
         future: Future[Any] = Future()
         with self._lock:
             if not self._is_running:
@@ -109,7 +109,8 @@ class BackgroundThread:
 
 def submit_once(job: Callable[[], Any]) -> Future[Any]:
     """Runs the job in a thread that ends with the job."""
-    (pool := WorkerPool()).stop_lingering()
+    pool = WorkerPool()
+    pool.stop_lingering()
     return pool.submit(job)
 
 
@@ -131,7 +132,8 @@ class Blocking:
 
     async def wait(self, latch: Latch, timeout_s: float | None = None) -> None:
         # The second `acquire` blocks until `open_all` releases the lock.
-        (woken := threading.Lock()).acquire()
+        woken = threading.Lock()
+        woken.acquire()
         latch.waiters.append(woken)
         try:
             if not latch.is_open:
@@ -147,7 +149,8 @@ class Suspending:
 
     async def wait(self, latch: Latch, timeout_s: float | None = None) -> None:
         loop = asyncio.get_running_loop()
-        latch.waiters.append(woken := loop.create_future())
+        woken = loop.create_future()
+        latch.waiters.append(woken)
         timer = None if timeout_s is None else loop.call_later(timeout_s, _resume, woken)
         try:
             if not latch.is_open:
@@ -186,7 +189,8 @@ class Timers:
 
         def begin_task() -> None:
             if not self._closed.is_set():
-                _TIMER_TASKS.add(task := asyncio.create_task(job(Suspending())))
+                task = asyncio.create_task(job(Suspending()))
+                _TIMER_TASKS.add(task)
                 task.add_done_callback(_TIMER_TASKS.discard)
 
         if loop is None:
