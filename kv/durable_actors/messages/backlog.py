@@ -53,17 +53,23 @@ def _proves_none_due(store: Client, prefix: str, until_s: float) -> bool:
             return False
         first_due_ms = math.inf
         for page in _pages(store, prefix, until_s):
-            if (first_due_ms := min(first_due_ms, _first_due_ms(page))) <= time_of_day_ms(store):
+            first_due_ms = min(first_due_ms, _first_due_ms(page))
+            if first_due_ms <= time_of_day_ms(store):
                 return False
-        if (written := writes_so_far(store, subscription)) is None:
+        written = writes_so_far(store, subscription)
+        if written is None:
             return False
     return min(first_due_ms, _first_due_ms(written)) > time_of_day_ms(store)
 
 
 def _first_due_ms(messages: Mapping[str, Encoded]) -> float:
     """Returns the earliest due time of these messages, apart from the failed ones; infinity if there is none."""
-    waiting = (decode_listed(value, False) for key, value in messages.items() if not is_failed_message(key))
-    return min((StoredMessage.summary_of(value).due_ms for value in waiting), default=math.inf)
+    first_due_ms = math.inf
+    for key, value in messages.items():
+        if not is_failed_message(key):
+            message = StoredMessage.summary_of(decode_listed(value, allow_pickle=False))
+            first_due_ms = min(first_due_ms, message.due_ms)
+    return first_due_ms
 
 
 def _pages(store: Client, prefix: str, until_s: float) -> Iterator[dict[str, Encoded]]:
@@ -74,5 +80,5 @@ def _pages(store: Client, prefix: str, until_s: float) -> Iterator[dict[str, Enc
         yield {key: found.value for key, found in page.items()}
         if not has_more:
             return
-        start_after = next(reversed(page))
+        start_after = next(reversed(page))  # the page's last key
     raise Timeout("the messages were not all read in time: wait again")

@@ -69,7 +69,7 @@ async def deliver(
     instance: DurableInstance,
     waiter: CallWaiter,
     message: DueMessage,
-    has_queue: Callable[[], bool] = bool,
+    has_queue: Callable[[], bool] = lambda: False,
     hooks: CallHooks = ACTOR_HOOKS,
 ) -> bool:
     """Applies a message, unless it is no longer waiting. Returns False if the method was cancelled while it waited for
@@ -79,7 +79,7 @@ async def deliver(
     itself has caused is stored with the message instead.
 
     `has_queue`: returns whether calls wait for this instance in a queue other than its mutex, as they do in an entity's
-    host. The default, `bool`, returns False. Only a warning depends on it."""
+    host. Only a warning depends on it."""
     # Ray queues the calls of such an actor, and does not say whether there are any. So assume that there are.
     if instance.process.takes_one_call_at_a_time():
         has_queue = lambda: True  # noqa: E731
@@ -92,24 +92,32 @@ class _BlockedCalls:
     thread (calls/watchdog.py) calls `check` periodically."""
 
     def __init__(self, live: LiveObject, has_queue: Callable[[], bool]) -> None:
-        self._mutex, self._has_queue = live.scheduler.mutex, has_queue
-        self._names = live.scheduler.call.name, live.current.key
+        self._mutex = live.scheduler.mutex
+        self._has_queue = has_queue
+        self._call_name = live.scheduler.call.name
+        self._target = live.current.key
         self._since_s: float | None = None
         """Since when calls have been waiting, or when the last warning was given. None: no call waits."""
         self._warn: Callable[..., None] = warn_of_event
         """The first warning is logged. After that, `renew_event` keeps the warning current in the actor's notes."""
 
     def check(self, now_s: float) -> None:
-        self._since_s = (self._since_s or now_s) if self._mutex.has_waiters or self._has_queue() else None
-        if self._since_s is not None and now_s - self._since_s >= watchdog.LONG_S:
+        if not self._mutex.has_waiters and not self._has_queue():
+            self._since_s = None
+            return
+        if self._since_s is None:
+            self._since_s = now_s
+        if now_s - self._since_s >= watchdog.LONG_S:
             self._warn(
                 "%s of %r has run for over %g s, and a message runs alone, so any call waits for it. If the method "
                 "waits for another entity, ask that entity by kv.send, and let it answer by kv.send. If the method "
                 "waits for a call or task of its own object, let that code continue the work by kv.send",
-                *self._names,
+                self._call_name,
+                self._target,
                 watchdog.LONG_S,
             )
-            self._since_s, self._warn = now_s, renew_event
+            self._since_s = now_s
+            self._warn = renew_event
 
 
 class _Delivery:
@@ -120,8 +128,11 @@ class _Delivery:
 
     def __init__(self, instance: DurableInstance, due: DueMessage, has_queue: Callable[[], bool]) -> None:
         """Takes the arguments of `deliver`, and does not keep the instance."""
-        self._due, self._has_queue, self._has_own_process = due, has_queue, instance.process.has_own_process
+        self._due = due
+        self._has_queue = has_queue
+        self._has_own_process = instance.process.has_own_process
         self._latest: _Run | None = None
+        """The last run. None: the call has not reached an object."""
         # `is_stale` lets a delivery that does nothing skip the comparison of the head key. After a deletion of the
         # state, that comparison would fail, and the target would load again and so create the state anew.
         self.method = Method(
@@ -147,9 +158,13 @@ class _Delivery:
         except KeyChanged:  # the message was removed or rewritten during the run, so the run was undone
             return True
         except BaseException as failure:
-            if self._latest is None or (cause := self._latest.own_fault(failure)) is None:
+            if self._latest is None:
                 raise
-            if not (self._has_own_process and isinstance(failure, SystemExit)):
+            cause = self._latest.own_fault(failure)
+            if cause is None:
+                raise
+            exits_the_process = self._has_own_process and isinstance(failure, SystemExit)
+            if not exits_the_process:
                 await self._latest.store_attempt(waiter, cause)
                 return True
             with contextlib.suppress(RaftActorsError):  # the process has to exit in any case
@@ -157,9 +172,12 @@ class _Delivery:
             raise
         finally:
             cause = None  # its traceback may hold this frame
-        if (latest := self._latest) is not None and latest.failure is not None:
+        latest = self._latest
+        if latest is None:
+            return True
+        if latest.failure is not None:
             await latest.report(waiter, latest.failure)
-        return latest is None or not latest.keeps_place
+        return not latest.keeps_place
 
     def close(self) -> None:
         """Ends the reference cycles through `method` and through tracebacks, which would keep the target's object."""
@@ -185,12 +203,17 @@ class _Run:
     """Set in step 2."""
 
     def __init__(self, live: LiveObject, due: DueMessage, *, has_own_process: bool) -> None:
-        self._live, self._due, self._has_own_process = live, due, has_own_process
-        self._call, self._store = live.scheduler.call, live.current.store
+        self._live = live
+        self._due = due
+        self._has_own_process = has_own_process
+        self._call = live.scheduler.call
+        self._store = live.current.store
         self.has_met_uncommitted_change = False
         """Whether the run has ended at step 1."""
-        self._has_begun = self._has_met_lock = False
-        """Whether the run has reached step 3, and whether `LockWaits` has cancelled the method."""
+        self._has_begun = False
+        """Whether the run has reached step 3."""
+        self._has_met_lock = False
+        """Whether `LockWaits` has cancelled the method."""
         self.failure: BaseException | None = None
         """What the method has raised, if that is the message's own fault."""
         self._is_kept_as_failed = False
@@ -200,19 +223,24 @@ class _Run:
     # -- under the mutex ----------------------------------------------------------------------------------------------
 
     async def apply(self) -> None:
-        """Takes steps 1 to 3."""
+        """Takes steps 1 to 3 at the top of this file."""
         self.has_met_uncommitted_change = self._live.is_changing_key(self._due.key)
         if self.has_met_uncommitted_change:
             return
-        if (found := await self._read(self._due.key)) is None or found.version != self._due.version:
+
+        found = await self._read(self._due.key)
+        if found is None or found.version != self._due.version:
             return
-        self._message, self._has_begun = StoredMessage.decode_leniently(found.value), True
+
+        self._message = StoredMessage.decode_leniently(found.value)
+        self._has_begun = True
         is_delayed = bool(self._message.due_ms or timer_of_message(self._due.key))
         self._call.is_timer = is_delayed and self._message.sender is None
         # From here on the call compares the head key, even if the method raises without a change. The method may raise
         # only because the object is out of date, for example after an operator has replaced the state.
         self._live.require_commit()
-        if (failure := await self._invoke(found.value)) is None:
+        failure = await self._invoke(found.value)
+        if failure is None:
             self._delete_key()
             return
         try:
@@ -225,19 +253,17 @@ class _Run:
             return await self._store.aio.get_versioned(key, consistency="linearizable")
         return self._store.get_versioned(key, consistency="linearizable")
 
-    async def _invoke(self, stored: Any) -> BaseException | None:
+    async def _invoke(self, stored: object) -> BaseException | None:
         """Runs the message's method. Returns what the method has raised, or None. Also returns the error if the message
         cannot be decoded, or if a new version of the class lacks the method."""
         try:
             message = StoredMessage.decode(stored)
             method = getattr(self._live.actor, message.method)
             args, kwargs = self._live.codec.decode(message.data)
-            if not (inspect.iscoroutine(result := method(*args, **kwargs)) and self._live.is_async):
-                if discard_coroutine(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
-                    raise InvalidArgument(
-                        f"{message.method} has returned a coroutine or a generator, which has not run: let it do the "
-                        "work"
-                    )
+            result = method(*args, **kwargs)
+            has_to_await = inspect.iscoroutine(result) and self._live.is_async
+            if not has_to_await:
+                _require_finished(result, message.method)
                 return None
         except BaseException as failure:
             return failure
@@ -280,37 +306,44 @@ class _Run:
 
     def _delete_key(self) -> None:
         """Adds the removal of the message's key to the next checkpoint, on the condition of the key's version."""
-        size_bytes = len(self._store.encode(self._message.encode()).data)
-        self._live.enqueue(removal := KeyChange(self._due.key, MISSING, -size_bytes, self._due.version))
+        removal = KeyChange(self._due.key, MISSING, -self._message_bytes(), self._due.version)
+        self._live.enqueue(removal)
         items = self._live.unsent.items
         # Move the removal before the method's own messages. A timer's method may have set the same timer again, and
         # only the last change of a key takes effect.
         if len(items) > 1:
             items[:] = [removal, *items[:-1]]
 
+    def _message_bytes(self) -> int:
+        """Returns the size of the waiting message in the store."""
+        return len(self._store.encode(self._message.encode()).data)
+
     async def _keep_as_failed(self, failure: BaseException) -> None:
         """Replaces the waiting message by a failed message, in the checkpoint that has the method's changes.
 
         Equal failed messages share one key with a count. An operator may lower that count before the commit, so the
         commit also requires the version of that key."""
-        live, message = self._live, self._with_attempt(failure)
+        live = self._live
+        message = self._with_attempt(failure)
         message = message._replace(timer=message.timer or timer_of_message(self._due.key))
         key = failed_message_key(live.current.key, message)
         try:
             # A queued checkpoint may change the count too, so wait for its commit before reading the count.
             await live.committer.drain(Suspending() if live.is_async else Blocking())
             found = await self._read(key)
-            count = 1 if found is None else StoredMessage.summary_of(found.value).equal_count + 1
+            count = 1
+            if found is not None:
+                count += StoredMessage.summary_of(found.value).equal_count
             value = self._store.encode(message._replace(equal_count=count).encode())
         except BaseException as cause:  # the changes must not be committed while the message still waits
             self._call.failure = cause if isinstance(cause, Exception) else None
             live.committer.close(self._call.failure)
             raise
         self._delete_key()
+        required_version = 0 if found is None else found.version  # 0: the key must be missing
         # Declare the size of the waiting message, without the added error. The removal and this write then add up to
-        # no growth, so the commit may use the overdraft of a full store.
-        size_bytes = len(self._store.encode(self._message.encode()).data)
-        live.enqueue(KeyChange(key, value, size_bytes, 0 if found is None else found.version))
+        # no growth, so the commit may use the overdraft of a full store: a margin beyond the quota.
+        live.enqueue(KeyChange(key, value, self._message_bytes(), required_version))
         self._is_kept_as_failed = True
 
     def _warn_if_starved(self) -> None:
@@ -330,15 +363,21 @@ class _Run:
         """Decides who has caused the exception that the delivery's call has raised. Returns the cause if it is the
         message: its method, or changes that could not be saved. Returns None if it is the target or the store, as in an
         outage or a full store. No attempt is counted then."""
-        if (rejection := self._call.failure) is None:
-            # The call raises a copy of an error of `kv.send` or `kv.enqueue`, so `is` would not recognise that error.
-            is_outgoing_error = isinstance(raised, Exception) and self._live.is_outgoing_error(self.failure)
-            return self.failure if raised is self.failure or is_outgoing_error else None
-        is_of_the_store = isinstance(rejection, (*NO_STORE, StoreFull))
-        return rejection if self._has_begun and not is_of_the_store else None
+        rejection = self._call.failure
+        if rejection is not None:  # the call's changes could not be committed
+            is_of_the_store = isinstance(rejection, (*NO_STORE, StoreFull))
+            if self._has_begun and not is_of_the_store:
+                return rejection
+            return None
+        # The call raises a copy of an error of `kv.send` or `kv.enqueue`, so `is` would not recognise that error.
+        is_outgoing_error = isinstance(raised, Exception) and self._live.is_outgoing_error(self.failure)
+        if raised is self.failure or is_outgoing_error:
+            return self.failure
+        return None
 
     def forget_errors(self) -> None:
-        self.failure = self._call.failure = None
+        self.failure = None
+        self._call.failure = None
 
     async def report(self, waiter: CallWaiter, failure: BaseException) -> None:
         """Logs the method's exception after the call's commit. Counts an attempt, unless the message is kept as
@@ -358,12 +397,15 @@ class _Run:
         lets the message pause. The write is a store commit of its own, and changes no attribute. So it is safe even if
         the target's object was discarded."""
         self._log("the message to %s of %r has failed without an effect, and will run again: %s", failure)
-        key, value = self._due.key, self._with_attempt(failure).encode()
+        key = self._due.key
+        value = self._with_attempt(failure).encode()
         commit = EncodedCommit.of(self._store, {key: self._due.version}, {key: value})
         await _blocking(waiter, partial(commit.send, self._store, may_overdraw=True))
 
     def _with_attempt(self, failure: BaseException) -> StoredMessage:
-        message, now_ms = self._message, time_of_day_ms(self._store)
+        """Returns the message with one more attempt, which has just ended with `failure`."""
+        message = self._message
+        now_ms = time_of_day_ms(self._store)
         return message._replace(
             sent_ms=message.sent_ms or now_ms,
             attempts=message.attempts + 1,
@@ -372,14 +414,23 @@ class _Run:
         )
 
     def _error(self, failure: BaseException) -> str:
-        """Returns the text for `StoredMessage.error`. Multiplying by the bool adds the remark on the lock only if it
-        applies."""
-        text = _error_text(failure) + ": at an asyncio.Lock that another call or task holds" * self._has_met_lock
+        """Returns the text for `StoredMessage.error`."""
+        text = _error_text(failure)
+        if self._has_met_lock:
+            text += ": at an asyncio.Lock that another call or task holds"
         return text.encode(errors="replace")[:ERROR_BYTES_MAX].decode(errors="ignore")
 
     def _log(self, text: str, failure: BaseException) -> None:
         """No caller gets the exception, so the log needs its traceback."""
         log_error(text, self._due.method, self._live.current.key, self._error(failure), exc_info=failure)
+
+
+def _require_finished(result: object, method: str) -> None:
+    """Raises `InvalidArgument` if the method's result is work that nobody would run."""
+    if discard_coroutine(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise InvalidArgument(
+            f"{method} has returned a coroutine or a generator, which has not run: let it do the work"
+        )
 
 
 async def _failure_of(method: Awaitable[object]) -> BaseException | None:
@@ -393,7 +444,11 @@ async def _failure_of(method: Awaitable[object]) -> BaseException | None:
 
 
 def _is_cancelled_from_outside(live: LiveObject) -> bool:
-    return live.is_async and (task := asyncio.current_task()) is not None and task.cancelling() > 0
+    """Whether the delivery's own task is being cancelled. `LockWaits` cancels only the method's task."""
+    if not live.is_async:
+        return False
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0
 
 
 def _error_text(failure: BaseException) -> str:
@@ -402,12 +457,23 @@ def _error_text(failure: BaseException) -> str:
     The exception's text is added only for errors of raft-actors and for a missing method. Any other text may hold a
     password, which must not reach the store and its backups."""
     text = type(failure).__name__
-    frames = [(x.f_globals.get("__name__", ""), x.f_code, line) for x, line in traceback.walk_tb(failure.__traceback__)]
-    if users := [(code, line) for module, code, line in frames if not module.startswith(("raft_actors.", "asyncio."))]:
-        text += f" ({os.path.basename(users[-1][0].co_filename)}:{users[-1][1]})"
-    if isinstance(failure, RaftActorsError) or (isinstance(failure, AttributeError) and not users):
+    users_line = _last_line_of_user(failure)
+    if users_line is not None:
+        text += f" ({users_line})"
+    is_missing_method = isinstance(failure, AttributeError) and users_line is None
+    if isinstance(failure, RaftActorsError) or is_missing_method:
         text += f": {failure}"
     return text
+
+
+def _last_line_of_user(failure: BaseException) -> str | None:
+    """Returns the traceback's last line outside raft-actors and asyncio, such as "wallet.py:31", if there is one."""
+    last_line = None
+    for frame, line_number in traceback.walk_tb(failure.__traceback__):
+        module = frame.f_globals.get("__name__", "")
+        if not module.startswith(("raft_actors.", "asyncio.")):
+            last_line = f"{os.path.basename(frame.f_code.co_filename)}:{line_number}"
+    return last_line
 
 
 async def _blocking(waiter: CallWaiter, job: Callable[[], object]) -> None:
@@ -415,7 +481,8 @@ async def _blocking(waiter: CallWaiter, job: Callable[[], object]) -> None:
     if waiter.may_call_store:
         job()
         return
-    future, ended = submit_once(job), Latch()
+    future = submit_once(job)
+    ended = Latch()
     future.add_done_callback(lambda _: ended.open())
     await waiter.wait(ended)
     future.result()

@@ -58,8 +58,10 @@ def is_waiting(store: Client, message: DueMessage) -> bool:
     An interrupted deletion of a state may have left one of the state's timers. Delivering that timer would create the
     state again. So this function removes such a timer, and returns False."""
     keys = ActorKeys(target_of_message(message.key))
-    is_stored = version_of(message.key) == message.version
-    if not message.key.startswith(keys.own_messages) or store.contains(keys.manifest, consistency="linearizable"):
+    is_stored = version_of(message.key) == message.version  # a condition, which the store evaluates
+    is_own_message = message.key.startswith(keys.own_messages)
+    is_left_over = is_own_message and not store.contains(keys.manifest, consistency="linearizable")
+    if not is_left_over:
         return store.commit(compare=[is_stored]).held
     # The state may have been created anew since the check above. A new state's timers are written in the same commit as
     # its manifest, so the condition that there is no manifest protects those timers.
@@ -76,9 +78,9 @@ class Dispatcher:
         prefix: str,
         cls: type,
         deliver: Callable[[DueMessage], Future[bool]],
-        is_mine: Callable[[str], bool] = bool,
+        is_mine: Callable[[str], bool] = lambda _: True,
         *,
-        is_blocked: Callable[[], bool] = bool,
+        is_blocked: Callable[[], bool] = lambda: False,
     ) -> None:
         """Starts the two threads, and does not block.
 
@@ -88,9 +90,14 @@ class Dispatcher:
         `is_mine`: whether this dispatcher serves the target with that key. The default accepts every key.
         `is_blocked`: whether deliveries cannot proceed while the thread that calls `settle` waits, for example because
             that thread runs the target's event loop. The default returns False. Only tests need it."""
-        self._store, self._prefix, self._cls = store, prefix, cls
+        self._store = store
+        self._prefix = prefix
+        self._cls = cls
         self._seen_methods: set[str] = set()
-        self._deliver, self._is_mine, self._is_blocked = deliver, is_mine, is_blocked
+        """The methods that `_check_method` has looked for in the class."""
+        self._deliver = deliver
+        self._is_mine = is_mine
+        self._is_blocked = is_blocked
         self._changed = threading.Condition()
         self._schedule = Schedule()
         self._watch: PagedWatch | None = None
@@ -99,16 +106,19 @@ class Dispatcher:
         until then, because an earlier message of its target could still be missing."""
         self._is_closed = False
         self._suspended_targets: set[str] = set()
+        """The targets whose deliveries are inside `suspending`."""
         self._ended_count = 0
         """How many deliveries have ended."""
         # A stand-in is the in-memory store of a test, which has a simulated clock and needs no Ray.
-        self._needs_ray = (stand_in := stand_in_of(store)) is None
+        stand_in = stand_in_of(store)
+        self._needs_ray = stand_in is None
         self._ended_connection: str | None = None
         """The connection to Ray whose end has closed this dispatcher."""
         self._alarms = set() if stand_in is None else stand_in.alarms
         """The objects that a test's clock waits for when it advances. This dispatcher adds itself. With a real store,
         nothing reads the set."""
-        if (scope := scope_of(store)) is not None:  # the store belongs to a test, and ends with that test
+        scope = scope_of(store)
+        if scope is not None:  # the store belongs to a test, and ends with that test
             scope.at_end(self, Dispatcher.close)
         self._alarms.add(self)
         _RUNNING.add(self)
@@ -145,8 +155,9 @@ class Dispatcher:
     def _keep_watching(self) -> None:
         while not self._is_closed:
             try:
-                with watch_in_pages(self._store, self._prefix) as self._watch:
-                    self._follow(self._watch)
+                with watch_in_pages(self._store, self._prefix) as watch:
+                    self._watch = watch  # so that `close` can end the wait for writes
+                    self._follow(watch)
             except Exception as failure:  # whatever it is, the messages must not wait for ever
                 with self._changed:
                     if self.is_synced and not self._is_closed:
@@ -180,13 +191,15 @@ class Dispatcher:
             if not self.is_synced:
                 self._note(changes)
                 changes = {}
-        changes.update(dict.fromkeys(unseen_versions))  # these messages were removed while nothing watched them
+        for key in unseen_versions:
+            changes[key] = None  # the message was removed while nothing watched it
         self._note(changes)
         with self._changed:
             self.is_synced = True
             self._changed.notify_all()
 
     def _note(self, changes: Batch) -> None:
+        """Applies these changes to the schedule. A value of None means that the message was removed."""
         with self._changed:
             now_ms = time_of_day_ms(self._store)
             for key, found in changes.items():
@@ -236,18 +249,27 @@ class Dispatcher:
     def _wait_for_message(self) -> DueMessage | None:
         """Waits until a message can be delivered, and returns it. Returns None when the dispatcher is closed."""
         with self._changed:
-            while self._changed.wait_for(lambda: self.is_synced or self._is_closed) and not self._is_closed:
+            while True:
+                self._changed.wait_for(lambda: self.is_synced or self._is_closed)
+                if self._is_closed:
+                    return None
                 now_ms = time_of_day_ms(self._store)
-                if (message := self._schedule.begin_next(now_ms)) is not None:
+                message = self._schedule.begin_next(now_ms)
+                if message is not None:
                     return message
                 self._changed.notify_all()  # for `settle`
                 next_ms = self._schedule.next_event_ms()
-                self._changed.wait(None if next_ms is None else min((next_ms - now_ms) / 1000, SLEEP_S_MAX))
-            return None
+                if next_ms is None:
+                    self._changed.wait()
+                else:
+                    self._changed.wait(min((next_ms - now_ms) / 1000, SLEEP_S_MAX))
 
     def _note_ending(self, message: DueMessage, delivery: Future[bool]) -> None:
         failure = CancelledError() if delivery.cancelled() else delivery.exception()
-        self._note_outcome(message, delivery.result() if failure is None else failure)
+        if failure is None:
+            self._note_outcome(message, delivery.result())
+        else:
+            self._note_outcome(message, failure)
 
     def _note_outcome(self, message: DueMessage, outcome: bool | BaseException) -> None:
         """Tells the schedule how a delivery has ended. `outcome`: the result or the exception of `deliver`'s future."""
@@ -272,7 +294,9 @@ class Dispatcher:
         with self._changed:
             # Leave out a time that has already passed. Otherwise the clock would advance only in tiny steps.
             next_ms = self._schedule.next_event_ms()
-            return next_ms if next_ms is not None and next_ms > time_of_day_ms(self._store) else None
+            if next_ms is None or next_ms <= time_of_day_ms(self._store):
+                return None
+            return next_ms
 
     @contextlib.contextmanager
     def suspending(self, message: DueMessage) -> Iterator[None]:
@@ -299,9 +323,11 @@ class Dispatcher:
         return self._ended_count
 
     def _read_versions(self) -> dict[str, int]:
+        """Returns the version of each stored message that this dispatcher has to deliver, by key. Blocks."""
         versions: dict[str, int] = {}
         while True:
-            page, has_more = read_page(self._store, self._prefix, next(reversed(versions), None), KEYS_AT_ONCE)
+            last_key = next(reversed(versions), None)
+            page, has_more = read_page(self._store, self._prefix, last_key, KEYS_AT_ONCE)
             versions |= {key: found.version for key, found in page.items()}
             if not has_more:
                 return {key: version for key, version in versions.items() if self._has_to_deliver(key)}

@@ -50,16 +50,15 @@ def prepare_messages(
     """Runs before the first commit of each load, as the `StartHook` (start/dependencies.py) of every object that can
     get messages. `sent`: the messages and queue items of this run of `__init__`. Returns the manifest to commit."""
     current = live.current
-    if not stored.exists:  # an interrupted deletion may have left timers, which must not fire on the new state
-        left = [(key, MISSING) for key, _ in current.store.scan_iter(current.keys.own_messages, limit=KEYS_AT_ONCE)]
-        for step in in_steps(left):
-            current.write(step)
+    if not stored.exists:
+        _delete_leftover_messages(current)
     if not sent:
         return manifest
     by_method = _by_method(current, sent)
     listed = Counter(manifest.sent_by_init)
-    # The number of times that this `__init__` needs each method in the list.
-    needed = Counter({method: max(1, len(_timer_names(messages))) for method, messages in by_method.items()})
+    needed = Counter[str]()  # how often this `__init__` needs each method in the list
+    for method, messages in by_method.items():
+        needed[method] = max(1, len(_timer_names(messages)))
     if needed <= listed:
         return manifest
 
@@ -70,20 +69,34 @@ def prepare_messages(
                 known_count = max(listed[method], list(waiting.values()).count(method))
                 if known_count < needed[method]:
                     _warn_of_further_timer(live, method, by_method[method])
-            elif not _send_to_new_method(live, stored.manifest, method, by_method[method], waiting):
-                del needed[method]
-    return replace(manifest, sent_by_init=tuple((listed | needed).elements()))
+            else:
+                is_decided = _send_to_new_method(live, stored.manifest, method, by_method[method], waiting)
+                if not is_decided:
+                    del needed[method]
+    new_list = listed | needed  # the higher count of each method
+    return replace(manifest, sent_by_init=tuple(new_list.elements()))
+
+
+def _delete_leftover_messages(current: CurrentInstance) -> None:
+    """An interrupted deletion may have left timers, which must not fire on the new state."""
+    leftovers = current.store.scan_iter(current.keys.own_messages, limit=KEYS_AT_ONCE)
+    removals = [(key, MISSING) for key, _ in leftovers]
+    for step in in_steps(removals):
+        current.write(step)
 
 
 def _by_method(current: CurrentInstance, outgoing: Iterable[Outgoing]) -> dict[str, list[KeyChange]]:
     """Returns the messages that one run of `__init__` has sent, by the name of the method that they call."""
     by_method: dict[str, list[KeyChange]] = {}
     # `__init__` may have replaced or cancelled a timer, so only the last change of each key counts.
-    for change in {each.key: each for each in outgoing if isinstance(each, KeyChange)}.values():
-        if change.value is not MISSING:
-            suffix = "" if change.key.startswith(current.keys.own_messages) else OF_ANOTHER_ENTITY
-            method = StoredMessage.decode(decode_listed(change.value, False)).method
-            by_method.setdefault(method + suffix, []).append(change)
+    last_changes = {change.key: change for change in outgoing if isinstance(change, KeyChange)}
+    for change in last_changes.values():
+        if change.value is MISSING:
+            continue
+        method = StoredMessage.decode(decode_listed(change.value, allow_pickle=False)).method
+        if not change.key.startswith(current.keys.own_messages):
+            method += OF_ANOTHER_ENTITY
+        by_method.setdefault(method, []).append(change)
     return by_method
 
 

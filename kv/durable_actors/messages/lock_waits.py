@@ -65,6 +65,7 @@ class LockWaits:
         return self._live.scheduler.coroutines_stopped_by(self._call)
 
     def _ask_locks_in(self, value: object) -> None:
+        """Notes for each lock inside this attribute whether it is held, and gives up if the attribute is large."""
         for count, part in enumerate(reachable([value], self._live.actor)):
             if count >= EARLY_SEARCH_OBJECTS_MAX or _item_count(part) > EARLY_SEARCH_OBJECTS_MAX:
                 self._large_attributes.append(value)

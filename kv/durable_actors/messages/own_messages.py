@@ -72,12 +72,14 @@ class OwnMessages:
     ) -> ActorManifest:
         """Runs before the first commit of each load. Adds the timers of `__init__` (init_messages.py), and notes
         whether the object has messages to itself."""
-        manifest, prefix = prepare_messages(live, stored, sent, manifest), live.current.keys.own_messages
+        manifest = prepare_messages(live, stored, sent, manifest)
+        prefix = live.current.keys.own_messages
         # Now, because a thread of `__init__` can send as soon as the load releases the mutex, which is before `follow`.
         live.on_outgoing = partial(self._note_outgoing, prefix)
-        self._has_messages |= any(_is_sent_to(prefix, item) for item in live.unsent.items)
-        if stored.exists:
-            self._has_messages |= bool(live.current.store.count(prefix, consistency="linearizable"))
+        if any(_is_sent_to(prefix, item) for item in live.unsent.items):
+            self._has_messages = True
+        if stored.exists and live.current.store.count(prefix, consistency="linearizable") > 0:
+            self._has_messages = True
         return manifest
 
     def follow(self, live: LiveObject) -> None:
@@ -103,7 +105,8 @@ class OwnMessages:
     # -- delivering ---------------------------------------------------------------------------------------------------
 
     def _start(self) -> None:
-        if (live := self._live()) is None:
+        live = self._live()
+        if live is None:
             return
         with self._lock:
             if self._dispatcher is None or self._dispatcher.needs_successor():
@@ -128,8 +131,10 @@ class OwnMessages:
 
     def _deliver_here(self, message: DueMessage) -> bool:
         """Blocks until the delivery has ended, and returns its result."""
-        if (instance := self._instance()) is None or (live := self._live()) is None:
-            return True
+        instance = self._instance()
+        live = self._live()
+        if instance is None or live is None:
+            return True  # the object was freed, and the message stays stored
         try:
             if live.is_async:
                 return _run_on(live.scheduler.loop, partial(deliver, instance, Suspending(), message))
@@ -142,8 +147,13 @@ class OwnMessages:
         """Returns whether deliveries have to wait for an event loop that cannot run while the calling thread waits.
         That is so if the object's loop belongs to the calling thread, or is stopped but not closed. A test's clock then
         must not wait for the deliveries."""
-        loop = None if (live := self._live()) is None else live.scheduler.loop
-        return loop is not None and not loop.is_closed() and (loop is cpython.running_loop() or not loop.is_running())
+        live = self._live()
+        if live is None:
+            return False
+        loop = live.scheduler.loop
+        if loop is None or loop.is_closed():
+            return False
+        return loop is cpython.running_loop() or not loop.is_running()
 
 
 def _is_sent_to(prefix: str, item: Outgoing) -> bool:
@@ -156,11 +166,17 @@ def _run_on(loop: asyncio.AbstractEventLoop | None, delivery: Callable[[], Corou
     """Runs a delivery on the object's event loop, and waits for the result. If that loop is closed before the delivery
     has ended, as at the end of each `asyncio.run`, runs the delivery on a new loop."""
     if loop is not None:
-        ended: Future[asyncio.Task[bool]] = Future()
+        ended: Future[asyncio.Task[bool]] = Future()  # gets the delivery's task once that task is done
+
+        def begin() -> None:
+            loop.create_task(delivery()).add_done_callback(ended.set_result)
+
         with contextlib.suppress(RuntimeError):  # the loop is closed
-            loop.call_soon_threadsafe(lambda: loop.create_task(delivery()).add_done_callback(ended.set_result))
-        while not (ended.done() or loop.is_closed()):
+            loop.call_soon_threadsafe(begin)
+        while not ended.done() and not loop.is_closed():
             wait([ended], LOOP_POLL_S)
-        if ended.done() and not ended.result().cancelled():
-            return ended.result().result()
+        if ended.done():
+            task = ended.result()
+            if not task.cancelled():
+                return task.result()
     return asyncio.run(delivery())

@@ -33,7 +33,7 @@ from __future__ import annotations
 import heapq
 import sys
 from collections import OrderedDict, deque
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -79,6 +79,25 @@ class _Entry:
         """A lower version means an earlier commit."""
         return self.message.version < other.message.version
 
+    def runs_before(self, other: _Entry) -> bool:
+        return (self.order_ms, self.message.version) < (other.order_ms, other.message.version)
+
+
+def _first_time_ms(heap: Sequence[tuple[int, object]]) -> int:
+    """Returns the earliest time in a heap that is not empty."""
+    time_ms, _ = heap[0]
+    return time_ms
+
+
+def _first_stored(heap: list[tuple[int, _Entry]], is_stored: Callable[[_Entry], bool]) -> _Entry | None:
+    """Drops the removed messages from the top of the heap, and returns the message that is then first, if any."""
+    while heap:
+        _, entry = heap[0]
+        if is_stored(entry):
+            return entry
+        heapq.heappop(heap)
+    return None
+
 
 @dataclass(slots=True)
 class _Target:
@@ -99,12 +118,14 @@ class _Target:
 
     def take(self, is_stored: Callable[[_Entry], bool]) -> _Entry | None:
         """Removes and returns the next message, if there is one."""
-        for heap in (self.delayed, self.undelayed):
-            while heap and not is_stored(heap[0][1]):
-                heapq.heappop(heap)
-        if not (heaps := [heap for heap in (self.delayed, self.undelayed) if heap]):
-            return None
-        return heapq.heappop(min(heaps, key=lambda heap: (heap[0][1].order_ms, heap[0][1])))[1]
+        delayed = _first_stored(self.delayed, is_stored)
+        undelayed = _first_stored(self.undelayed, is_stored)
+        if undelayed is not None and (delayed is None or undelayed.runs_before(delayed)):
+            heapq.heappop(self.undelayed)
+            return undelayed
+        if delayed is not None:
+            heapq.heappop(self.delayed)
+        return delayed
 
 
 class Schedule:
@@ -135,25 +156,32 @@ class Schedule:
         if key in self._entries and self._entries[key].message.version == version:
             return
         self.remove(key)
-        order_ms = due_ms = stored.due_ms or stored.sent_ms or now_ms
+        # 0 means "none": a message without a delay has no due time, and one of release 2.0.0 has no `sent_ms`.
+        due_ms = stored.due_ms or stored.sent_ms or now_ms
+        order_ms = due_ms
         if stored.attempts:
-            pause_ms = min(FIRST_PAUSE_MS << min(stored.attempts - 1, 32), MESSAGE_PAUSE_MS_MAX)
+            doublings = min(stored.attempts - 1, 32)
+            pause_ms = min(FIRST_PAUSE_MS * 2**doublings, MESSAGE_PAUSE_MS_MAX)
             # `attempt_ms` may come from a clock that is ahead, so never wait longer than one pause from now.
-            order_ms = min(stored.attempt_ms + pause_ms, now_ms if skips_pause else now_ms + pause_ms)
-        message = DueMessage(key, version, sys.intern(stored.method))
+            latest_ms = now_ms if skips_pause else now_ms + pause_ms
+            order_ms = min(stored.attempt_ms + pause_ms, latest_ms)
+        message = DueMessage(key, version, sys.intern(stored.method))  # many messages share one method's name
         is_delayed = bool(stored.due_ms or stored.attempts)
-        self._entries[key] = entry = _Entry(message, due_ms, order_ms, is_delayed, bool(stored.attempts))
+        has_attempts = bool(stored.attempts)
+        entry = _Entry(message, due_ms, order_ms, is_delayed, has_attempts)
+        self._entries[key] = entry
         self._wait_until(order_ms if is_delayed else 0, entry)
         if stored.attempts:
             self._due.add(entry)
 
     def remove(self, key: str) -> None:
-        if (entry := self._entries.pop(key, None)) is not None:
+        entry = self._entries.pop(key, None)
+        if entry is not None:
             self._due.discard(entry)
         # Drop the removed messages once they fill half of the heap. An actor that replaces a timer at every call would
         # otherwise let the heap grow until those timers' due times.
         if len(self._timeline) > 2 * len(self._entries):
-            self._timeline = [each for each in self._timeline if self._is_stored(each[1])]
+            self._timeline = [(time_ms, waiting) for time_ms, waiting in self._timeline if self._is_stored(waiting)]
             heapq.heapify(self._timeline)
 
     def versions(self) -> dict[str, int]:
@@ -174,8 +202,10 @@ class Schedule:
         self._advance(now_ms)
         while self._ready and len(self._stuck_at_ms) < OPEN_MAX:
             target = self._ready.popleft()
-            if (entry := self._targets[target].take(self._is_stored)) is not None:
-                self._open[target], self._stuck_at_ms[target] = entry, now_ms + STUCK_MS
+            entry = self._targets[target].take(self._is_stored)
+            if entry is not None:
+                self._open[target] = entry
+                self._stuck_at_ms[target] = now_ms + STUCK_MS
                 return entry.message
             del self._targets[target]
         return None
@@ -183,17 +213,27 @@ class Schedule:
     def _advance(self, now_ms: int) -> None:
         """Moves the messages that have become due to their targets, ends the pauses that are over, and stops counting
         the deliveries that have taken `STUCK_MS`."""
-        while self._timeline and self._timeline[0][0] <= now_ms:
-            if self._is_stored(entry := heapq.heappop(self._timeline)[1]):
-                self._due.add(entry)
-                if (target := target_of_message(entry.message.key)) not in self._targets:
-                    self._targets[target] = _Target()
-                    self._ready.append(target)
-                self._targets[target].add(entry)
-        while self._paused and self._paused[0][0] <= now_ms:
-            self._ready.append(heapq.heappop(self._paused)[1])
-        while self._stuck_at_ms and next(iter(self._stuck_at_ms.values())) <= now_ms:
+        while self._timeline and _first_time_ms(self._timeline) <= now_ms:
+            _, entry = heapq.heappop(self._timeline)
+            if self._is_stored(entry):
+                self._queue_at_target(entry)
+        while self._paused and _first_time_ms(self._paused) <= now_ms:
+            _, target = heapq.heappop(self._paused)
+            self._ready.append(target)
+        while self._stuck_at_ms and self._first_stuck_at_ms() <= now_ms:
             self._stuck_at_ms.popitem(last=False)
+
+    def _queue_at_target(self, entry: _Entry) -> None:
+        self._due.add(entry)
+        target = target_of_message(entry.message.key)
+        if target not in self._targets:
+            self._targets[target] = _Target()
+            self._ready.append(target)
+        self._targets[target].add(entry)
+
+    def _first_stuck_at_ms(self) -> int:
+        """Returns when the oldest delivery that counts towards `OPEN_MAX` stops counting. There must be one."""
+        return next(iter(self._stuck_at_ms.values()))
 
     def note_delivered(self, target: str, now_ms: int) -> None:
         """Notes that the target has handled the message. If the method has raised, a `put` follows with the new
@@ -210,7 +250,8 @@ class Schedule:
     def note_target_failed(self, target: str, now_ms: int) -> None:
         """Notes that the target could not take the call, for example because it cannot load or the store is down."""
         failed = self._targets[target]
-        failed.pause_ms = min(2 * failed.pause_ms or FIRST_PAUSE_MS, TARGET_PAUSE_MS_MAX)
+        pause_ms = 2 * failed.pause_ms if failed.pause_ms else FIRST_PAUSE_MS
+        failed.pause_ms = min(pause_ms, TARGET_PAUSE_MS_MAX)
         self._keep_place(target, now_ms + failed.pause_ms)
 
     def _keep_place(self, target: str, until_ms: int) -> None:
@@ -226,9 +267,9 @@ class Schedule:
 
     def next_event_ms(self) -> int | None:
         """Returns the next time at which `begin_next` may have a message even if nothing else happens; None: never."""
-        times_ms = [heap[0][0] for heap in (self._timeline, self._paused) if heap]
-        if self._ready and self._stuck_at_ms:
-            times_ms.append(next(iter(self._stuck_at_ms.values())))
+        times_ms = [_first_time_ms(heap) for heap in (self._timeline, self._paused) if heap]
+        if self._ready and self._stuck_at_ms:  # a ready target may be waiting because of `OPEN_MAX`
+            times_ms.append(self._first_stuck_at_ms())
         return min(times_ms, default=None)
 
     def is_idle(self, now_ms: int, ignored_targets: Container[str] = ()) -> bool:
@@ -246,4 +287,5 @@ class Schedule:
             if target.pause_ms:
                 queued = (entry for _, entry in (*target.delayed, *target.undelayed))
                 failing |= self._due.intersection([self._open.get(key), *queued])
-        return sum(now_ms - entry.due_ms > OVERDUE_MS for entry in self._due), len(failing)
+        overdue_count = sum(1 for entry in self._due if now_ms - entry.due_ms > OVERDUE_MS)
+        return overdue_count, len(failing)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import inspect
 import math
-from typing import Any, Final
+from typing import Final
 
 from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors.calls.methods import WRAPPED
@@ -35,18 +35,19 @@ space below the store's limit for a value."""
 def new_message(live: LiveObject, method: object, arguments: Arguments, delay_s: float, timer: str | None) -> KeyChange:
     """Returns the write that stores a message of `kv.send`. `live` is the sender, and `method` is a method of the
     sender or of an entity. Raises `InvalidArgument`, `TypeMismatch` and `SizeLimitExceeded`."""
-    current, store = live.current, live.current.store
-    target, name = (
-        _entity_method(live, method) if isinstance(method, Addressed) else _own_method(live, method, arguments)
-    )
+    current = live.current
+    store = live.current.store
+    if isinstance(method, Addressed):
+        target, name = _entity_method(live, method)
+    else:
+        target, name = _own_method(live, method, arguments)
     is_own = target == current.key
     if timer is not None and not is_own:
         raise InvalidArgument(
             "timer= names only a message to `self`: leave it out, or send to a method of the entity that sets the timer"
         )
-    # `not <=` also rejects NaN.
-    if type(delay_s := plain(delay_s)) not in (int, float) or not delay_s <= DELAY_S_MAX:
-        raise InvalidArgument(f"delay_s={delay_s!r:.80} must be seconds, at most a hundred years")
+    delay_s = _checked_delay_s(delay_s)
+
     try:
         data = live.codec.encode(arguments, is_state=False)
     except Unsaveable as failure:
@@ -54,9 +55,14 @@ def new_message(live: LiveObject, method: object, arguments: Arguments, delay_s:
             f"the arguments of the message to {name} cannot be saved ({failure.reason}): pass plain data"
         ) from failure.__cause__
     sent_ms = time_of_day_ms(store)
-    due_ms = sent_ms + math.ceil(delay_s * 1000) if delay_s > 0 else 0
-    value = store.encode(StoredMessage(due_ms, name, data, None if is_own else current.key, sent_ms).encode())
-    if len(value.data) > (bytes_max := value_bytes_max(store) - FAILURE_BYTES_MAX):
+    due_ms = 0  # at once
+    if delay_s > 0:
+        due_ms = sent_ms + math.ceil(delay_s * 1000)
+    sender = None if is_own else current.key
+    value = store.encode(StoredMessage(due_ms, name, data, sender, sent_ms).encode())
+
+    bytes_max = value_bytes_max(store) - FAILURE_BYTES_MAX
+    if len(value.data) > bytes_max:
         raise SizeLimitExceeded(
             f"the message to {name} has {len(value.data)} bytes, and may have {bytes_max}: store the large argument "
             "under a key of its own, and send that key"
@@ -68,6 +74,14 @@ def new_message(live: LiveObject, method: object, arguments: Arguments, delay_s:
 def cancellation(live: LiveObject, timer: str) -> KeyChange:
     """Returns the removal of the timer's key, for `kv.cancel_timer`. Raises `InvalidArgument`."""
     return KeyChange(_timer_key(live, timer), MISSING, 0, may_replace=True)
+
+
+def _checked_delay_s(delay_s: float) -> float:
+    delay_s = plain(delay_s)
+    is_valid = type(delay_s) in (int, float) and delay_s <= DELAY_S_MAX  # false for NaN too
+    if not is_valid:
+        raise InvalidArgument(f"delay_s={delay_s!r:.80} must be seconds, at most a hundred years")
+    return delay_s
 
 
 def _timer_key(live: LiveObject, name: object) -> str:
@@ -87,7 +101,7 @@ def _entity_method(live: LiveObject, method: Addressed) -> tuple[str, str]:
     return key, name
 
 
-def _own_method(live: LiveObject, method: Any, arguments: Arguments) -> tuple[str, str]:
+def _own_method(live: LiveObject, method: object, arguments: Arguments) -> tuple[str, str]:
     """Returns the sender's key and the method's name. A mistake in the arguments is reported now, to the sender."""
     is_own = inspect.ismethod(method) and method.__self__ is live.actor
     # The wrapper of a durable method has the method's description, a `Method` (settings.py), as this attribute.
@@ -102,8 +116,9 @@ def _own_method(live: LiveObject, method: Any, arguments: Arguments) -> tuple[st
             f"a message is applied in one commit, and {described.name} is a generator or resumable: send to an "
             "ordinary method, which can do one step and then send the next message"
         )
+    args, kwargs = arguments
     try:
-        inspect.signature(described.function, follow_wrapped=False).bind(live.actor, *arguments[0], **arguments[1])
+        inspect.signature(described.function, follow_wrapped=False).bind(live.actor, *args, **kwargs)
     except TypeError as mismatch:
         raise InvalidArgument(f"correct the arguments of the message to {described.name}: {mismatch}") from None
     return live.current.key, described.name

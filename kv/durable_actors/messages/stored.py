@@ -51,7 +51,9 @@ class StoredMessage(NamedTuple):
 
     def encode(self) -> list[Any]:
         """Leaves out the last five fields while they have their defaults, as in a message that has never run."""
-        return list(self if self.attempts or self.timer else self[:5])
+        if self.attempts or self.timer:
+            return list(self)
+        return [self.due_ms, self.method, self.data, self.sender, self.sent_ms]
 
     @staticmethod
     def decode(value: Any) -> StoredMessage:
@@ -59,9 +61,11 @@ class StoredMessage(NamedTuple):
         `ValueUnreadable`."""
         match value:
             case [int(), str(), bytes(), str() | None, int(), str() | None, int(), int(), str() | None, int(), *_]:
-                return StoredMessage(*value[:10])
+                return StoredMessage(*value[:10])  # all ten fields; any further items are ignored
             case [int(due_ms), str(method), bytes(data), str() | None as sender, *rest]:
-                return StoredMessage(due_ms, method, data, sender, rest[0] if rest and type(rest[0]) is int else 0)
+                has_sent_ms = len(rest) > 0 and type(rest[0]) is int
+                sent_ms = rest[0] if has_sent_ms else 0
+                return StoredMessage(due_ms, method, data, sender, sent_ms)
             case _:
                 raise damaged("messages")
 
@@ -88,30 +92,33 @@ def new_message_key(target: str, *, is_own: bool) -> str:
     """Returns a key that no other message has. `is_own`: whether the target is also the sender. The key contains the
     present time only so that a scan lists the messages by age."""
     keys = ActorKeys(target)
-    return f"{keys.own_messages + 'm/' if is_own else keys.others_messages}{time.time_ns():016x}{os.urandom(8).hex()}"
+    prefix = f"{keys.own_messages}m/" if is_own else keys.others_messages
+    return f"{prefix}{time.time_ns():016x}{os.urandom(8).hex()}"
 
 
 def failed_message_key(target: str, message: StoredMessage) -> str:
     """Returns the key under which this message is kept as failed. Equal messages have the same key."""
-    keys, identity = ActorKeys(target), repr((message.method, message.sender, message.timer)).encode() + message.data
+    keys = ActorKeys(target)
+    identity = repr((message.method, message.sender, message.timer)).encode() + message.data
     prefix = keys.own_messages if message.sender is None else keys.others_messages
     return f"{prefix}f/{hashlib.sha256(identity).hexdigest()[:32]}"
 
 
 def target_of_message(message_key: str) -> str:
     """Returns the key of the actor for which a message waits."""
-    quoted = message_key.removeprefix(MESSAGES).partition("/")[0]
+    quoted, _, _ = message_key.removeprefix(MESSAGES).partition("/")
     # `unquote` is slow unless it finds no escape, and in most keys only the slashes are escaped.
     return unquote(quoted.replace("%2F", "/"), errors="surrogatepass")
 
 
 def id_of_message(message_key: str) -> str:
     """Returns what tells the message from the others of its target, such as "s/t/idle"."""
-    return message_key.removeprefix(MESSAGES).partition("/")[2]
+    _, _, message_id = message_key.removeprefix(MESSAGES).partition("/")
+    return message_id
 
 
 def timer_of_message(message_key: str) -> str | None:
-    """Returns None if the key is not that of a named timer."""
+    """Returns the timer's name, or None if the key is not that of a named timer."""
     path = id_of_message(message_key)
     return path.removeprefix("s/t/") if path.startswith("s/t/") else None
 
