@@ -13,7 +13,7 @@ import logging
 import threading
 import time
 import zlib
-from typing import Final
+from typing import Final, NamedTuple
 
 from raft_actors.errors import RaftActorsError
 
@@ -27,8 +27,7 @@ RESUME: Final = (
     "repair the counts, slots and flags that an unfinished call leaves behind"
 )
 """A piece of advice that several warnings and errors share, as are the next two. It always mentions the repair in
-`__setstate__`, because `@kv.resumable` alone can give wrong results
-without any error."""
+`__setstate__`, because `@kv.resumable` alone can give wrong results without any error."""
 RESTART_THE_WORK: Final = (
     "for delayed or periodic work, use kv.send(self.method, delay_s=...), which survives a crash. For other work, "
     "note in an attribute that the work is running, and start it again in __setstate__(self, state), after "
@@ -40,11 +39,19 @@ RESUME_A_LOOP: Final = (
     "`async with`), " + RESUME
 )
 
+
+class LoggedText(NamedTuple):
+    time_s: float
+    """Seconds since 1970."""
+    text: str
+    is_event: bool
+    """True for `log_error` and `warn_of_event`, and False for the advice of `warn_once`."""
+
+
 GIVEN: Final[dict[tuple[str, str], tuple[object, ...]]] = {}
 """The warnings that `warn_once` has logged in this process: their arguments, by message and subject."""
-LOGGED: Final[dict[str, tuple[float, str, bool]]] = {}
-"""This process's warnings, and its latest event of each kind, by a hash of the kind. A value has the time, the text,
-and whether it is an event (`log_error`, `warn_of_event`) rather than advice (`warn_once`)."""
+LOGGED: Final[dict[str, LoggedText]] = {}
+"""This process's warnings, and its latest event of each kind, by a hash of the kind."""
 HAS_NEWS: Final = threading.Event()
 """Wakes the thread that stores `LOGGED`."""
 
@@ -54,13 +61,15 @@ def warn_once(message: str, subject: str, *details: object) -> bool:
 
     `subject`: a class, method or attribute, such as "Trainer.run". `details`: only strings and numbers, because
     `GIVEN` keeps them alive. Returns whether it has logged."""
+    if len(GIVEN) >= WARNINGS_MAX:
+        return False
     arguments = (subject, *details)
     # `setdefault` is atomic, so of several threads only one gets its own tuple back, and logs.
-    if len(GIVEN) < WARNINGS_MAX and GIVEN.setdefault((message, subject), arguments) is arguments:
-        LOG.warning(message, *arguments)
-        _keep(message + subject, message % arguments, is_event=False)
-        return True
-    return False
+    if GIVEN.setdefault((message, subject), arguments) is not arguments:
+        return False
+    LOG.warning(message, *arguments)
+    _keep(message + subject, message % arguments, is_event=False)
+    return True
 
 
 def log_error(message: str, *details: object, exc_info: BaseException | None = None) -> None:
@@ -79,7 +88,7 @@ def warn_of_event(message: str, *details: object) -> None:
 
 def renew_event(message: str, *details: object) -> None:
     """Updates the event's time and text in `LOGGED`, without logging. For a problem that was logged and still lasts."""
-    kept = tuple(without_secrets(each) if isinstance(each, BaseException) else each for each in details)
+    kept = tuple(without_secrets(detail) if isinstance(detail, BaseException) else detail for detail in details)
     _keep(message, message % kept, is_event=True)
 
 
@@ -90,5 +99,6 @@ def without_secrets(failure: BaseException) -> str:
 
 
 def _keep(kind: str, text: str, *, is_event: bool) -> None:
-    LOGGED[f"{zlib.crc32(kind.encode(errors='replace')):08x}"] = time.time(), text, is_event
+    kind_hash = zlib.crc32(kind.encode(errors="replace"))
+    LOGGED[f"{kind_hash:08x}"] = LoggedText(time.time(), text, is_event)
     HAS_NEWS.set()

@@ -23,30 +23,44 @@ _CURE: Final = (
 
 def pickled_class(cls: type) -> bytes:
     """Returns cloudpickle's pickle of the class. Raises `ConfigError` if no other process could get the class."""
-    met: dict[int, Any] = {}
-    data = _dumps(cls, met)
-    if cached := [x.__qualname__ for x in met.values() if type(x) is _CACHED_FUNCTION and x.__module__ == "__main__"]:
-        raise ConfigError(
-            f"{cls.__name__} uses the script's cached function {cached[0]!r}, which Ray cannot send: {_CURE}"
-        )
+    reached: dict[int, Any] = {}
+    data = _dumps(cls, reached)
+    for obj in reached.values():
+        if type(obj) is _CACHED_FUNCTION and obj.__module__ == "__main__":
+            raise ConfigError(
+                f"{cls.__name__} uses the script's cached function {obj.__qualname__!r}, which Ray cannot send: {_CURE}"
+            )
     if isinstance(data, Exception):
-        variables = {name: x for f in met.values() if type(f) is FunctionType for name, x in f.__globals__.items()}
-        used = {name: x for name, x in variables.items() if id(x) in met and not isinstance(x, type | FunctionType)}
-        names = (f"the global {name!r}" for name, x in used.items() if isinstance(_dumps(x, {}), Exception))
-        what = next(names, "an object")
+        name = _unpicklable_global(reached)
+        what = "an object" if name is None else f"the global {name!r}"
         raise ConfigError(f"{cls.__name__} uses {what}, which cannot be pickled ({data!s:.200}): {_CURE}") from data
     return data
 
 
-def _dumps(value: Any, met: dict[int, Any]) -> bytes | Exception:
-    """Returns the pickle or the failure. `met` gets each object that the pickler has reached, by id."""
+def _unpicklable_global(reached: dict[int, Any]) -> str | None:
+    """Returns the name of a global variable that the pickler has reached and that has no pickle, if there is one."""
+    variables: dict[str, object] = {}
+    for obj in reached.values():
+        if type(obj) is FunctionType:
+            variables.update(obj.__globals__)
+    for name, value in variables.items():
+        # A class or a function fails only because of a variable that it uses, so look for that variable.
+        is_suspect = id(value) in reached and not isinstance(value, type | FunctionType)
+        if is_suspect and isinstance(_dumps(value, {}), Exception):
+            return name
+    return None
+
+
+def _dumps(value: object, reached: dict[int, Any]) -> bytes | Exception:
+    """Returns the pickle or the failure. Adds each object that the pickler has reached to `reached`, by id."""
 
     class Pickler(classes.library().Pickler):  # type: ignore[misc]
-        def persistent_id(self, obj: Any) -> None:
-            met[id(obj)] = obj
+        def persistent_id(self, obj: object) -> None:  # pickle calls this for every object
+            reached[id(obj)] = obj
 
+    file = io.BytesIO()
     try:
-        Pickler(file := io.BytesIO()).dump(value)
+        Pickler(file).dump(value)
     except Exception as failure:  # an object's own methods may raise anything
         return failure
     return file.getvalue()

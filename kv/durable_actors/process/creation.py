@@ -34,9 +34,11 @@ def adapt_factory(factory_class: Any) -> None:
     pickles the factory for each task that refers to it, which must not run the user's `__getstate__` or `__setstate__`.
     The same goes for `bool` and `repr`."""
     ray_internals.wrap_creation(factory_class, _create)
+    # Pickle the factory as a plain object: an empty object of its class, which then gets the `__dict__`.
     factory_class.__reduce_ex__ = lambda self, _: (object.__new__, (type(self),), dict(vars(self)))
     factory_class.__setstate__ = lambda self, state: object.__setattr__(self, "__dict__", state)
-    factory_class.__bool__, factory_class.__repr__ = lambda _: True, object.__repr__
+    factory_class.__bool__ = lambda _: True
+    factory_class.__repr__ = object.__repr__
 
 
 def hook_default_retries(cls: type) -> None:
@@ -49,7 +51,8 @@ def hook_default_retries(cls: type) -> None:
         function = member.__func__ if isinstance(member, staticmethod | classmethod) else member
         if inspect.isfunction(function):
             is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
-            is_static_generator = is_generator and function is not member
+            is_static = function is not member
+            is_static_generator = is_static and is_generator
             ray_internals.resolve_default_retries(function, DEFAULT_RETRIES, may_retry=not is_static_generator)
 
 
@@ -62,7 +65,9 @@ def _create(
     factory: Any, create: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]
 ) -> Any:
     """Returns the handle of the new actor. `create` is Ray's own function."""
-    options |= {name: value for name, value in DEFAULT_OPTIONS.items() if options.get(name) is None}
+    for name, default in DEFAULT_OPTIONS.items():
+        if options.get(name) is None:
+            options[name] = default
     if options.get("name"):
         ray_process.free_name(options["name"], options.get("namespace"))
     # In these two cases Ray calls this function a second time if it really creates the actor. That call does the rest.
@@ -72,7 +77,9 @@ def _create(
     if options["max_restarts"] == 0:  # no restart will need the arguments again
         return create(args, kwargs, **options)
     values, references = kept_arguments.put_large([*args, *kwargs.values()])
-    handle = create(values[: len(args)], dict(zip(kwargs, values[len(args) :], strict=True)), **options)
+    passed_args = values[: len(args)]
+    passed_kwargs = dict(zip(kwargs, values[len(args) :], strict=True))
+    handle = create(passed_args, passed_kwargs, **options)
     if references:
         kept_arguments.keep(handle, references)
     if options.get("lifetime") == "detached" and kept_arguments.has_reference(values):

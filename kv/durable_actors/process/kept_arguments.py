@@ -42,15 +42,18 @@ before_disconnect(_KEPT.clear)
 def put_large(values: Iterable[Any]) -> tuple[list[Any], list[Any]]:
     """Returns the arguments with an `ObjectRef` in place of each large one, and all references to keep: the new
     ones, and those that the other arguments are or contain."""
-    passed, references = [], []
+    passed = []
+    references = []
     # Ray's limits for what it copies into the description: for one argument, and for all arguments together.
-    each_bytes, free_bytes = ray_internals.inline_limits()
+    argument_bytes_max, free_bytes = ray_internals.inline_limits()
     free_bytes //= 2  # a margin, because Ray also counts the names of the arguments
     for value in values:
         size_bytes, contained = ray_internals.measure(value)
-        if size_bytes > min(each_bytes, free_bytes) and not isinstance(value, ray.ObjectRef):
-            passed.append(ray.put(value))
-            references.append(passed[-1])
+        is_large = size_bytes > min(argument_bytes_max, free_bytes)
+        if is_large and not isinstance(value, ray.ObjectRef):
+            reference = ray.put(value)
+            passed.append(reference)
+            references.append(reference)
         else:
             passed.append(value)
             references += contained
@@ -65,7 +68,8 @@ def has_reference(values: Iterable[Any]) -> bool:
 def keep(handle: Any, references: list[Any]) -> None:
     """Holds the references until the creator has dropped this handle and Ray reports the actor as dead. Dropping the
     handle is not enough, because a copy of the handle in another process may keep the actor alive."""
-    actor_id, kept = ray_internals.actor_id_of(handle), _Kept(weakref.ref(handle), references)
+    actor_id = ray_internals.actor_id_of(handle)
+    kept = _Kept(weakref.ref(handle), references)
     with _LOCK:
         if not _RUNNING.is_set():
             _RUNNING.set()
@@ -77,7 +81,8 @@ def _release_all() -> None:
     while True:
         time.sleep(POLL_S)
         with IN_USE:  # makes `ray.shutdown` wait for this block, since even dropping a reference calls into Ray
-            for actor_id in [actor_id for actor_id, kept in _KEPT.copy().items() if _has_ended(actor_id, kept)]:
+            ended_ids = [actor_id for actor_id, kept in _KEPT.copy().items() if _has_ended(actor_id, kept)]
+            for actor_id in ended_ids:
                 _KEPT.pop(actor_id, None)
         with _LOCK:
             if not _KEPT:
@@ -86,7 +91,10 @@ def _release_all() -> None:
 
 
 def _has_ended(actor_id: str, kept: _Kept) -> bool:
-    if kept.handle() is None and connection() is not None:
-        with contextlib.suppress(RaftActorsError, ray.exceptions.RayError), head_timeout():
-            return (row := ray_internals.actor_row(actor_id)) is not None and row.state == "DEAD"
+    """Whether the creator has dropped its handle, and Ray reports the actor as dead. False if Ray does not answer."""
+    if kept.handle() is not None or connection() is None:
+        return False
+    with contextlib.suppress(RaftActorsError, ray.exceptions.RayError), head_timeout():
+        row = ray_internals.actor_row(actor_id)
+        return row is not None and row.state == "DEAD"
     return False

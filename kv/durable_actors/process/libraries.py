@@ -34,7 +34,7 @@ def require_driver(cls: type) -> None:
 
 
 def require_no_deployment_actor(cls: type) -> None:
-    """For a Ray actor. Raises `ConfigError`."""
+    """For a Ray actor. Raises `ConfigError` if the actor is a deployment actor of Ray Serve."""
     if ray_internals.is_deployment_actor(runtime_context().get_actor_name()):
         raise ConfigError(
             f"the durable class {_name(cls)} cannot run in a deployment actor of Ray Serve, because an update runs the "

@@ -27,5 +27,6 @@ def with_installer(cls: type) -> object:
     """Returns an object that is unpickled as `cls`, after any missing package has been installed."""
     from raft_actors.cluster import release  # noqa: PLC0415 - only a creator needs it, and it slows every start
 
+    install = _CallOnLoad(release.installer(release.upload()))
     # Unpickling evaluates `(install(), cls)[1]`, so the installer runs before the class is unpickled.
-    return _CallOnLoad(operator.getitem, (_CallOnLoad(release.installer(release.upload())), cls), 1)
+    return _CallOnLoad(operator.getitem, (install, cls), 1)

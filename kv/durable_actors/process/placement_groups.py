@@ -29,8 +29,10 @@ MADE: Final[list[str]] = []
 
 @head_timeout()
 def is_alive(group: Any) -> bool:
-    """Raises `HeadUnreachable`."""
-    return bool(ask_head(lambda: ray.util.placement_group_table(group)).get("state", "REMOVED") != "REMOVED")
+    """Whether Ray knows this placement group, and has not removed it. Raises `HeadUnreachable`."""
+    row = ask_head(lambda: ray.util.placement_group_table(group))
+    state: str = row.get("state", "REMOVED")
+    return state != "REMOVED"
 
 
 @head_timeout()
@@ -53,10 +55,13 @@ class InitGroups:
     def replacing(self) -> Iterator[None]:
         """Removes the groups of the previous `__init__`, and notes those that are made in the `with` block, in which
         the caller runs the new `__init__`. Raises `HeadUnreachable`."""
-        while self._is_actor and MADE:
+        if not self._is_actor:
+            yield
+            return
+        while MADE:
             _remove(MADE[-1])
-            MADE.pop()
-        with ray_internals.watching_placement_groups(self._note) if self._is_actor else contextlib.nullcontext():
+            MADE.pop()  # only now, so that a failed removal is tried again
+        with ray_internals.watching_placement_groups(self._note):
             yield
 
     def _note(self, group_id: str) -> None:

@@ -30,9 +30,14 @@ REGISTRATION_S: Final = 10.0
 """Seconds within which Ray's head must learn of an actor that this process has created."""
 
 ReferenceOutcome: TypeAlias = tuple[Literal["value", "raised", "lost"], Any]
-"""What is saved of an `ObjectRef`: ("value", the value), ("raised", (the task's exception, Ray's text for it)), or
-("lost", the reason why no value was saved). Ray's own errors, such as `ActorDiedError`, count as values: after
-`ray.put(error)`, `ray.get` raises such an error again."""
+"""What is saved of an `ObjectRef`, in one of three forms:
+
+- ("value", the value)
+- ("raised", (the task's exception, Ray's text for it))
+- ("lost", the reason why no value was saved)
+
+Ray's own errors, such as `ActorDiedError`, count as values: after `ray.put(error)`, `ray.get` raises such an error
+again."""
 ACTOR_EXITS: Final = (SystemExit, AsyncioActorExit)
 """What `ray.actor.exit_actor` raises in a sync and in an async actor."""
 
@@ -50,7 +55,8 @@ def ready_among(references: list[Any]) -> Collection[Any]:
     """Returns the references that are ready, without waiting. A value counts as ready even if it is on another node."""
     if connection() is None:  # a timer may poll after `ray.shutdown`, and `ray.wait` would then start a new cluster
         return ()
-    return set(ray.wait(references, num_returns=len(references), timeout=0, fetch_local=False)[0])
+    ready, _ = ray.wait(references, num_returns=len(references), timeout=0, fetch_local=False)
+    return set(ready)
 
 
 def outcome_of(reference: Any, timeout_s: float) -> ReferenceOutcome | None:
@@ -72,7 +78,8 @@ def reference_to(outcome: ReferenceOutcome) -> Any:
     if kind == "value":
         return ray.put(content)
     if kind == "raised":
-        return ray.put(RayTaskError("", content[1], content[0]))
+        cause, text = content
+        return ray.put(RayTaskError("", text, cause))
     text = f"this ObjectRef was lost when its durable actor restarted, because {content}: submit the task again"
     return ray.put(RayTaskError("", text, DurableActorError(text, outcome="unknown")))
 
@@ -101,16 +108,23 @@ def identify(handle: Any) -> KnownActor:
 @lru_cache(100_000)
 def _identify(actor_id: str, *, is_new: bool) -> KnownActor:
     """`is_new`: whether the handle is the one that `Actor.remote()` has returned in this process."""
-    context, deadline_s = runtime_context(), time.monotonic() + REGISTRATION_S
+    context = runtime_context()
+    deadline_s = time.monotonic() + REGISTRATION_S
     with head_timeout():
+        row = ray_internals.actor_row(actor_id)
         # `Actor.remote()` may return before the head knows of an actor without a name.
-        while (row := ray_internals.actor_row(actor_id)) is None and is_new and time.monotonic() < deadline_s:
+        while row is None and is_new and time.monotonic() < deadline_s:
             time.sleep(0.005)
+            row = ray_internals.actor_row(actor_id)
         if row is None:
             return KnownActor(None, is_owned=is_new)
-        is_omitted = row.namespace == context.namespace and ray_process.ANONYMOUS_NAMESPACE.fullmatch(row.namespace)
-        name = row.name, None if is_omitted else row.namespace
-        return KnownActor(name if row.name else None, row.owner_worker_id in _own_processes(context.get_worker_id()))
+
+        namespace: str | None = row.namespace
+        if row.namespace == context.namespace and ray_process.ANONYMOUS_NAMESPACE.fullmatch(row.namespace):
+            namespace = None
+        name = (row.name, namespace) if row.name else None
+        is_owned = row.owner_worker_id in _own_processes(context.get_worker_id())
+        return KnownActor(name, is_owned)
 
 
 @lru_cache(1)
@@ -118,9 +132,13 @@ def _own_processes(worker_id: str) -> Collection[bytes]:
     """Returns the worker ids of this process, and of this actor's earlier processes. For example, the actor gives
     a caller the handle of an actor that it has created, and crashes. If the caller passes the handle back, the new
     process must still recognise that actor as its own."""
+    worker_ids = {bytes.fromhex(worker_id)}
     actor_id = runtime_context().get_actor_id() if ray_internals.is_worker_process() else None
-    row = None if actor_id is None else ray_internals.actor_row(actor_id)
-    return {bytes.fromhex(worker_id), *(row.ended_worker_ids if row else ())}
+    if actor_id is not None:
+        row = ray_internals.actor_row(actor_id)
+        if row is not None:
+            worker_ids.update(row.ended_worker_ids)
+    return worker_ids
 
 
 @head_timeout()
@@ -129,7 +147,8 @@ def is_alive(handle: Any) -> bool:
     `HeadUnreachable`."""
     if type(handle) is DeadHandle:
         return False
-    return (row := ray_internals.actor_row(ray_internals.actor_id_of(handle))) is None or row.state != "DEAD"
+    row = ray_internals.actor_row(ray_internals.actor_id_of(handle))
+    return row is None or row.state != "DEAD"
 
 
 def encode_handle(handle: Any) -> tuple[str | None, str, bytes]:
@@ -142,10 +161,12 @@ def decode_handle(actor_id: str, data: bytes) -> object | None:
     Raises `HeadUnreachable`."""
     with head_timeout():
         row = ray_internals.actor_row(actor_id)
-    if row is not None and row.state != "DEAD":
+    if row is None:
+        return None
+    if row.state != "DEAD":
         return ray_internals.handle_from_bytes(data)
     with contextlib.suppress(Exception):  # Ray fails an assertion if it has dropped the class with the actor's job
-        return None if row is None else ray_internals.handle_from_bytes(data)
+        return ray_internals.handle_from_bytes(data)
     return None
 
 
@@ -163,16 +184,23 @@ class DeadHandle(ray_internals.HandleStandIn):
         reduction: tuple[Any, ...],
         successor: Any = None,
     ) -> None:
-        """`actor_id`: None if a release up to 2.0.0 has saved only the name. `reduction`: how the handle was saved."""
+        """`actor_id`: None if a release up to 2.0.0 has saved only the name.
+        `name`: as in `KnownActor`.
+        `reduction`: how the handle was saved, in the form of `__reduce__`.
+        `successor`: the successor's handle, if the load has found one."""
         super().__init__(actor_id, lambda: _killed_actor(connection()))
-        self._id, self._name, self._reduction, self._successor = actor_id, name, reduction, successor
+        self._id = actor_id
+        self._name = name
+        self._reduction = reduction
+        self._successor = successor
 
     def __getattr__(self, method: str) -> Any:
         if method.startswith("__") and method != "__call__" and not ray_internals.is_rays_name(method):
             raise AttributeError(method)  # pickle probes for such names
         if self._name is not None:
-            with contextlib.suppress(ValueError):
-                return getattr(self._successor or ray_process.find_actor(*self._name), method)
+            with contextlib.suppress(ValueError):  # no actor has the name
+                successor = self._successor or ray_process.find_actor(*self._name)
+                return getattr(successor, method)
         # Imitate a method of a dead actor: `.remote()` returns a reference for which `ray.get` raises.
         dead = SimpleNamespace(remote=lambda *_, **__: ray.put(ActorDiedError()))
         dead.options = lambda **_: dead
@@ -182,16 +210,23 @@ class DeadHandle(ray_internals.HandleStandIn):
         if not isinstance(other, ActorHandle | DeadHandle):
             return NotImplemented
         other_id = other._id if type(other) is DeadHandle else ray_internals.actor_id_of(other)
-        return self._name == identify(other).name if None in (self._id, other_id) else self._id == other_id
+        if self._id is None or other_id is None:
+            return self._name == identify(other).name
+        return self._id == other_id
 
     def __hash__(self) -> int:
-        return hash(self._name if self._id is None else ray.ActorID.from_hex(self._id))  # as Ray hashes a handle
+        if self._id is None:
+            return hash(self._name)
+        return hash(ray.ActorID.from_hex(self._id))  # as Ray hashes a handle
 
     def __dir__(self) -> list[str]:
         return []
 
     def __repr__(self) -> str:
-        return f"DeadHandle({self._id if self._name is None else self._name[0]!r})"
+        if self._name is None:
+            return f"DeadHandle({self._id!r})"
+        name, _ = self._name
+        return f"DeadHandle({name!r})"
 
     def __reduce__(self) -> tuple[Any, ...]:
         return self._reduction
@@ -203,6 +238,7 @@ def _killed_actor(_connection: str | None) -> Any:
     but Ray raises for any actor of which this process has never had a real handle. So a `DeadHandle` lets Ray kill this
     actor instead. `_connection` is only the cache's key, so that each connection to Ray gets its own actor."""
     options = {"resources": {"raft_actors_never_scheduled": 1}, "scheduling_strategy": "DEFAULT"}
-    handle = ray.remote(**options)(type("StandInForDeadActors", (), {})).remote()
+    empty_class = type("StandInForDeadActors", (), {})
+    handle = ray.remote(**options)(empty_class).remote()
     ray.kill(handle)
     return handle

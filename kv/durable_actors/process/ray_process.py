@@ -79,7 +79,9 @@ def call_own_actor(method: str, argument: object) -> Future[Any]:
 
 def current_job() -> str:
     """Implements `Process.job`. Every cluster counts its job ids from 1, so the hash includes the cluster's name."""
-    job = "" if connection() is None else f"{runtime_context().get_session_name()} {runtime_context().get_job_id()}"
+    job = ""
+    if connection() is not None:
+        job = f"{runtime_context().get_session_name()} {runtime_context().get_job_id()}"
     return hashlib.sha256(job.encode()).hexdigest()[:16]
 
 
@@ -91,7 +93,10 @@ def _actor_row(actor_id: str) -> ray_internals.ActorTableRow | None:
 
 def is_running(actor_id: str) -> bool:
     """Implements `Process.is_running`. False if this process is not connected to Ray. Raises `HeadUnreachable`."""
-    return connection() is not None and (row := _actor_row(actor_id)) is not None and row.state != "DEAD"
+    if connection() is None:
+        return False
+    row = _actor_row(actor_id)
+    return row is not None and row.state != "DEAD"
 
 
 def free_name(name: str, namespace: str | None) -> None:
@@ -101,9 +106,12 @@ def free_name(name: str, namespace: str | None) -> None:
     Ray keeps the name of the dead actor while its creator has a handle, unless that actor is detached or was killed. So
     `get_if_exists` would return the dead actor. `ray.kill` makes Ray release the name."""
     with contextlib.suppress(ValueError, HeadUnreachable), head_timeout(FREE_NAME_S):
-        row = None if connection() is None else ray_internals.find_actor_row(found := find_actor(name, namespace))
+        if connection() is None:
+            return
+        handle = find_actor(name, namespace)
+        row = ray_internals.find_actor_row(handle)
         if row is not None and row.state == "DEAD":
-            ask_head(lambda: ray.kill(found))
+            ask_head(lambda: ray.kill(handle))
 
 
 class StreamFailed(BaseException):
@@ -166,7 +174,8 @@ class RayProcess:
         The runtime context has only the job's namespace, and `.options(namespace=...)` may have given the actor
         another."""
         rows = ask_head(lambda: ray.util.list_named_actors(all_namespaces=True))
-        for namespace in (row["namespace"] for row in rows if row["name"] == name):
+        namespaces = [row["namespace"] for row in rows if row["name"] == name]
+        for namespace in namespaces:
             with contextlib.suppress(ValueError):  # an actor of that name has just ended
                 if find_actor(name, namespace) == self._context.current_actor:
                     return str(namespace)
@@ -176,7 +185,9 @@ class RayProcess:
         return current_job()
 
     def is_detached_in_namespace(self) -> bool:
-        row = _actor_row(self.actor_id) if self._omitted_namespace is None else None
+        if self._omitted_namespace is not None:
+            return False
+        row = _actor_row(self.actor_id)
         return row is not None and row.owner_worker_id is None  # only a detached actor has no owner
 
     def is_restarted(self) -> bool:
@@ -195,7 +206,8 @@ class RayProcess:
 
     def is_dead(self, actor_id: str) -> bool:
         with contextlib.suppress(HeadUnreachable):
-            return (row := _actor_row(actor_id)) is not None and row.state == "DEAD"
+            row = _actor_row(actor_id)
+            return row is not None and row.state == "DEAD"
         return False
 
     def is_running(self, actor_id: str) -> bool:
@@ -210,22 +222,24 @@ class RayProcess:
     def is_other_tenant(self, actor_id: str) -> bool:
         # Two jobs without a namespace may each have an actor "counter", and both actors get the key "counter". The
         # other actor is such an unrelated user of the key if it is alive, and in another namespace than this job's.
-        if self._omitted_namespace is None or (row := _actor_row(actor_id)) is None:
+        if self._omitted_namespace is None:
             return False
-        return bool(row.state != "DEAD" and row.namespace != self._omitted_namespace)
+        row = _actor_row(actor_id)
+        return row is not None and row.state != "DEAD" and row.namespace != self._omitted_namespace
 
     def call_id(self, method: str) -> str | None:
         # One Ray task can run several methods, as `handle.__ray_call__.remote(function)` does. With one id for all, the
         # second method would look like a retry of the first. So only the method that Ray has invoked gets the id.
-        is_invoked = self._context.get_task_function_name().rpartition(".")[2] == method
-        return self._context.get_task_id() if is_invoked else None
+        _, _, invoked_method = self._context.get_task_function_name().rpartition(".")
+        return self._context.get_task_id() if invoked_method == method else None
 
     def is_retry(self) -> bool:
         return ray_internals.attempt_number() > 0
 
     def read_history(self) -> str | None:
         with contextlib.suppress(HeadUnreachable, RayError), head_timeout():
-            writer, _, text = (ray_internals.read_from_head(self._history_key) or b"").decode().partition(" ")
+            entry = ray_internals.read_from_head(self._history_key) or b""
+            writer, _, text = entry.decode().partition(" ")
             return text if writer == self.actor_id else None
         return None
 
@@ -251,6 +265,6 @@ class RayProcess:
     def end(self) -> None:
         # Use `ray.kill`, and not `ray.actor.exit_actor`. That function works only in the thread of a call, and the
         # caller would get Ray's error instead of ours, which says why the actor has ended.
-        timer = threading.Timer(END_AFTER_S, ray.kill, [self._context.current_actor], {"no_restart": True})
+        timer = threading.Timer(END_AFTER_S, ray.kill, args=[self._context.current_actor], kwargs={"no_restart": True})
         timer.daemon = True
         timer.start()
