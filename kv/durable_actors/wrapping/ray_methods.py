@@ -67,20 +67,37 @@ def adapt(cls: Any, *, is_async: bool) -> None:
 
     def new(wanted: type, /, *args: Any, **kwargs: Any) -> Any:
         # Where Ray asks for an object of its subclass, create one of the facade's class instead.
-        create, wanted = cls.__base__.__new__, facade_class(cls) if wanted is cls else wanted
-        return create(wanted) if create is object.__new__ else create(wanted, *args, **kwargs)
+        if wanted is cls:
+            wanted = facade_class(cls)
+        create = cls.__base__.__new__
+        if create is object.__new__:  # which accepts no further arguments
+            return create(wanted)
+        return create(wanted, *args, **kwargs)
+
+    def wrap_ray_call(ray_call: Callable[..., Any]) -> Callable[..., Any]:
+        return _counted(ray_call.__name__, _committing(ray_call, is_async=is_async))
 
     for name, member in reachable_members(cls.__base__).items():
-        # `is_entry`: the user's class already has a wrapper in the form that Ray needs, async or sync.
-        is_entry = hasattr(member, WRAPPED) and methods.is_async_function(member) == is_async
-        if inspect.isfunction(member) and not is_entry and name not in vars(cls):
-            setattr(cls, name, wrap(getattr(member, WRAPPED, None) or method_of(name, member), is_async=is_async))
-        elif isinstance(member, staticmethod | classmethod) and inspect.isfunction(function := member.__func__):
-            setattr(cls, name, type(member)(_counted(name, function)))
+        _adapt_member(cls, name, member, is_async=is_async)
     setattr(cls, CONFIRM, _added_entry(CONFIRM, confirm, is_async=is_async))
     setattr(cls, DELIVER, _added_entry(DELIVER, deliver, is_async=is_async))
-    ray_internals.wrap_function_calls(cls, lambda each: _counted(each.__name__, _committing(each, is_async=is_async)))
+    ray_internals.wrap_function_calls(cls, wrap_ray_call)
     cls.__new__ = staticmethod(new)
+
+
+def _adapt_member(cls: type, name: str, member: object, *, is_async: bool) -> None:
+    """Overrides one attribute of the user's class in Ray's subclass, if Ray needs another wrapper for it."""
+    if inspect.isfunction(member):
+        has_fitting_wrapper = hasattr(member, WRAPPED) and methods.is_async_function(member) == is_async
+        if has_fitting_wrapper or name in vars(cls):
+            return
+        method = getattr(member, WRAPPED, None)
+        if method is None:
+            method = method_of(name, member)
+        setattr(cls, name, wrap(method, is_async=is_async))
+    elif isinstance(member, staticmethod | classmethod) and inspect.isfunction(member.__func__):
+        decorator = type(member)
+        setattr(cls, name, decorator(_counted(name, member.__func__)))
 
 
 def _added_entry(
@@ -105,28 +122,50 @@ def facade_class(cls: Any) -> type:
 
     The class derives from Ray's subclass, and puts the methods of the user's class back, so that a sync method is sync
     again."""
-    own: dict[str, Any] = {name: x for name, x in reachable_members(cls.__base__).items() if inspect.isfunction(x)}
-    own_hook = own.pop("__ray_shutdown__", None)
-    # wrappers.py leaves most special methods, such as `__iadd__` and `__len__`, without a wrapper.
-    special = [method_of(name, each) for name, each in own.items() if not hasattr(each, WRAPPED)]
-    calls = {method.name: wrap(method, is_async=method.is_async) for method in special}
+    members: dict[str, Any] = {}
+    for name, member in reachable_members(cls.__base__).items():
+        if inspect.isfunction(member):
+            members[name] = member
+    users_shutdown = members.pop("__ray_shutdown__", None)
+    special_wrappers = _missing_wrappers(members)
 
     def look_up(self: Any, name: str) -> Any:
         """The facade's `__getattribute__`. A compiled graph looks a special method such as `__iadd__` up by name, and
         gets a wrapper that makes a durable call. An operator such as `+=` bypasses `__getattribute__`, and makes no
         call."""
-        return MethodType(calls[name], self) if name in calls else cls.__getattribute__(self, name)
+        if name in special_wrappers:
+            return MethodType(special_wrappers[name], self)
+        return cls.__getattribute__(self, name)
 
     def shut_down(self: Any) -> Any:
         before_exit(self)  # first, because the user's hook may take the attributes apart
-        return None if own_hook is None else own_hook(self)
+        if users_shutdown is None:
+            return None
+        return users_shutdown(self)
 
-    own |= {"__getattribute__": look_up, "__ray_shutdown__": shut_down, "__module__": cls.__module__, RAYS_CLASS: cls}
-    own["__init__"] = cls.__base__.__init__
-    own["__repr__"] = functools.partialmethod(inspected, cls.__base__.__repr__, cls.__name__)
-    if "__bool__" in own or "__len__" in own:
-        own["__bool__"] = functools.partialmethod(inspected, own.get("__bool__", lambda self: len(self) > 0), True)
-    return type(cls.__name__, (cls,), own)
+    members |= {
+        "__getattribute__": look_up,
+        "__ray_shutdown__": shut_down,
+        "__module__": cls.__module__,
+        RAYS_CLASS: cls,
+        "__init__": cls.__base__.__init__,
+        "__repr__": functools.partialmethod(inspected, cls.__base__.__repr__, fallback=cls.__name__),
+    }
+    if "__bool__" in members or "__len__" in members:
+        truth_value = members.get("__bool__", lambda self: len(self) > 0)
+        members["__bool__"] = functools.partialmethod(inspected, truth_value, fallback=True)
+    return type(cls.__name__, (cls,), members)
+
+
+def _missing_wrappers(functions: dict[str, Callable[..., Any]]) -> dict[str, Callable[..., Any]]:
+    """Returns a wrapper for each of these functions that has none, by name. wrappers.py leaves most special methods,
+    such as `__iadd__` and `__len__`, without a wrapper."""
+    wrappers = {}
+    for name, function in functions.items():
+        if not hasattr(function, WRAPPED):
+            method = method_of(name, function)
+            wrappers[name] = wrap(method, is_async=method.is_async)
+    return wrappers
 
 
 def inspected(facade: object, method: Callable[[Any], Any], fallback: object) -> Any:
@@ -146,14 +185,17 @@ def inspected(facade: object, method: Callable[[Any], Any], fallback: object) ->
 def _counted(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
     """Wraps a function that Ray runs outside any durable call, such as a static method. If the function kills the
     process too often, the wrapper raises instead of running it again (start/crashes.py)."""
-    return within(functools.partial(counting_deaths, name, methods.is_generator(function)), function)
+    block = functools.partial(counting_deaths, name, methods.is_generator(function))
+    return within(block, function)
 
 
 def counting_deaths(name: str, is_stream: bool, *_: object) -> contextlib.AbstractContextManager[None]:
     """Returns the block in which `_counted` runs its function. A static method has no `self` that would lead to the
     instance. So this looks for the instance that is this process's Ray actor."""
-    instance = next((each for each in reversed(INSTANCES.copy().values()) if each.process.has_own_process), None)
-    return contextlib.nullcontext() if instance is None else instance.counting_deaths(name, is_stream=is_stream)
+    for instance in reversed(INSTANCES.copy().values()):
+        if instance.process.has_own_process:
+            return instance.counting_deaths(name, is_stream=is_stream)
+    return contextlib.nullcontext()
 
 
 async def confirm(facade: object, waiter: CallWaiter, object_id: str | None) -> str | None:
@@ -169,7 +211,8 @@ async def deliver(facade: object, waiter: CallWaiter, message: DueMessage) -> bo
 
 def before_exit(facade: object) -> None:
     """Commits the calls that write-behind has answered, and flushes the actor's measurements."""
-    if isinstance(instance := INSTANCES.get(id(facade)), WriteBehindInstance):
+    instance = INSTANCES.get(id(facade))
+    if isinstance(instance, WriteBehindInstance):
         instance.before_exit()
     if instance is not None and instance.live is not None:
         instance.live.current.meter.flush()
@@ -197,7 +240,8 @@ def _committing(ray_call: Callable[..., Any], *, is_async: bool) -> Callable[...
 
     @functools.wraps(ray_call)
     async def call_async(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if has_state(self) and not ray_internals.is_rays_function(args[0] if args else None):
+        sent_function = args[0] if args else None
+        if has_state(self) and not ray_internals.is_rays_function(sent_function):
             return await in_own_thread(functools.partial(as_one_call, self, *args, **kwargs))
         await before_direct_changes(self, Suspending())
         try:
@@ -209,27 +253,37 @@ def _committing(ray_call: Callable[..., Any], *, is_async: bool) -> Callable[...
 
 
 def has_state(facade: object) -> bool:
-    return (instance := INSTANCES.get(id(facade))) is not None and instance.live is not None
+    """Whether the facade is durable, and an inner object has been built for it."""
+    instance = INSTANCES.get(id(facade))
+    return instance is not None and instance.live is not None
 
 
 async def in_own_thread(job: Callable[[], Any]) -> Any:
     """Runs the job in a new thread. `asyncio.to_thread` would use the event loop's executor, which the user's code
     needs too. The job would have to wait for a free thread there, and a compiled graph's loop would occupy that thread
     forever."""
-    return await asyncio.shield(asyncio.wrap_future(submit_once(functools.partial(copy_context().run, job))))
+    job_in_context = functools.partial(copy_context().run, job)
+    # The future is not put into a variable, because the traceback of its exception would hold this frame.
+    return await asyncio.shield(asyncio.wrap_future(submit_once(job_in_context)))
 
 
 async def commit_direct_changes(facade: object, waiter: CallWaiter) -> None:
     """Commits what a function of `__ray_call__` has changed. Every call ends with a dirty check and a commit, so this
-    makes a call that does nothing: its method is the built-in `id`."""
+    makes a call that does nothing."""
     instance = INSTANCES.get(id(facade))
     if instance is not None and instance.live is not None and not instance.live.is_discarded:
-        await instance.call(waiter, Method(name="", function=id, is_async=False, is_stale=True), (), {})
+        empty_method = Method(name="", function=_do_nothing, is_async=False, is_stale=True)
+        await instance.call(waiter, empty_method, (), {})
+
+
+def _do_nothing(actor: object) -> None:
+    pass
 
 
 async def before_direct_changes(facade: object, waiter: CallWaiter) -> None:
     """Commits the calls that write-behind has answered, before a function of `__ray_call__` runs. That function runs
     without the mutex. If answered calls were still unsaved, the timer of write-behind could pickle the attributes while
     the function changes them."""
-    if isinstance(instance := INSTANCES.get(id(facade)), WriteBehindInstance):
+    instance = INSTANCES.get(id(facade))
+    if isinstance(instance, WriteBehindInstance):
         await instance.commit_answered(waiter)

@@ -79,16 +79,16 @@ def instance_of(facade: object) -> DurableInstance | None:
 
 
 def choose_process(facade: object) -> Process:
-    """Returns a `RayProcess` if the facade is this process's Ray actor, and otherwise a `LocalProcess`. The argument of
-    `LocalProcess` is the state's default key; with None, the object gets a key of its own.
+    """Returns a `RayProcess` if the facade is this process's Ray actor, and otherwise a `LocalProcess`.
 
     Raises `ConfigError` where the object could not work as a durable one (process/libraries.py)."""
-    if not ray_internals.is_actor_class(cls := type(facade)):
+    cls = type(facade)
+    if not ray_internals.is_actor_class(cls):
         if getattr(cls, SETTINGS).key is None:
             libraries.require_driver(cls)
-        return LocalProcess(cls.__name__)
+        return LocalProcess(key=cls.__name__)
     if not ray_internals.is_own_actor(facade):
-        return LocalProcess(None)
+        return LocalProcess(key=None)  # created directly from Ray's subclass, as by a test: it gets a key of its own
     libraries.require_no_deployment_actor(cls)
     return ray_process.RayProcess()
 
@@ -112,7 +112,8 @@ def _extend_to_subclasses(cls: type[Any]) -> None:
         if own_hook is None:
             super(cls, subclass).__init_subclass__(**options)
         else:
-            own_hook.__get__(None, subclass)(**options)
+            bound_hook = own_hook.__get__(None, subclass)  # the hook is a class method
+            bound_hook(**options)
         _adapt_subclass(subclass)
 
     cls.__init_subclass__ = classmethod(hook)  # type: ignore[assignment]
@@ -149,24 +150,27 @@ def _copy_signatures(cls: type) -> None:
 def _functions(cls: type) -> dict[str, Any]:
     """Returns the methods that can be calls. That excludes static methods, class methods, and the special methods that
     are not in `SPECIAL_METHODS`."""
-    names = [
-        name for name in dir(cls) if name in SPECIAL_METHODS or not (name.startswith("__") and name.endswith("__"))
-    ]
-    members = {name: inspect.getattr_static(cls, name, None) for name in names}
-    return {name: member for name, member in members.items() if inspect.isfunction(member)}
+    functions = {}
+    for name in dir(cls):
+        is_special = name.startswith("__") and name.endswith("__")
+        if is_special and name not in SPECIAL_METHODS:
+            continue
+        member = inspect.getattr_static(cls, name, None)
+        if inspect.isfunction(member):
+            functions[name] = member
+    return functions
 
 
 def methods_of(cls: type) -> dict[str, Method]:
     """Returns the methods of a durable class that can be calls, by name."""
-    return {
-        name: getattr(function, WRAPPED) for name, function in _functions(cls).items() if hasattr(function, WRAPPED)
-    }
+    functions = _functions(cls)
+    return {name: getattr(function, WRAPPED) for name, function in functions.items() if hasattr(function, WRAPPED)}
 
 
 def is_async_class(cls: type) -> bool:
     """Whether Ray runs the class on an event loop."""
     members = [inspect.getattr_static(cls, name, None) for name in dir(cls)]
-    functions = [getattr(member, "__func__", member) for member in members]
+    functions = [getattr(member, "__func__", member) for member in members]  # unwraps static and class methods
     return any(map(is_async_function, functions))
 
 
@@ -176,20 +180,30 @@ def _wrap_methods(cls: type[Any]) -> None:
     _replace_descriptors(cls)
     creation.hook_default_retries(cls)
     finalizer = getattr(cls, "__del__", None)
-    if inspect.isfunction(finalizer) and not (hasattr(finalizer, WRAPPED) or inspect.iscoroutinefunction(finalizer)):
-        cls.__del__ = _finalizer(finalizer)
-    for name, present in {**_functions(cls), "__init__": cls.__init__}.items():
-        # `present` is what the class has now, and `definition` is the same method without forwarders. If the definition
-        # is inherited, the wrapper wraps a forwarder to it.
-        definition = _definition(cls, name)
-        if hasattr(present, WRAPPED) and getattr(present, FORWARDS, present) is definition:
-            continue  # the class has a wrapper of this very definition already
-        function = definition if vars(cls).get(name) is definition else _forwarder(cls, name, definition)
-        if name == "__init__":
-            setattr(cls, name, _constructor(function, is_async=inspect.iscoroutinefunction(definition)))
-        else:
-            method = method_of(name, definition, function)
-            setattr(cls, name, wrap(method, is_async=method.is_async))
+    is_unwrapped = inspect.isfunction(finalizer) and not hasattr(finalizer, WRAPPED)
+    if is_unwrapped and not inspect.iscoroutinefunction(finalizer):
+        cls.__del__ = _finalizer(cls.__del__)
+    functions = _functions(cls)
+    functions["__init__"] = cls.__init__
+    for name, present in functions.items():
+        _wrap_method(cls, name, present)
+
+
+def _wrap_method(cls: type, name: str, present: Callable[..., Any]) -> None:
+    """Replaces one method by its wrapper. `present`: what the class has under this name now.
+
+    The wrapper of an inherited method wraps a *forwarder*: a function that only calls the method through `super`."""
+    definition = _definition(cls, name)
+    if hasattr(present, WRAPPED) and getattr(present, FORWARDS, present) is definition:
+        return  # the class has a wrapper of this very definition already
+    is_inherited = vars(cls).get(name) is not definition
+    function = _forwarder(cls, name, definition) if is_inherited else definition
+    if name == "__init__":
+        wrapper = _constructor(function, is_async=inspect.iscoroutinefunction(definition))
+    else:
+        method = method_of(name, definition, function)
+        wrapper = wrap(method, is_async=method.is_async)
+    setattr(cls, name, wrapper)
 
 
 def _replace_descriptors(cls: type) -> None:
@@ -199,7 +213,8 @@ def _replace_descriptors(cls: type) -> None:
         if inspect.isfunction(member) or isinstance(member, staticmethod | classmethod):
             continue
         is_static = isinstance(getattr(member, "func", None), staticmethod | classmethod)
-        if is_static or not hasattr(type(member), "__get__"):
+        is_descriptor = hasattr(type(member), "__get__")
+        if is_static or not is_descriptor:
             continue
         # `shown` is the function that Ray would find on the class.
         # From Python 3.14 on, a class no longer returns a function for a `singledispatchmethod`.
@@ -219,8 +234,10 @@ def _as_function(descriptor: Any, shown: Callable[..., Any], name: str) -> Calla
         return await method(self, *args, **kwargs)
 
     function = async_method if inspect.iscoroutinefunction(shown) else method
-    function.__name__, function.__doc__ = name, shown.__doc__
-    vars(function).update({key: value for key, value in vars(shown).items() if key.startswith(MARKS)})
+    function.__name__ = name
+    function.__doc__ = shown.__doc__
+    marks = {key: value for key, value in vars(shown).items() if key.startswith(MARKS)}
+    vars(function).update(marks)
     vars(function).update(ray_internals.method_options(shown))
     return function
 
@@ -284,7 +301,7 @@ def _constructor(init: Callable[..., Any], *, is_async: bool) -> Callable[..., A
 
     wrapper = construct_async if is_async else construct
     wrapper.__name__ = "__init__"
-    setattr(wrapper, WRAPPED, None)
+    setattr(wrapper, WRAPPED, None)  # marks it as a wrapper, although `__init__` has no `Method`
     return wrapper
 
 
@@ -298,21 +315,26 @@ def _is_facade(new: object) -> bool:
     - An object that a method creates with `type(self)(...)`. It would have the same key as its creator, and take the
       creator's state over. But if the class's `key=` is a function, the new object can have its own key, and is a
       facade."""
-    if live_object_of(new) is not None or (probing.probe is not None and probing.probe.is_plain):
+    if live_object_of(new) is not None:
+        return False
+    if probing.probe is not None and probing.probe.is_plain:
         return False
     creator = live_object_of(running_object())
-    is_sibling = creator is not None and type(creator.actor) is type(new) and not creator.constructor.is_open
-    return not is_sibling or callable(getattr(type(new), SETTINGS).key)
+    is_made_by_own_method = creator is not None and type(creator.actor) is type(new) and not creator.constructor.is_open
+    if is_made_by_own_method:
+        return callable(getattr(type(new), SETTINGS).key)
+    return True
 
 
 async def _start(
-    facade: Any, waiter: CallWaiter, init: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    facade: object, waiter: CallWaiter, init: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> None:
     """Creates the facade's `DurableInstance`, and lets it build the first inner object."""
     # In a Ray actor, the facade has a class of its own (ray_methods.py). Use Ray's subclass, from which that one
     # derives.
     cls: type = vars(type(facade)).get(ray_methods.RAYS_CLASS, type(facade))
-    settings, process = getattr(cls, SETTINGS), choose_process(facade)
+    settings = getattr(cls, SETTINGS)
+    process = choose_process(facade)
     construction = Construction(
         cls=ray_internals.users_class(cls),
         is_async=is_async_class(cls),
@@ -322,18 +344,7 @@ async def _start(
         preset=all_attributes(facade),
         key=chosen_key(settings, process, args, kwargs),
     )
-    try:
-        # The instance must not keep the facade alive. When the facade is freed, its entry in `INSTANCES` is removed.
-        # `atexit = False` keeps the entry while the program exits.
-        reference: Callable[[], Any] = weakref.ref(facade)
-        weakref.finalize(facade, INSTANCES.pop, id(facade), None).atexit = False
-    except TypeError:
-        # Outside Ray, a class with `__slots__` may allow no weak reference. The entry in `INSTANCES` then stays, so the
-        # facade has to stay alive too. Otherwise another object could get its `id()`.
-
-        def reference() -> Any:
-            return facade
-
+    reference = _track_facade(facade)
     facade_class = type(facade)
 
     def share_attributes(live: LiveObject) -> None:
@@ -344,8 +355,23 @@ async def _start(
             object.__setattr__(living_facade, "__dict__", vars(live.actor))
         slots.share_slots(living_facade, facade_class, live.actor)
 
-    instance = INSTANCES[id(facade)] = _new_instance(construction, settings, process, share_attributes)
+    instance = _new_instance(construction, settings, process, share_attributes)
+    INSTANCES[id(facade)] = instance
     await instance.start(waiter)
+
+
+def _track_facade(facade: object) -> Callable[[], object | None]:
+    """Returns a weak reference to the facade, because the instance must not keep the facade alive. Also arranges that
+    the facade's entry in `INSTANCES` is removed when the facade is freed."""
+    try:
+        reference = weakref.ref(facade)
+    except TypeError:
+        # Outside Ray, a class with `__slots__` may allow no weak reference. The entry in `INSTANCES` then stays, so the
+        # facade has to stay alive too. Otherwise another object could get its `id()`.
+        return lambda: facade
+    removal = weakref.finalize(facade, INSTANCES.pop, id(facade), None)
+    removal.atexit = False  # keep the entry while the program exits
+    return reference
 
 
 def _new_instance(
@@ -357,7 +383,8 @@ def _new_instance(
     """Creates the instance of a durable actor, with messages (`kv.send`) and, if the class asks for it, write-behind.
 
     `share_attributes`: gives the facade the `__dict__` and the slots of each new inner object."""
-    class_name, messages = construction.cls.__name__, OwnMessages(is_on_ray=process.has_own_process)
+    class_name = construction.cls.__name__
+    messages = OwnMessages(is_on_ray=process.has_own_process)
     history = CrashHistory(process, class_name, is_async=construction.is_async)
 
     def on_built(live: LiveObject) -> None:
