@@ -39,13 +39,17 @@ class ItemOrder:
         """Reads the order from a loaded table, or from an empty one."""
         present = set(table) - {ORDER}
         listed = [number for (number,) in struct.iter_unpack("<q", table.get(ORDER, b""))]
-        others, lowest = sorted(present.difference(listed)), min(listed, default=0)
-        before, after = [x for x in others if x < lowest], [x for x in others if x >= lowest]
-        self._numbers: list[int] = before + [x for x in listed if x in present] + after
+        unlisted = sorted(present.difference(listed))
+        lowest_listed = min(listed, default=0)
+        front = [number for number in unlisted if number < lowest_listed]
+        middle = [number for number in listed if number in present]
+        end = [number for number in unlisted if number >= lowest_listed]
+        self._numbers: list[int] = front + middle + end
         self._gap = 0
         """How many slots at the front of `_numbers` are unused. `popleft` widens this gap and `appendleft` narrows it,
         so neither has to move the other numbers."""
-        self._unused_below, self._unused_from = min([0, *others, *listed]), max([-1, *others, *listed]) + 1
+        self._unused_below = min([0, *unlisted, *listed])
+        self._unused_from = max([-1, *unlisted, *listed]) + 1
         """An item at the front gets a new number below `_unused_below`, and any other item one from `_unused_from` on.
         So no number that `ORDER` lists is used again, even if its item is gone."""
         self._is_unsaved = False
@@ -57,7 +61,8 @@ class ItemOrder:
         return len(self._numbers) - self._gap
 
     def __getitem__(self, index: SupportsIndex) -> int:
-        if not -len(self) <= (position := operator.index(index)) < len(self):
+        position = operator.index(index)
+        if not -len(self) <= position < len(self):
             raise IndexError("list index out of range")
         return self._numbers[position if position < 0 else self._gap + position]
 
@@ -69,32 +74,42 @@ class ItemOrder:
 
     def replace(self, start: int, stop: int, count: int) -> tuple[list[int], range]:
         """Replaces the numbers at these positions by `count` new ones. Returns the old and the new numbers."""
-        old, after = self._numbers[self._gap + start : self._gap + stop], len(self) - stop
-        if start or not after:  # in the middle or at the end, or all items: the new items get higher numbers
+        old = self._numbers[self._gap + start : self._gap + stop]
+        after = len(self) - stop  # how many items follow the replaced ones
+        if start > 0 or after == 0:  # in the middle or at the end, or all items: the new items get higher numbers
             new = range(self._unused_from, self._unused_from + count)
-            self._numbers[self._gap + start : self._gap + stop], self._unused_from = new, new.stop
-            # Higher numbers in front of other items break the ascending order, so `ORDER` has to be written. If no old
-            # item is left, `ORDER` has to be removed.
-            self._is_unsaved |= bool(count and after) or len(self) == count
+            self._unused_from = new.stop
+            self._numbers[self._gap + start : self._gap + stop] = new
+            breaks_ascending_order = count > 0 and after > 0  # `ORDER` has to be written
+            has_only_new_items = len(self) == count  # `ORDER` has to be removed
+            if breaks_ascending_order or has_only_new_items:
+                self._is_unsaved = True
             return old, new
         # At the front: the new items get lower numbers, and take their slots from the gap.
         new = range(self._unused_below - count, self._unused_below)
-        numbers, gap, self._unused_below = self._numbers, self._gap + stop - count, new.start
+        self._unused_below = new.start
+        numbers = self._numbers
+        gap = self._gap + stop - count
         if not 0 <= gap <= 2 * after:  # the gap is used up or wastes memory: make it as long as the remaining items
-            numbers, gap = [0] * (after + count) + numbers[-after:], after
+            numbers = [0] * (after + count) + numbers[-after:]
+            gap = after
         # One statement, because an iterator in another thread reads `_numbers` and `_gap` without the lock.
         numbers[gap : gap + count], self._numbers, self._gap = new, numbers, gap
         return old, new
 
     def rearrange(self, numbers: list[int]) -> None:
-        self._numbers, self._gap, self._is_unsaved = numbers, 0, True
+        self._numbers, self._gap = numbers, 0  # one statement, as in `replace`
+        self._is_unsaved = True
 
     def save(self, table: Table[Any, Any]) -> None:
         """Brings the entry `ORDER` up to date. The caller holds the lock."""
-        if self._is_unsaved and (numbers := self.numbers()) != sorted(numbers):
-            table[ORDER] = struct.pack(f"<{len(numbers)}q", *numbers)
-        elif self._is_unsaved:
+        if not self._is_unsaved:
+            return
+        numbers = self.numbers()
+        if numbers == sorted(numbers):
             table.pop(ORDER, None)
+        else:
+            table[ORDER] = struct.pack(f"<{len(numbers)}q", *numbers)
         self._is_unsaved = False
 
 
@@ -145,7 +160,8 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
 
     def _use(self, table: Table[Any, Any], maxlen: int | None) -> Self:
         """Makes `table` the storage of this list. A load calls this too, with the stored table (stored_names.py)."""
-        self._table, self._maxlen = table, maxlen
+        self._table = table
+        self._maxlen = maxlen
         self._order = table._order = ItemOrder(table)
         return self
 
@@ -187,7 +203,9 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
 
     def _items_at(self, positions: Iterable[int]) -> Iterator[T]:
         """Follows changes of the list, as a list's iterators do, and ends at the first position that has no item."""
-        order, take, entries = self._order, self._table.__getitem__, self._table._entries
+        order = self._order
+        take = self._table.__getitem__
+        entries = self._table._entries
         for position in positions:
             # Taking the lock for each item would double the time. So only an item that is still pickled is read through
             # `self[position]`, whose lock keeps two threads from unpickling the same item.
@@ -195,17 +213,21 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
                 number = order._numbers[order._gap + position]
                 item = self[position] if type(entries[number]) is UnreadEntry else take(number)
             except LookupError:  # the end, or another thread's change is half made
-                if not (found := self[position : position + 1]):
+                found = self[position : position + 1]
+                if not found:
                     return
                 item = found.pop()
             yield item
 
     def __setitem__(self, index: int | slice, value: Any) -> None:
-        items = list(value) if isinstance(index, slice) else []  # an iterator may block, so the lock is not held yet
-        with self._order.lock:
-            if not isinstance(index, slice):
+        if not isinstance(index, slice):
+            with self._order.lock:
                 self._table[self._order[index]] = value
-            elif (positions := range(len(self))[index]).step == 1:
+            return
+        items = list(value)  # an iterator may block, so the lock is not held yet
+        with self._order.lock:
+            positions = range(len(self))[index]
+            if positions.step == 1:
                 if self._excess(len(items) - len(positions)):
                     raise IndexError(f"the kv.List would exceed its maxlen of {self._maxlen}: remove an item first")
                 self._splice(positions.start, positions.start + len(positions), items)
@@ -218,8 +240,10 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
         with self._order.lock:
             if not isinstance(index, slice):
                 self._order[index]  # only to raise `IndexError` for an index that is out of range
-                index = slice(index, operator.index(index) + 1 or None)  # the slice for -1 is [-1:], not [-1:0]
-            if (positions := range(len(self))[index]).step == 1:
+                start = operator.index(index)
+                index = slice(-1, None) if start == -1 else slice(start, start + 1)
+            positions = range(len(self))[index]
+            if positions.step == 1:
                 self[index] = []
             else:
                 for position in sorted(positions, reverse=True):
@@ -251,11 +275,19 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
         # An iterator's items are added one by one, as in `list.extend`: a generator finds its earlier items in the
         # list, and they stay if it raises. A generator may block, so the lock is not held while it runs. The items of
         # any other iterable are added at once.
-        for items in ([each] for each in values) if isinstance(values, Iterator) else [deque(values, self._maxlen)]:
-            with self._order.lock:
-                self._splice(end := len(self._order), end, items)
-                if excess := self._excess(0):
-                    self._splice(0, excess, [])
+        if isinstance(values, Iterator):
+            for value in values:
+                self._add_at_end([value])
+        else:
+            self._add_at_end(deque(values, self._maxlen))
+
+    def _add_at_end(self, items: Sequence[T]) -> None:
+        with self._order.lock:
+            end = len(self._order)
+            self._splice(end, end, items)
+            excess = self._excess(0)
+            if excess:
+                self._splice(0, excess, [])
 
     def appendleft(self, value: T) -> None:
         """Adds an item at the front. A full list drops its last item.
@@ -311,7 +343,7 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
         with self._order.lock:
             if numbers != self._order.numbers():
                 raise ValueError("the kv.List was changed during its sort: sort it again")
-            self._order.rearrange([numbers[each] for each in positions])
+            self._order.rearrange([numbers[position] for position in positions])
 
     def copy(self) -> List[T]:
         """Returns a new `kv.List` with the same `maxlen`, and the same objects as items."""
@@ -321,11 +353,13 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
 
     def __deepcopy__(self, memo: dict[int, Any]) -> List[T]:
         memo[id(self)] = copied = List[T](maxlen=self._maxlen)
-        copied.extend(deepcopy(each, memo) for each in self)
+        copied.extend(deepcopy(item, memo) for item in self)
         return copied
 
     def __eq__(self, other: object) -> bool:
-        return len(self) == len(other) and self[:] == other[:] if isinstance(other, list | List) else NotImplemented
+        if not isinstance(other, list | List):
+            return NotImplemented
+        return len(self) == len(other) and self[:] == other[:]
 
     def __add__(self, other: Iterable[T]) -> list[T]:
         return [*self, *other] if isinstance(other, list | List) else NotImplemented

@@ -155,5 +155,6 @@ class Table(MutableMapping[K, V]):
 
 
 def _is_key(key: Any) -> bool:
-    kind = type(key)
-    return kind is str or kind is int or (kind is tuple and all(map(_is_key, key)))
+    if type(key) is tuple:
+        return all(map(_is_key, key))
+    return type(key) is str or type(key) is int

@@ -30,17 +30,16 @@ every dirty check:
 Code has to use an entry in order to share anything with that entry. So only the entries that the dirty check compares
 anyway are examined, and no table is scanned.
 
-`find_aliases` handles the first two cases, and calls `_check_among_entries` for the last two. `AliasCost` warns when
-aliases slow the actor down.
+`find_aliases` is the way in. `_AliasSearch.check_attributes` handles the first two cases, and `_SharingAmongEntries`
+the last two. `AliasCost` warns when aliases slow the actor down.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, MutableMapping, MutableSequence, MutableSet
+from collections.abc import Iterable, Mapping, MutableMapping, MutableSequence, MutableSet
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain, filterfalse
 from types import CellType
 from typing import Any, Final
 
@@ -56,7 +55,7 @@ from raft_actors.kv.durable_actors.state.objects.overlaps import (
     owner_of,
 )
 from raft_actors.kv.durable_actors.state.objects.parts import NO_STATE, saved_among, saved_parts
-from raft_actors.kv.durable_actors.state.objects.pickling import Pickled, StateCodec
+from raft_actors.kv.durable_actors.state.objects.pickling import Pickled, StateCodec, any_table_number
 from raft_actors.kv.durable_actors.state.objects.views import same_memory
 from raft_actors.kv.errors import TypeMismatch
 
@@ -85,6 +84,11 @@ class UsedEntry:
     is_tolerated: bool = False
     """Whether the entry shares what would normally be an error. The next dirty check then tolerates that too."""
 
+    @property
+    def may_share(self) -> bool:
+        """Whether sharing an object is no error: for a list's item, or if the last dirty check has tolerated it."""
+        return self.entries.is_list or self.entries.aliased.get(self.key, False)
+
     def __str__(self) -> str:
         return self.entries.describe(self.key)
 
@@ -102,13 +106,18 @@ class AliasCost:
         if not aliases:
             self._slow_count = 0
             return
-        tables, counts = {x.entries for x in aliases}, Counter(x.entries.attribute for x in aliases)
+        tables = {alias.entries for alias in aliases}
+        counts = Counter(alias.entries.attribute for alias in aliases)
         # `total_s` includes entries that are no aliases. Only `comparing_s` was measured for the aliases separately, so
         # assume that the aliases have the same share of `total_s`.
-        share = sum(x.aliases_s for x in tables) / comparing_s if comparing_s else 0
+        share = sum(table.aliases_s for table in tables) / comparing_s if comparing_s else 0
         self._slow_count = self._slow_count + 1 if share * total_s >= ALIASES_SLOW_S else 0
-        slowest = [max(tables, key=lambda x: x.aliases_s)] if self._slow_count >= ALIASES_SLOW_COUNT else []
-        for entries in (x for x in tables if x in slowest or counts[x.attribute] >= ALIASES_WARNING):
+        slowest = None
+        if self._slow_count >= ALIASES_SLOW_COUNT:
+            slowest = max(tables, key=lambda table: table.aliases_s)
+        for entries in tables:
+            if entries is not slowest and counts[entries.attribute] < ALIASES_WARNING:
+                continue
             what, plain = ("items", "list") if entries.is_list else ("entries", "dict")
             warn_once(
                 "every call is slowed by the %s that share an object with an attribute, a table or a list (now %d): "
@@ -123,10 +132,11 @@ class AliasCost:
 def repeated_parts(compared: Iterable[tuple[TableEntries, Comparison]]) -> set[int]:
     """Returns the ids of the mutable objects that are in the pickles of several compared entries. If entries hold array
     views that overlap, the result also has the id of the object that owns the viewed memory."""
-    if not (parts := [part for _, comparison in compared for part in comparison.parts]):
+    parts = [part for _, comparison in compared for part in comparison.parts]
+    if not parts:
         return set()
     groups = changing_together(list(filter(is_loose, buffers_among(parts))), parts)
-    owners = {id(owner_of(each)) for group in groups for each in group}
+    owners = {id(owner_of(buffer)) for group in groups for buffer in group}
     if len(set(map(id, parts))) == len(parts):
         return owners
     counts = Counter(map(id, parts))
@@ -154,117 +164,188 @@ def find_aliases(
 
     `pickled`: the dump of the attributes. `tables`: the tables in the attributes, by id. `repeated`: the result of
     `repeated_parts`. `is_restart`: whether the attributes have just been loaded from the store."""
-    if not (used := _used_entries(tables)):
+    used = _used_entries(tables)
+    if not used:
         return []
-    parts_of = partial(saved_parts, skipped=[codec.actor], separate_tables=tables)
-    parts = parts_of([entry.value for entry in used])
-    common = cpython.written_among(pickled.pickler, set(parts))  # the ids of the parts that the attributes hold too
-    objects_of_entries = (same_memory(entry.value) for entry in used)
-    whole_entries = {  # the aliases, by id
-        id(each): each for objects in objects_of_entries if common.intersection(map(id, objects)) for each in objects
-    }
-
-    candidates = {key for key in common.difference(whole_entries) if _can_change(parts[key])}
-    among = partial(saved_among, skipped=[codec.actor, *whole_entries.values()], separate_tables=tables)
-    held_directly = candidates and among(candidates, list(attributes.values()))  # no search for an empty set
-    # An object that is saved by its name, such as a logger, is one object again after a load.
-    shared = {key for key in held_directly if not codec.is_saved_by_name(parts[key])}
-    # An attribute may also share memory with an entry without sharing an object, as a `memoryview` of the entry does.
-    # `views.loose` are the attributes' buffers that show memory which they do not own.
-    overlaps = partial(overlapping_between, pickled.pickler, pickled.views.loose)
-    may_overlap = overlaps(list(parts.values()))
-    for entry in used if shared or may_overlap else ():
-        shared_here = [part for key, part in parts_of([entry.value]).items() if key in shared]
-        # `parts` includes the bases of views, which are not saved. So check the overlap again with the entry's real
-        # pickle.
-        if may_overlap and id(entry.value) not in whole_entries:
-            shared_here += overlaps(cpython.written_by(codec.dump([entry.value]).pickler))
-        if shared_here:
-            # Sharing is tolerated if a restart has caused it, or if the last dirty check has tolerated it already.
-            if not (entry.entries.is_list or is_restart or entry.entries.aliased.get(entry.key)):
-                # Name a part that is no dict, if there is one: a dict may be merely an object's `__dict__`.
-                part = min(shared_here, key=lambda each: type(each) is dict)
-                holders = [name for name, value in attributes.items() if among({id(part)}, [value])]
-                dumps = ((name, codec.dump([value], lambda _: 0).pickler) for name, value in attributes.items())
-                in_frames = (name for name, pickler in dumps if cpython.written_among(pickler, {id(part)}))
-                # `among` does not search inside pandas frames. If it finds no attribute, pickle each one to find the
-                # part.
-                name = next(chain(holders, in_frames), "")
-                raise _shared_part_error(f"{type(codec.actor).__name__}.{name}", part, entry)
-            entry.acts_as_alias = entry.is_tolerated = True
-    if repeated and not all(id(entry.value) in whole_entries for entry in used):
-        _check_among_entries(used, repeated, parts_of, whole_entries, codec, is_restart=is_restart)
-    aliases = [entry for entry in used if entry.acts_as_alias or id(entry.value) in whole_entries]
+    search = _AliasSearch(used, tables, codec, is_restart=is_restart)
+    search.check_attributes(attributes, pickled)
+    if repeated and not all(map(search.is_alias, used)):
+        sharing = _SharingAmongEntries(search, repeated)
+        sharing.check_whole_entries()
+        sharing.warn_of_parts()
+    aliases = [entry for entry in used if entry.acts_as_alias or search.is_alias(entry)]
     return _without_repeated_constants(aliases)
 
 
-def _check_among_entries(
-    used: list[UsedEntry],
-    repeated: set[int],
-    parts_of: Callable[[list[Any]], dict[int, Any]],
-    aliases: Mapping[int, Any],
-    codec: StateCodec,
-    *,
-    is_restart: bool,
-) -> None:
-    """Treats the entries that share a whole entry as aliases, and warns of those that share only a part. Raises
-    `TypeMismatch` if entries of tables share a whole entry that is evidently mutable. Aliases are pickled together, so
-    they may share anything."""
-    # The entries by the id of their value. For an object that is both a list's item and a table's entry, the sorting
-    # keeps the table's entry.
-    whole = {id(entry.value): entry for entry in sorted(used, key=lambda x: not x.entries.is_list)}
-    holders, objects = defaultdict[int, list[UsedEntry]](list), dict[int, Any]()
-    for entry in used:
-        parts = parts_of([entry.value])
-        parts |= {id(x): x for x in map(owner_of, buffers_among(parts.values())) if id(x) in repeated}
-        objects |= parts
-        for key in (key for key in parts if key in whole or key in repeated):
-            holders[key].append(entry)
+class _AliasSearch:
+    """Finds what the used entries share with the attributes, in one dirty check."""
 
-    def can_diverge(key: int) -> bool:
+    def __init__(
+        self, used: list[UsedEntry], tables: Mapping[int, TableEntries], codec: StateCodec, *, is_restart: bool
+    ) -> None:
+        self.used = used
+        self.codec = codec
+        self.is_restart = is_restart
+        self._tables = tables
+        self._parts = self.parts_of([entry.value for entry in used])
+        """The objects in all used entries, by id."""
+        self._aliases: dict[int, object] = {}
+        """The whole entries that the attributes hold, by id. `check_attributes` finds them."""
+
+    def parts_of(self, values: list[object]) -> dict[int, object]:
+        return saved_parts(values, skipped=[self.codec.actor], separate_tables=self._tables)
+
+    def is_alias(self, entry: UsedEntry) -> bool:
+        return id(entry.value) in self._aliases
+
+    def check_attributes(self, attributes: Mapping[str, object], pickled: Pickled) -> None:
+        """Takes the three steps that `find_aliases` lists. An entry with a shared part is then treated as an alias, or
+        causes `TypeMismatch`."""
+        common_ids = cpython.written_among(pickled.pickler, set(self._parts))
+        self._note_aliases(common_ids)
+        shared_ids = self._shared_parts(common_ids, attributes)
+        # An attribute may also share memory with an entry without sharing an object, as a `memoryview` of the entry
+        # does. `views.loose` are the attributes' buffers that show memory which they do not own.
+        overlaps = partial(overlapping_between, pickled.pickler, pickled.views.loose)
+        may_overlap = bool(overlaps(list(self._parts.values())))
+        if not shared_ids and not may_overlap:
+            return
+
+        for entry in self.used:
+            shared = [part for part_id, part in self.parts_of([entry.value]).items() if part_id in shared_ids]
+            # `_parts` includes the bases of views, which are not saved. So check again with the entry's real pickle.
+            if may_overlap and not self.is_alias(entry):
+                shared += overlaps(cpython.written_by(self.codec.dump([entry.value]).pickler))
+            if not shared:
+                continue
+            if not self.is_restart and not entry.may_share:
+                # Name a part that is no dict, if there is one: a dict may be merely an object's `__dict__`.
+                part = next((part for part in shared if type(part) is not dict), shared[0])
+                name = self._attribute_with(part, attributes)
+                raise _shared_part_error(f"{type(self.codec.actor).__name__}.{name}", part, entry)
+            entry.acts_as_alias = True
+            entry.is_tolerated = True
+
+    def _note_aliases(self, common_ids: set[int]) -> None:
+        """`common_ids`: the objects that are both in a used entry and in the attributes' pickle."""
+        for entry in self.used:
+            value_and_base = same_memory(entry.value)
+            if common_ids.intersection(map(id, value_and_base)):
+                for obj in value_and_base:
+                    self._aliases[id(obj)] = obj
+
+    def _shared_parts(self, common_ids: set[int], attributes: Mapping[str, object]) -> set[int]:
+        """Returns the ids of the entries' mutable parts that an attribute holds, other than through an alias."""
+        candidates = {part_id for part_id in common_ids.difference(self._aliases) if _can_change(self._parts[part_id])}
+        if not candidates:
+            return set()
+        held = self._held_outside_aliases(candidates, list(attributes.values()))
+        # An object that is saved by its name, such as a logger, is one object again after a load.
+        return {part_id for part_id in held if not self.codec.is_saved_by_name(self._parts[part_id])}
+
+    def _held_outside_aliases(self, ids: set[int], values: list[object]) -> set[int]:
+        skipped = [self.codec.actor, *self._aliases.values()]
+        return saved_among(ids, values, skipped=skipped, separate_tables=self._tables)
+
+    def _attribute_with(self, part: object, attributes: Mapping[str, object]) -> str:
+        """Returns the name of the first attribute that holds the part, or "" if none is found."""
+        holders = [name for name, value in attributes.items() if self._held_outside_aliases({id(part)}, [value])]
+        if holders:
+            return holders[0]
+        # That search does not enter pandas frames, whereas a real pickler does.
+        for name, value in attributes.items():
+            pickler = self.codec.dump([value], any_table_number).pickler
+            if cpython.written_among(pickler, {id(part)}):
+                return name
+        return ""
+
+
+class _SharingAmongEntries:
+    """Finds what the used entries share with each other. Aliases are pickled together, so they may share anything."""
+
+    def __init__(self, search: _AliasSearch, repeated: set[int]) -> None:
+        """`repeated`: the result of `repeated_parts`."""
+        self._search = search
+        self._repeated = repeated
+        lists_first = sorted(search.used, key=lambda entry: not entry.entries.is_list)
+        self._whole = {id(entry.value): entry for entry in lists_first}
+        """The entries by the id of their value. If a list and a table have the same value, the table's entry wins."""
+        self._parts: dict[int, object] = {}
+        """The objects in the entries, and the owners of the memory that entries share, by id."""
+        holders = defaultdict[int, list[UsedEntry]](list)
+        for entry in search.used:
+            parts = search.parts_of([entry.value])
+            owners = map(owner_of, buffers_among(parts.values()))
+            parts |= {id(owner): owner for owner in owners if id(owner) in repeated}
+            self._parts |= parts
+            for part_id in parts:
+                if part_id in self._whole or part_id in repeated:
+                    holders[part_id].append(entry)
+        self._holders = {part_id: entries for part_id, entries in holders.items() if len(entries) > 1}
+        """By the id of each shared object, the entries that hold the object or are the object."""
+
+    def check_whole_entries(self) -> None:
+        """Treats the entries that share a whole entry as aliases. Raises `TypeMismatch` if entries of tables have begun
+        to share a whole entry that is evidently mutable."""
+        for shared_id, holders in self._holders.items():
+            whole = self._whole.get(shared_id)
+            if whole is None:
+                continue
+            pickled_alone = [entry for entry in holders if not (entry.is_tolerated or self._search.is_alias(entry))]
+            if not pickled_alone or not self._can_diverge(shared_id):
+                continue
+            in_tables = [entry for entry in holders if not entry.entries.is_list]
+            is_among_tables = len(in_tables) > 1 and not whole.entries.is_list
+            is_permitted = self._search.is_restart or all(entry.may_share for entry in pickled_alone)
+            if is_among_tables and not is_permitted and _is_evidently_mutable(self._parts[shared_id]):
+                other = next(entry for entry in in_tables if entry is not whole)
+                raise TypeMismatch(
+                    f"{other} holds the same object as {whole}, and a "
+                    "restart would make two objects of it: store that entry's key instead, or a copy.deepcopy"
+                )
+            for entry in pickled_alone:
+                entry.acts_as_alias = True
+                entry.is_tolerated = is_among_tables
+
+    def warn_of_parts(self) -> None:
+        """Warns, once for each attribute, of entries that share only a part."""
+        warned = set[str]()  # saves the slow `_can_diverge` after an attribute's warning
+        for shared_id, holders in self._holders.items():
+            if shared_id in self._whole:
+                continue
+            unwarned: dict[str, UsedEntry] = {}
+            for entry in holders:
+                is_pickled_alone = not (entry.acts_as_alias or self._search.is_alias(entry))
+                if is_pickled_alone and entry.entries.attribute not in warned:
+                    unwarned[entry.entries.attribute] = entry
+            if not unwarned or not self._can_diverge(shared_id):
+                continue
+            for attribute, entry in unwarned.items():
+                other = next(holder for holder in holders if holder is not entry)
+                warn_once(_SHARED_PART, attribute, str(entry), str(other), type(self._parts[shared_id]).__name__)
+                warned.add(attribute)
+
+    def _can_diverge(self, shared_id: int) -> bool:
         """Whether the shared object with this id has a mutable part, so that two loaded copies could come to differ.
         That is not so for a tuple of constants, or for one that holds the actor itself."""
-        inside = parts_of([objects[key]]).items()
-        return any(each in repeated and not codec.is_saved_by_name(part) for each, part in inside)
-
-    shared = [key for key in holders if len(holders[key]) > 1]
-    # First the shared objects that are whole entries. `apart`: the entries with the object that are pickled alone.
-    for key in filter(whole.__contains__, shared):
-        apart = [x for x in holders[key] if not (x.is_tolerated or id(x.value) in aliases)]
-        if not (apart and can_diverge(key)):
-            continue
-        in_tables = [x for x in holders[key] if not x.entries.is_list]
-        is_among_tables = len(in_tables) > 1 and not whole[key].entries.is_list
-        is_new = not (is_restart or all(x.entries.is_list or x.entries.aliased.get(x.key) for x in apart))
-        if is_among_tables and is_new and _is_evidently_mutable(objects[key]):
-            raise TypeMismatch(
-                f"{next(x for x in in_tables if x is not whole[key])} holds the same object as {whole[key]}, and a "
-                "restart would make two objects of it: store that entry's key instead, or a copy.deepcopy"
-            )
-        for entry in apart:
-            entry.acts_as_alias, entry.is_tolerated = True, is_among_tables
-
-    # Then the shared objects that are only parts. An attribute gets one warning, and `warned` saves the slow
-    # `can_diverge` after that.
-    warned = set[str]()
-    for key in filterfalse(whole.__contains__, shared):
-        apart = [x for x in holders[key] if not (x.acts_as_alias or id(x.value) in aliases)]
-        unwarned = {x.entries.attribute: x for x in apart if x.entries.attribute not in warned}
-        for attribute, entry in unwarned.items() if unwarned and can_diverge(key) else ():
-            other = next(x for x in holders[key] if x is not entry)
-            warn_once(_SHARED_PART, attribute, str(entry), str(other), type(objects[key]).__name__)
-            warned.add(attribute)
+        for part_id, part in self._search.parts_of([self._parts[shared_id]]).items():
+            if part_id in self._repeated and not self._search.codec.is_saved_by_name(part):
+                return True
+        return False
 
 
 def _used_entries(tables: Mapping[int, TableEntries]) -> list[UsedEntry]:
     """Returns the compared entries whose identity a load must keep: mutable values, frozen dataclasses and named
     tuples. Any other constant, such as a date, may come back as an equal copy."""
-    return [
-        UsedEntry(entries, key, value)
-        for entries in tables.values()
-        for key, value in entries.compared_values()
-        if (kind := kind_of(value)) not in NO_STATE and (kind is TypeKind.RECORD or not is_constant(value))
-    ]
+    used = []
+    for entries in tables.values():
+        for key, value in entries.compared_values():
+            kind = kind_of(value)
+            if kind in NO_STATE:
+                continue
+            if kind is TypeKind.RECORD or not is_constant(value):
+                used.append(UsedEntry(entries, key, value))
+    return used
 
 
 def _without_repeated_constants(aliases: list[UsedEntry]) -> list[UsedEntry]:

@@ -29,7 +29,9 @@ def saved_attributes(actor: object, transient: Collection[str]) -> dict[str, Any
     if not has_setstate and type(state) is not dict:
         state = _merged(state)
     if type(state) is dict and _ONLY_STR.issuperset(map(type, state)):
-        return {name: value for name, value in state.items() if name not in transient} if transient else dict(state)
+        if not transient:
+            return dict(state)
+        return {name: value for name, value in state.items() if name not in transient}
     if not has_setstate:
         raise DurableActorError(
             f"{cls.__name__}.__getstate__ has returned a {type(state).__name__}, and the class has no __setstate__ to "
@@ -61,13 +63,15 @@ def set_attributes(actor: object, attributes: dict[str, Any], created: Collectio
             with contextlib.suppress(AttributeError):  # `__getstate__` may return a name that is no attribute
                 object.__delattr__(actor, name)
     if hasattr(cls, "__setstate__"):
-        if (state := attributes.get(WHOLE, attributes)) is not None:
+        state = attributes.get(WHOLE, attributes)
+        if state is not None:
             cls.__setstate__(actor, state)
         return
     own = getattr(actor, "__dict__", {})
     # The attributes must end up in their saved order. Assigning keeps the place of an existing name, and appends a new
     # name. That is enough if the existing names are the first of the saved names, in the same order.
-    is_in_order = [name for name in own if name in attributes] == list(attributes)[: len(own.keys() & attributes)]
+    existing = [name for name in own if name in attributes]
+    is_in_order = existing == list(attributes)[: len(existing)]
     for name, value in attributes.items():
         if isinstance(getattr(cls, name, None), MemberDescriptorType):  # a slot
             object.__setattr__(actor, name, value)

@@ -64,10 +64,14 @@ def sizes_by_path(stored: Mapping[str, Any]) -> dict[str, int]:
     """Returns the bytes of each path with its chunks. `stored`: the stored keys by path, or a dirty check's changes."""
     sizes = {}
     for path, value in stored.items():
-        if value is not MISSING and not path.startswith(CHUNKS):
-            names = chunk_names(value)
+        if value is MISSING or path.startswith(CHUNKS):
+            continue
+        names = chunk_names(value)
+        if names:
             chunk_bytes = sum(len(stored.get(CHUNKS + name, b"")) for name in set(names))
-            sizes[path] = sum(map(len, names or [value])) + chunk_bytes
+            sizes[path] = sum(map(len, names)) + chunk_bytes
+        else:
+            sizes[path] = len(value)
     return sizes
 
 
@@ -89,7 +93,8 @@ class ChunkedValues:
     def put(self, path: str, pieces: Pieces, changes: Changes) -> None:
         """Adds the changes that store the pieces: the new chunks, the path, and the removal of the old chunks."""
         large = self._large.get(path)
-        if size_of(pieces) > (DIVIDED_BYTES_MIN if large and large.is_divided else CHUNK_BYTES):
+        small_bytes_max = DIVIDED_BYTES_MIN if large and large.is_divided else CHUNK_BYTES
+        if size_of(pieces) > small_bytes_max:
             self._large.setdefault(path, _LargeValue(path)).put(pieces, changes)
             return
         if large is not None:
@@ -98,7 +103,8 @@ class ChunkedValues:
 
     def remove(self, path: str, changes: Changes) -> None:
         changes[path] = MISSING
-        if (large := self._large.pop(path, None)) is not None:
+        large = self._large.pop(path, None)
+        if large is not None:
             changes.update({CHUNKS + name: MISSING for name in large.sizes})
 
 
@@ -128,22 +134,27 @@ class _LargeValue:
         """The division of the last write, which speeds up the next division. None after a read."""
         self._size_bytes = 0
         """The size of the stored pickle when it is joined."""
-        self._frame_bytes_at_decision = self._writes_since_decision = 0
-        """The size of the frames when `_divide` last decided whether to divide, and the writes since then."""
+        self._frame_bytes_at_decision = 0
+        """The size of the frames when `_divide` last decided whether to divide."""
+        self._writes_since_decision = 0
 
     def read(self, stored: Mapping[str, Any]) -> Pieces:
         """Returns the stored pickle, and notes its chunks so that the next `put` can keep them."""
         value = stored[self._path]
         self.sizes = {name: len(stored[CHUNKS + name]) for name in chunk_names(value)}
         data = {name: _decompressed(name, stored[CHUNKS + name]) for name in self.sizes}
-        self._by_piece = {id(x): [_StoredChunk(name, memoryview(x), xxh3_64_intdigest(x))] for name, x in data.items()}
+        chunks = {name: _StoredChunk(name, memoryview(piece), xxh3_64_intdigest(piece)) for name, piece in data.items()}
+        self._by_piece = {id(data[name]): [chunk] for name, chunk in chunks.items()}  # each chunk is one piece
         if value and type(value) is list:
             self._size_bytes = sum(len(data[name]) for name in value)
             return [data[name] for name in value]
         from raft_actors.kv.durable_actors.state.changes.packing import join_parts  # noqa: PLC0415 - few actors need it
 
-        self._packs = [self._by_piece[id(data[name])][0] for name in value["buffers"]]
-        joined = join_parts(*(b"".join([data[name] for name in value[part]]) for part in PARTS))
+        def read_part(part: str) -> bytes:
+            return b"".join([data[name] for name in value[part]])
+
+        self._packs = [chunks[name] for name in value["buffers"]]
+        joined = join_parts(read_part("outline"), read_part("lengths"), read_part("buffers"))
         self._size_bytes = len(joined)
         self.is_divided = True
         return [joined]
@@ -151,23 +162,37 @@ class _LargeValue:
     def put(self, pieces: Pieces, changes: Changes) -> None:
         """Adds the changes that replace the stored pickle: the new chunks, the path, the removal of unused chunks."""
         writer = _ChunkWriter(self._path, self._by_piece, changes)
-        old_bytes, self._size_bytes = self._size_bytes, size_of(pieces)
-        self._divided = divided = self._divide(pieces, self._size_bytes - old_bytes)
-        self.is_divided = divided is not None
-        value: Any
-        if divided is None:
-            value, self._packs = [chunk.name for piece in pieces for chunk in writer.add(piece)], []
+        old_bytes = self._size_bytes
+        self._size_bytes = size_of(pieces)
+        self._divided = self._divide(pieces, self._size_bytes - old_bytes)
+        self.is_divided = self._divided is not None
+        value: list[str] | dict[str, list[str]]
+        if self._divided is None:
+            value = [chunk.name for piece in pieces for chunk in writer.add(piece)]
+            self._packs = []
         else:
-            outline = [x for piece, is_opcodes in divided.outline() for x in writer.add(piece, compress=is_opcodes)]
-            lengths = writer.add(divided.lengths(), compress=True)
-            # The buffers' chunks keep their earlier boundaries, so a new buffer does not shift and rewrite the others.
-            self._packs = writer.add(divided.buffers, divided.pack_starts([pack.data for pack in self._packs]))
-            parts = zip(PARTS, (outline, lengths, self._packs), strict=True)
-            value = {part: [chunk.name for chunk in chunks] for part, chunks in parts}
-        old = self.sizes
-        self.sizes = {name: old.get(name) or len(changes[CHUNKS + name]) for name in chunk_names(value)}
-        changes[self._path], self._by_piece = value, writer.by_piece
-        changes.update({CHUNKS + name: MISSING for name in old if name not in self.sizes})
+            value = self._write_parts(self._divided, writer)
+        changes[self._path] = value
+        self._by_piece = writer.by_piece
+
+        old_sizes = self.sizes
+        self.sizes = {name: old_sizes.get(name) or len(changes[CHUNKS + name]) for name in chunk_names(value)}
+        changes.update({CHUNKS + name: MISSING for name in old_sizes if name not in self.sizes})
+
+    def _write_parts(self, divided: DividedPickle, writer: _ChunkWriter) -> dict[str, list[str]]:
+        """Writes the chunks of a divided pickle, and returns their names for each of the `PARTS`."""
+        outline = []
+        for piece, is_opcodes in divided.outline():
+            outline += writer.add(piece, compress=is_opcodes)
+        lengths = writer.add(divided.lengths(), compress=True)
+        # The buffers' chunks keep their earlier boundaries, so a new buffer does not shift and rewrite the others.
+        starts = divided.pack_starts([pack.data for pack in self._packs])
+        self._packs = writer.add(divided.buffers, starts)
+        return {
+            "outline": [chunk.name for chunk in outline],
+            "lengths": [chunk.name for chunk in lengths],
+            "buffers": [chunk.name for chunk in self._packs],
+        }
 
     def _divide(self, pieces: Pieces, growth_bytes: int) -> DividedPickle | None:
         """Returns the divided pickle, or None if the value is better stored as it is.
@@ -180,13 +205,15 @@ class _LargeValue:
           shrunk, and must have more than a chunk of frames. The reason: a switch can need more space, and a full store
           must still accept a write that shrinks the value."""
         # A piece of exactly `CHUNK_BYTES` is taken for a part of a large buffer, even if it begins like a frame.
-        frame_bytes = sum(len(x) for x in pieces if len(x) != CHUNK_BYTES and frame_start(x) is not None)
-        self._writes_since_decision += 1
-        is_due = (
-            frame_bytes > 2 * self._frame_bytes_at_decision or self._writes_since_decision >= WRITES_BETWEEN_DECISIONS
+        frame_bytes = sum(
+            len(piece) for piece in pieces if len(piece) != CHUNK_BYTES and frame_start(piece) is not None
         )
-        may_change_form = growth_bytes > 0 if self.is_divided else (growth_bytes >= 0 and frame_bytes > CHUNK_BYTES)
-        is_due &= may_change_form
+        self._writes_since_decision += 1
+        has_doubled = frame_bytes > 2 * self._frame_bytes_at_decision
+        is_decision_old = self._writes_since_decision >= WRITES_BETWEEN_DECISIONS
+        may_join = self.is_divided and growth_bytes > 0
+        may_divide = not self.is_divided and growth_bytes >= 0 and frame_bytes > CHUNK_BYTES
+        is_due = (has_doubled or is_decision_old) and (may_join or may_divide)
         if not (is_due or self.is_divided):
             return None
         from raft_actors.kv.durable_actors.state.changes.packing import DividedPickle  # noqa: PLC0415 - few actors need it
@@ -194,14 +221,17 @@ class _LargeValue:
         divided = DividedPickle(pieces, self._divided)
         if not is_due:
             return divided
-        self._frame_bytes_at_decision, self._writes_since_decision = frame_bytes, 0
-        return divided if divided.is_worthwhile(DIVIDED_MARGIN if self.is_divided else 1) else None
+        self._frame_bytes_at_decision = frame_bytes
+        self._writes_since_decision = 0
+        margin = DIVIDED_MARGIN if self.is_divided else 1
+        return divided if divided.is_worthwhile(margin) else None
 
 
 def _decompressed(name: str, data: bytes) -> bytes:
     if not name.startswith(COMPRESSED):
         return data
-    data = (decompressor := zlib.decompressobj()).decompress(data, CHUNK_BYTES + 1)
+    decompressor = zlib.decompressobj()
+    data = decompressor.decompress(data, CHUNK_BYTES + 1)
     if not decompressor.eof:
         raise ValueError("the chunk is cut short, or too large")
     return data
@@ -221,23 +251,29 @@ class _ChunkWriter:
 
     def add(self, piece: bytes, starts: list[int] | None = None, *, compress: bool = False) -> list[_StoredChunk]:
         """Returns the chunks of the piece. `starts`: where a chunk has to begin."""
-        if not (chunks := self._earlier_by_piece.get(id(piece))):
-            chunks = [
-                self._chunk(piece, at, min(at + CHUNK_BYTES, end), compress=compress)
-                for start, end in pairwise([*(starts or [0]), len(piece)])
-                for at in range(start, end, CHUNK_BYTES)
-            ]
+        chunks = self._earlier_by_piece.get(id(piece))
+        if not chunks:
+            chunks = []
+            boundaries = [*starts, len(piece)] if starts else [0, len(piece)]
+            for start, end in pairwise(boundaries):
+                for chunk_start in range(start, end, CHUNK_BYTES):
+                    chunk_end = min(chunk_start + CHUNK_BYTES, end)
+                    chunks.append(self._chunk(piece, chunk_start, chunk_end, compress=compress))
         self.by_piece[id(piece)] = chunks
         return chunks
 
     def _chunk(self, piece: bytes, start: int, end: int, *, compress: bool) -> _StoredChunk:
         """Returns the chunk for `piece[start:end]`, and adds it to the changes unless the path has an equal chunk."""
         view = memoryview(piece)[start:end]
-        known = self._by_fast_hash.get(fast_hash := xxh3_64_intdigest(view))
+        fast_hash = xxh3_64_intdigest(view)
+        known = self._by_fast_hash.get(fast_hash)
         # `startswith` compares the bytes without a copy, and is faster than `==` on views.
         if known is not None and len(known.data) == len(view) and piece.startswith(known.data, start):
             return _StoredChunk(known.name, view, fast_hash)
-        name = (COMPRESSED if compress else "") + hashlib.sha256(self._salt + view).hexdigest()[:32]
+        name = hashlib.sha256(self._salt + view).hexdigest()[:32]
+        if compress:
+            name = COMPRESSED + name
         self._changes[CHUNKS + name] = zlib.compress(view, 1) if compress else piece[start:end]
-        self._by_fast_hash[fast_hash] = chunk = _StoredChunk(name, view, fast_hash)
+        chunk = _StoredChunk(name, view, fast_hash)
+        self._by_fast_hash[fast_hash] = chunk
         return chunk

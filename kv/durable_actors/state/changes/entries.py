@@ -28,7 +28,6 @@ may have any length. The stored bytes are the key as JSON, a newline, and the en
 
 from __future__ import annotations
 
-import contextlib
 import json
 import time
 import weakref
@@ -154,7 +153,8 @@ class TableEntries:
         for number in sorted(stored):
             key_text, pieces = _split_off_key(stored[number])
             key = _with_tuples(json.loads(key_text.decode()))
-            self._saved[key], self.table._entries[key] = _SavedEntry(number, key_text, pieces), unread
+            self._saved[key] = _SavedEntry(number, key_text, pieces)
+            self.table._entries[key] = unread
             self._next_number = number + 1
 
     def load_alias(self, key_text: bytes, value: Any) -> None:
@@ -166,7 +166,8 @@ class TableEntries:
                 "that is not saved: take the entry in the actor's own __setstate__",
                 self.attribute,
             )
-        self.table._entries[key], self.aliased[key] = value, False
+        self.table._entries[key] = value
+        self.aliased[key] = False
 
     def key_text(self, key: Any) -> bytes:
         return self._saved[key].key_text if key in self._saved else json.dumps(key).encode()
@@ -184,7 +185,9 @@ class TableEntries:
                 entries[key] = self._codec.decode(data)
             except Exception:  # a pickle runs its writer's code, which may raise anything
                 entries[key] = Encoded(data)
-        return [entries[key] for key in self.table._order.numbers()] if self.is_list else entries
+        if self.is_list:
+            return [entries[number] for number in self.table._order.numbers()]
+        return entries
 
     def collect_uses(self) -> bool:
         """Moves the keys that the table has noted into `_uses`, and gives the table an empty record. So if a thread
@@ -194,22 +197,28 @@ class TableEntries:
         # entry may then have changed, so treat all saved entries as removed, and all present entries as new.
         if self.table._uses is not self._new_uses:
             self._new_uses = self.table._uses = TableUses(dict.fromkeys(self.table), set(self._saved))
-        # A list's lock keeps this from seeing a thread's half-made change. `_order.save` updates the entry that stores
-        # the order of the items (lists.py).
-        with self.table._order.lock if self.is_list else contextlib.nullcontext():
-            if self.is_list:
-                self.table._order.save(self.table)
-            if (new := self._new_uses).touched or new.removed:
-                self._new_uses = self.table._uses = TableUses()
+        if self.is_list:
+            with self.table._order.lock:  # so that no thread's change is half made
+                self.table._order.save(self.table)  # updates the entry that stores the order of the items (lists.py)
+                new = self._take_new_uses()
+        else:
+            new = self._take_new_uses()
         self._examined = None
-        # True if the record was replaced above, that is, if the table had noted anything.
-        if new is not self._new_uses:
+        if new is not None:
             for key in new.removed:
                 self._uses.touched.pop(key, None)
             self._uses.removed |= new.removed
             self._uses.touched |= new.touched
         is_watching = self._takers or self._shared or self.aliased or self._in_background
         return bool(self._uses.touched or self._uses.removed or is_watching)
+
+    def _take_new_uses(self) -> TableUses | None:
+        """Returns the table's record, and gives the table an empty one. None: the table has noted nothing."""
+        new = self._new_uses
+        if not new.touched and not new.removed:
+            return None
+        self._new_uses = self.table._uses = TableUses()
+        return new
 
     def _compared_keys(self) -> dict[Any, None]:
         """Returns the keys whose entries may have changed, as an ordered set. New keys are in the order of the table.
@@ -222,7 +231,8 @@ class TableEntries:
     def compared_values(self) -> Iterator[tuple[Any, Any]]:
         """Yields the key and the value of each entry that may have changed."""
         for key in self._compared_keys():
-            if (value := self.table._entries.get(key, _ABSENT)) is not _ABSENT:
+            value = self.table._entries.get(key, _ABSENT)
+            if value is not _ABSENT:
                 if type(value) is UnreadEntry:  # the table was loaded by another `ChangeTracker`
                     value = self.table._entries[key] = value.read(key)
                 yield key, value
@@ -236,7 +246,7 @@ class TableEntries:
         comparison = self._compare_items() if self.is_list else self._compare_each()
         if began_s is not None:
             self.taken_s = time.thread_time() - began_s - self.aliases_s
-        if self._codec.has_nested_tables and any(kind_of(each) is TypeKind.TABLE for each in comparison.parts):
+        if self._codec.has_nested_tables and any(kind_of(part) is TypeKind.TABLE for part in comparison.parts):
             message = "%s holds a further kv.Table or kv.List, which each use pickles whole: %s"
             warn_once(message, self.attribute, "make the outer container a plain dict or list")
         if self._loss_check.is_due(self._codec.class_count, has_changed=bool(comparison.changed)):
@@ -252,17 +262,24 @@ class TableEntries:
         3. If a changed item shares a part with items that were not compared, add those items, and compare again."""
         # A removed item may live on in a variable, and so hold a part of other items. Compare those other items.
         self._uses.touched |= dict.fromkeys(self._items.sharers(self._uses.removed) - self._uses.removed)
-        old: Iterable[Any] = filter(self._saved.__contains__, keys := self._compared_keys())
-        # The quick check is only for items that are saved already, were not removed, and hold no `ObjectRef`.
-        for others in filter(None, (self._uses.removed, self._references)):
-            old = filterfalse(others.__contains__, old)
-        same = self._items.unchanged(self.table._entries, old, self._saved)
-        keys = self._examined = dict.fromkeys(filterfalse(same.__contains__, keys))
+        keys = self._compared_keys()
+        # The quick check is only for items that are saved already, were not removed, and hold no `ObjectRef`. A call
+        # may have read the whole list, so these filters run without a loop in Python.
+        eligible: Iterable[Any] = filter(self._saved.__contains__, keys)
+        if self._uses.removed:
+            eligible = filterfalse(self._uses.removed.__contains__, eligible)
+        if self._references:
+            eligible = filterfalse(self._references.__contains__, eligible)
+        unchanged = self._items.unchanged(self.table._entries, eligible, self._saved)
+
+        self._examined = dict.fromkeys(filterfalse(unchanged.__contains__, keys))
         comparison = self._compare_each()
+
         changed = self._items.with_other_parts(comparison.held_parts).union(comparison.changed)
-        if not (sharers := self._items.sharers(changed).difference(keys, self._uses.removed)):
+        sharers = self._items.sharers(changed).difference(self._examined, self._uses.removed)
+        if not sharers:
             return comparison
-        keys |= dict.fromkeys(sharers)
+        self._examined |= dict.fromkeys(sharers)
         del comparison  # it refers to the items, and the next comparison would take that for an outside holder
         return self._compare_each()
 
@@ -270,15 +287,19 @@ class TableEntries:
         """Pickles each entry that may have changed, and compares with the entry's saved bytes."""
         # Find the shared entries first. Otherwise a thread could change an entry that is already pickled, and then drop
         # its reference, so that no later dirty check would compare the entry.
-        comparison = Comparison({}, {key for key in self._compared_keys() if self._is_shared(key)})
-        for key, value in self._timed_values() if self.is_list else ():
-            comparison.held_parts[key] = self._items.count(value, self._has_weak_holder)
+        shared = {key for key in self._compared_keys() if self._is_shared(key)}
+        comparison = Comparison(changed={}, shared=shared)
+        if self.is_list:
+            for key, value in self._timed_values():
+                comparison.held_parts[key] = self._items.count(value, self._has_weak_holder)
         met = self._codec.references.met  # grows by each `ObjectRef` that is pickled
         for key, value in self._timed_values():
             saved = None if key in self._uses.removed else self._saved.get(key)
-            old, met_before = None if saved is None else saved.pieces, len(met)
+            old = None if saved is None else saved.pieces
+            met_before = len(met)
             try:
-                if not same_bytes(pieces := self._codec.encode_pieces(value, old, comparison.parts), old):
+                pieces = self._codec.encode_pieces(value, old, comparison.parts)
+                if not same_bytes(pieces, old):
                     comparison.changed[key] = pieces
             except Unsaveable as failure:
                 raise cannot_be_saved({self.describe(key): failure}) from None
@@ -297,24 +318,39 @@ class TableEntries:
     def apply(self, comparison: Comparison, changes: Changes) -> int:
         """Adds the changes for the result of `compare`, and for the removed entries. Returns by how many bytes the
         table has grown."""
-        growth_bytes = 0
-        for key in self._uses.removed:
-            if (saved := self._saved.pop(key, None)) is not None:
-                self._stored.remove(saved.number, changes)
-                growth_bytes -= saved.size_bytes
-            self._keep_references(key, [])
-            self._items.update(key, {})
-        self._uses.removed.clear()
+        growth_bytes = self._apply_removals(changes)
         for key, counts in comparison.held_parts.items():
             self._items.update(key, counts)
         comparison.shared.update(filter(self._items.is_held, comparison.held_parts))
         for key, references in comparison.references.items():
             self._keep_references(key, references)
+        growth_bytes += self._apply_writes(comparison.changed, changes)
+        self._stored.flush(changes)
+        return growth_bytes
+
+    def _apply_removals(self, changes: Changes) -> int:
+        """Removes the entries that code has deleted. Returns the growth in bytes, which is negative."""
+        growth_bytes = 0
+        for key in self._uses.removed:
+            saved = self._saved.pop(key, None)
+            if saved is not None:
+                self._stored.remove(saved.number, changes)
+                growth_bytes -= saved.size_bytes
+            self._keep_references(key, [])
+            self._items.update(key, {})
+        self._uses.removed.clear()
+        return growth_bytes
+
+    def _apply_writes(self, changed: dict[Any, Pieces], changes: Changes) -> int:
+        """Stores the new and the changed entries. Returns the growth in bytes."""
+        growth_bytes = 0
         first_new = self._next_number
         # If this dirty check adds many entries, the small ones among them share keys (pages.py).
-        is_bulk = sum(key not in self._saved for key in comparison.changed) >= BULK_ENTRIES_MIN
-        for key, pieces in comparison.changed.items():
-            if (saved := self._saved.get(key)) is None:
+        new_count = sum(key not in self._saved for key in changed)
+        is_bulk = new_count >= BULK_ENTRIES_MIN
+        for key, pieces in changed.items():
+            saved = self._saved.get(key)
+            if saved is None:
                 saved = self._saved[key] = _SavedEntry(self._next_number, json.dumps(key).encode(), pieces)
                 self._next_number += 1
                 growth_bytes += saved.size_bytes
@@ -323,7 +359,6 @@ class TableEntries:
             saved.pieces = pieces
             stored = [saved.key_text + b"\n", *pieces]
             self._stored.put(saved.number, stored, changes, is_bulk=is_bulk and saved.number >= first_new)
-        self._stored.flush(changes)
         return growth_bytes
 
     def _keep_references(self, key: Any, references: list[SavedReference]) -> None:
@@ -331,12 +366,15 @@ class TableEntries:
         self._pending.pop(key, None)
         if references:
             self._references[key] = references
-        if pending := [each for each in references if each.outcome is None]:
+        pending = [reference for reference in references if reference.outcome is None]
+        if pending:
             self._pending[key] = pending
 
     def note_ready_references(self) -> None:
         """Makes the next dirty check compare the entries in which a reference is no longer pending."""
-        self._uses.touched |= {key: None for key, pending in self._pending.items() if any(x.outcome for x in pending)}
+        for key, pending in self._pending.items():
+            if any(reference.outcome for reference in pending):
+                self._uses.touched[key] = None
 
     def watch(self, shared: set[Any], authors: Collection[Author]) -> None:
         """Decides which entries the next dirty check compares. `shared`: the keys in `Comparison.shared`. `authors`:
@@ -347,21 +385,18 @@ class TableEntries:
         self._examined = None
         calls = {call for call in authors if not call.is_background}
         open_calls = {call for call in calls if call.is_open}
-        # Only a call that is still open, or background work, can change a taken entry later. `len(calls) <
-        # len(authors)` means that one of the authors is background work.
-        for key in self._uses.touched if open_calls or len(calls) < len(authors) else ():
-            if type(self.table._entries.get(key)) not in SCALARS:
-                self._takers.setdefault(key, set()).update(calls)
-                if len(calls) < len(authors):  # an author is background work: move the key to the newest end
-                    self._in_background.pop(key, None)
-                    self._in_background[key] = None
+        has_background = len(calls) < len(authors)
+        # Only a call that is still open, or background work, can change a taken entry later.
+        if open_calls or has_background:
+            self._note_takers(calls, has_background=has_background)
         self._uses.touched.clear()
         if open_calls:
             for key in (*self._shared, *self.aliased):  # a call may have got these from another holder, unnoticed
                 self._takers.setdefault(key, set()).update(open_calls)
         for key in list(self._in_background)[:-BACKGROUND_ENTRIES_MAX]:
             del self._in_background[key]
-        if len((shared & self._shared).difference(self.aliased)) >= SHARED_ENTRIES_WARNING:
+        shared_twice = shared & self._shared  # in this dirty check and in the last one
+        if len(shared_twice.difference(self.aliased)) >= SHARED_ENTRIES_WARNING:
             warn_once(
                 "every call compares many entries of the container in %s (%d), because something outside it refers to "
                 "them: keep their keys there instead, or a copy.deepcopy",
@@ -369,13 +404,31 @@ class TableEntries:
                 len(shared),
             )
         self._shared = shared
-        still_open = {key: {call for call in takers if call.is_open} for key, takers in self._takers.items()}
-        self._takers = {key: takers for key, takers in still_open.items() if takers}
+        self._forget_ended_takers()
+
+    def _note_takers(self, calls: set[Author], *, has_background: bool) -> None:
+        """Notes that these calls, and perhaps background work, have taken each touched entry that is no scalar."""
+        for key in self._uses.touched:
+            if type(self.table._entries.get(key)) in SCALARS:
+                continue
+            self._takers.setdefault(key, set()).update(calls)
+            if has_background:  # move the key to the newest end
+                self._in_background.pop(key, None)
+                self._in_background[key] = None
+
+    def _forget_ended_takers(self) -> None:
+        remaining = {}
+        for key, takers in self._takers.items():
+            open_takers = {call for call in takers if call.is_open}
+            if open_takers:
+                remaining[key] = open_takers
+        self._takers = remaining
 
     def _is_shared(self, key: Any) -> bool:
         """Whether something other than the table and the entry's own parts refers to a value that can change."""
         entries = self.table._entries
-        if (kind := type(entries.get(key))) in SCALARS or kind is UnreadEntry or is_constant(entries.get(key)):
+        cls = type(entries.get(key))  # a variable with the value itself would count as a holder
+        if cls in SCALARS or cls is UnreadEntry or is_constant(entries.get(key)):
             return False
         try:
             return key in self.aliased or self._has_weak_holder(entries[key]) or self._has_strong_holder(key)
@@ -401,19 +454,23 @@ class TableEntries:
         # A part may refer back to its entry. An object that is not saved, such as the entry's task, is no part.
         parts = saved_parts([entries[key]], skipped=[self._codec.actor, self.table])
         objects = [part for part in parts.values() if kind_of(part) in (TypeKind.MUTABLE, TypeKind.RECORD)]
+        # An object refers to its attributes through its `__dict__`, if it has one.
         parts |= {id(vars(part)): vars(part) for part in objects if type(part).__dictoffset__}
-        explained = sum(each is entries[key] for each in cpython.referents(parts, objects, *parts.values()))
+        explained = sum(referent is entries[key] for referent in cpython.referents(parts, objects, *parts.values()))
         return cpython.outside_references(entries, key) != explained
 
     def _has_weak_holder(self, value: Any) -> bool:
         """Whether other code has a weak reference to the value, through which it could change the value."""
-        if not (references := dict(enumerate(weakref.getweakrefs(value)))):
+        references = dict(enumerate(weakref.getweakrefs(value)))  # `outside_references` takes a mapping and a key
+        if not references:
             return False
         # Count who holds these weak references. One holder is harmless for a pandas frame, which refers to itself, and
         # for a lock or semaphore to which state/objects/primitives.py keeps a weak reference. Any other holder counts.
         kind = kind_of(value)
         has_own = kind is TypeKind.DATA_FRAME or (kind is TypeKind.PRIMITIVE and self._codec.primitives.follows(value))
-        return sum(cpython.outside_references(references, key) for key in references) != int(has_own)
+        harmless_count = 1 if has_own else 0
+        holder_count = sum(cpython.outside_references(references, key) for key in references)
+        return holder_count != harmless_count
 
     def remove(self, changes: Changes) -> int:
         """Adds the changes that remove all entries, and returns the growth, which is negative. The table is no longer
@@ -438,13 +495,16 @@ def _read(entries: dict[Any, _SavedEntry], codec: StateCodec, owner: weakref.ref
         # Then keep the stored bytes, so that the next dirty check finds the difference and commits it. Otherwise
         # only the form can differ, such as the order of a set. Then keep the new bytes, so that merely reading the
         # entry causes no write.
-        pieces = codec.encode_pieces(value, saved.pieces, parts := list[Any]())
-        if not (is_outdated or any(map(is_built_by_user, set(map(type, parts))))):
+        parts: list[object] = []
+        pieces = codec.encode_pieces(value, saved.pieces, parts)
+        classes = set(map(type, parts))
+        if not is_outdated and not any(map(is_built_by_user, classes)):
             saved.pieces = pieces
     except PickleForbidden:
         raise
     except Exception as failure:  # a pickle runs its writer's code, which may raise anything
-        what = f"the entry {key!r:.80}" if (alive := owner()) is None else alive.describe(key)
+        alive = owner()
+        what = f"the entry {key!r:.80}" if alive is None else alive.describe(key)
         raise ValueUnreadable(
             f"{what} cannot be loaded ({type(failure).__name__}: {failure!s:.200}): "
             "make sure that the classes of its value are installed here, name a class that has moved in "
@@ -458,7 +518,9 @@ def _split_off_key(stored: Pieces) -> tuple[bytes, Pieces]:
     key_text, newline, data = stored[0].partition(b"\n")
     if not newline and len(stored) > 1:  # the key is longer than a chunk
         return _split_off_key([b"".join(stored)])
-    return key_text, [data, *stored[1:]] if data else stored[1:]
+    if not data:
+        return key_text, stored[1:]
+    return key_text, [data, *stored[1:]]
 
 
 def _with_tuples(key: Any) -> Any:

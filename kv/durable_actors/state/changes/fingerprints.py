@@ -48,7 +48,8 @@ def fingerprint(value: Any, own_store: OwnStore | None = None) -> str:
     """Returns 32 hex digits and a suffix, or "" if the value has a cycle or too many parts, or cannot be read. Equal
     values of equal types have equal fingerprints. `own_store`: its handles are hashed without its name."""
     try:
-        digest = _digest(value, walk := _Walk(own_store), ())
+        walk = _Walk(own_store)
+        digest = _digest(value, walk, ())
         if walk.has_own_handle:
             return digest.hex() + "@"
         return digest.hex() + ("+" if walk.has_normal_form else "=")
@@ -61,7 +62,10 @@ def differ(first: str | None, second: str | None) -> bool:
     if not (first and second) or first.endswith("@") != second.endswith("@"):
         return False
     # The suffixes "" and "+" are those of release 1.1.0 and of a normalized value, whose digits are not comparable.
-    return first[:DIGITS] != second[:DIGITS] and {first[DIGITS:], second[DIGITS:]} != {"", "+"}
+    suffixes = {first[DIGITS:], second[DIGITS:]}
+    if suffixes == {"", "+"}:
+        return False
+    return first[:DIGITS] != second[:DIGITS]
 
 
 @dataclass
@@ -83,35 +87,44 @@ def _digest(value: Any, walk: _Walk, outer: tuple[int, ...]) -> bytes:
     walk.objects_left -= 1
     if walk.objects_left < 0 or id(value) in outer:
         raise _TooLarge
-    kind, outer = type(value), (*outer, id(value))
-    if kind is Decimal or (kind is datetime and value.tzinfo):  # these have several spellings, of which one is normal
-        given, value = value, value.normalize(Context(MAX_PREC)) if kind is Decimal else value.astimezone(UTC)
-        walk.has_normal_form |= repr(given) != repr(value)
-    if kind is bytes or kind is bytearray:
+    cls = type(value)
+    outer = (*outer, id(value))
+    if cls is Decimal or (cls is datetime and value.tzinfo):  # these have several spellings, of which one is normal
+        value = _normal_spelling(value, walk)
+    if cls is bytes or cls is bytearray:
         content = value
-    elif kind is str:
+    elif cls is str:
         content = value.encode(errors="surrogatepass")
-    elif kind is int:
+    elif cls is int:
         content = hex(value).encode()
-    elif value is None or kind in (bool, float):
+    elif value is None or cls in (bool, float):
         content = repr(value).encode()
     elif isinstance(value, type | FunctionType | BuiltinFunctionType):
         content = value.__name__.encode()
     elif isinstance(value, set | frozenset):
-        content = b"".join(sorted([_digest(each, walk, outer) for each in value]))
-    elif kind in (list, tuple) and len(value) > FLAT_LENGTH_MIN and SCALARS.issuperset(map(type, value)):
+        content = b"".join(sorted([_digest(item, walk, outer) for item in value]))
+    elif cls in (list, tuple) and len(value) > FLAT_LENGTH_MIN and SCALARS.issuperset(map(type, value)):
         content = marshal.dumps(value, 2)  # this version of the format does not show which items are one object
-    elif kind is dict:
-        content = b"".join(sorted([_digest(each, walk, outer) for each in value.items()]))
-    elif walk.own_store is not None and issubclass(kind, StoreHandle) and walk.own_store.owns(value):
+    elif cls is dict:
+        content = b"".join(sorted([_digest(item, walk, outer) for item in value.items()]))
+    elif walk.own_store is not None and issubclass(cls, StoreHandle) and walk.own_store.owns(value):
         walk.has_own_handle = True
         content = _digest(options_of(value) if isinstance(value, Client) else value.name, walk, outer)
-    elif (form_of := _normal_form(cast("Any", kind))) is not None:
+    elif (form_of := _normal_form(cast("Any", cls))) is not None:
         walk.has_normal_form = True
         return _digest(form_of(value), walk, outer)
     else:
-        content = b"".join([_digest(each, walk, outer) for each in (value if kind in (list, tuple) else _parts(value))])
-    return hashlib.sha256(kind.__name__.encode() + b" " + content).digest()[:16]
+        parts = value if cls in (list, tuple) else _parts(value)
+        content = b"".join([_digest(part, walk, outer) for part in parts])
+    return hashlib.sha256(cls.__name__.encode() + b" " + content).digest()[:16]
+
+
+def _normal_spelling(value: Decimal | datetime, walk: _Walk) -> Decimal | datetime:
+    """Returns a decimal without trailing zeros, or a time in UTC."""
+    normal = value.normalize(Context(MAX_PREC)) if isinstance(value, Decimal) else value.astimezone(UTC)
+    if repr(value) != repr(normal):
+        walk.has_normal_form = True
+    return normal
 
 
 @lru_cache(1000)
@@ -119,9 +132,12 @@ def _normal_form(cls: type) -> Callable[[Any], Any] | None:
     """Returns the function that normalizes a value of this class, or None if the class needs none. A class needs one if
     two equal values can have different pickles."""
     if is_dataclass(cls) and not all(field.compare for field in fields(cls)):
-        return lambda value: (cls.__name__, [getattr(value, each.name, None) for each in fields(cls) if each.compare])
-    rows = [(names, content_of) for names, content_of in _NORMAL_FORMS if issubclass(cls, imported(*names.split()))]
-    return (lambda value: (rows[0][0], rows[0][1](value))) if rows else None
+        compared = [field.name for field in fields(cls) if field.compare]
+        return lambda value: (cls.__name__, [getattr(value, name, None) for name in compared])
+    for names, content_of in _NORMAL_FORMS:
+        if issubclass(cls, imported(*names.split())):
+            return lambda value: (names, content_of(value))
+    return None
 
 
 def _of_array(array: Any) -> Any:
@@ -134,10 +150,13 @@ def _of_array(array: Any) -> Any:
 
 
 def _of_tensor(tensor: Any) -> Any:
-    torch, data = sys.modules["torch"], tensor.detach().cpu()
+    torch = sys.modules["torch"]
+    data = tensor.detach().cpu()
     if data.layout != torch.strided:
-        return tuple(data.shape), (data := data.to_sparse_coo().coalesce()).indices(), data.values()
-    data = data.dequantize() if data.is_quantized else data
+        sparse = data.to_sparse_coo().coalesce()
+        return tuple(data.shape), sparse.indices(), sparse.values()
+    if data.is_quantized:
+        data = data.dequantize()
     # Copy, because the storage of a slice also holds the elements outside the slice.
     dense = torch.empty(data.shape, dtype=data.dtype).copy_(data)
     return str(tensor.dtype), tuple(data.shape), bytes(memory_of(dense.untyped_storage()))
@@ -145,9 +164,9 @@ def _of_tensor(tensor: Any) -> Any:
 
 def _of_pandas(data: Any) -> Any:
     """Takes a frame, a series or an index."""
-    if data.ndim == 2:
+    if data.ndim == 2:  # a frame
         return data.columns, data.index, [column.array for _, column in data.items()]
-    if hasattr(data, "iloc"):
+    if hasattr(data, "iloc"):  # a series
         return data.name, data.index, data.array
     return list(data.names), [data.get_level_values(level).array for level in range(data.nlevels)]
 
@@ -156,8 +175,9 @@ def _of_column(column: Any) -> Any:
     if type(column) is sys.modules["pandas"].arrays.NumpyExtensionArray:
         return column.to_numpy()
     # `hash_array` would hash arbitrary objects by their `str`, so it gets only strings and columns without objects.
-    is_hashed = column.dtype.kind != "O" or column.dtype.name in ("str", "string")
-    return str(column.dtype), sys.modules["pandas"].util.hash_array(column) if is_hashed else column.to_numpy(object)
+    if column.dtype.kind != "O" or column.dtype.name in ("str", "string"):
+        return str(column.dtype), sys.modules["pandas"].util.hash_array(column)
+    return str(column.dtype), column.to_numpy(object)
 
 
 _NORMAL_FORMS: Final[list[tuple[str, Callable[[Any], Any]]]] = [

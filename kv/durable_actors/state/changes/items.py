@@ -61,30 +61,44 @@ class ListItems:
     def count(self, item: Any, has_weak_holder: Callable[[Any], bool]) -> Counts:
         """Counts the references to those mutable parts of the item to which something outside the item refers."""
         try:
-            # `explained`: the references to each part that come from inside the item.
-            parts, explained = ({}, {}) if _private_classes([item]) else _visible_parts(item, self._codec.actor)
-            totals = {key: cpython.outside_references(parts, key) + has_weak_holder(parts[key]) for key in parts}
-            shared = (key for key in parts if totals[key] > explained[key].total() and not is_constant(parts[key]))
-            return {key: (totals[key], explained[key]) for key in shared}
+            if _private_classes([item]):
+                return {}
+            parts, inside = _visible_parts(item, self._codec.actor)
+            # No variable may hold a part here, or it would be counted. Weak holders count as one reference.
+            totals = {
+                part_id: cpython.outside_references(parts, part_id) + int(has_weak_holder(parts[part_id]))
+                for part_id in parts
+            }
+            return {
+                part_id: (total, inside[part_id])
+                for part_id, total in totals.items()
+                if total > inside[part_id].total() and not is_constant(parts[part_id])
+            }
         except Exception:  # a thread may have changed a dict during the search, so the item counts as held
             return {id(item): (1, Counter())}
 
     def update(self, key: Any, counts: Counts) -> None:
         """Notes the result of `count` for an item that was compared in full. For a removed item, pass an empty dict."""
-        for part in self._counts.pop(key, ()):
-            del self._sharers[part][key]
-            if not self._sharers[part]:
-                del self._sharers[part]
-        for part, (_, explained) in counts.items():
+        for part_id in self._counts.pop(key, ()):
+            del self._sharers[part_id][key]
+            if not self._sharers[part_id]:
+                del self._sharers[part_id]
+        if counts:
             self._counts[key] = counts
-            self._sharers.setdefault(part, {})[key] = explained
+        for part_id, (_, inside) in counts.items():
+            self._sharers.setdefault(part_id, {})[key] = inside
 
     def is_held(self, key: Any) -> bool:
         """Whether something other than the list's items referred to a part of this item when it was last counted."""
-        # `Counter.__or__` joins the references from all items that share the part, and counts a referring object once
-        # even if it is in several items. A larger `total` shows an outside holder.
-        groups = ((total, self._sharers[part].values()) for part, (total, _) in self._counts.get(key, {}).items())
-        return any(len(each) <= SHARERS_MAX and total > reduce(Counter.__or__, each).total() for total, each in groups)
+        for part_id, (total, _) in self._counts.get(key, {}).items():
+            sharers = self._sharers[part_id]
+            if len(sharers) > SHARERS_MAX:
+                continue
+            # The union of the counters counts a referring object once, even if that object is in several items.
+            from_items = reduce(Counter.__or__, sharers.values())
+            if total > from_items.total():
+                return True
+        return False
 
     def with_other_parts(self, counted: Mapping[Any, Counts]) -> set[Any]:
         """Returns the keys of the items whose set of shared parts has changed. The pickle does not show that: if code
@@ -95,8 +109,13 @@ class ListItems:
         """Returns the keys of the items that share a part with one of the items `keys`. The shared part may have
         changed, or have a new holder. The items `keys` do not count towards `SHARERS_MAX`, because they may no longer
         hold the part."""
-        groups = map(self._sharers.__getitem__, {part for key in keys for part in self._counts.get(key, ())})
-        return set().union(*(group for group in groups if len(group) <= SHARERS_MAX + len(keys)))
+        part_ids = {part_id for key in keys for part_id in self._counts.get(key, ())}
+        found: set[Any] = set()
+        for part_id in part_ids:
+            sharers = self._sharers[part_id]
+            if len(sharers) <= SHARERS_MAX + len(keys):
+                found.update(sharers)
+        return found
 
     def unchanged(self, items: Mapping[Any, Any], keys: Iterable[Any], saved: Mapping[Any, Any]) -> set[Any]:
         """Returns those of the keys whose items still have their `saved` pieces, and to which nothing else refers, at
@@ -104,14 +123,20 @@ class ListItems:
         out of the result, and entries.py then compares it in full."""
         with contextlib.suppress(Exception):  # a thread may have removed an item, and pickling may raise anything
             # Look for holders first, or a thread could change an item after its pickling and then drop its reference.
-            alone = cpython.keys_without_references(items, filterfalse(self._counts.__contains__, keys))
-            if (classes := _private_classes(values := list(map(items.__getitem__, alone)))) and classes <= _DATA:
+            # There may be many items, so `map` and its kin take the place of loops in Python.
+            without_shared_parts = filterfalse(self._counts.__contains__, keys)
+            alone = cpython.keys_without_references(items, without_shared_parts)
+            values = list(map(items.__getitem__, alone))
+            classes = _private_classes(values)
+            if not classes:
+                return set()
+            if classes <= _DATA:
                 # The saved bytes of a pickled entry begin with the byte `OPAQUE`.
                 pickles = zip(alone, map(pickle.dumps, values, repeat(pickle.HIGHEST_PROTOCOL)), strict=True)
                 return {key for key, data in pickles if OPAQUE + data == b"".join(saved[key].pieces)}
-            if classes:
-                earlier = [saved[key].pieces for key in alone]
-                return set(compress(alone, map(same_bytes, self._codec.encode_each(values, earlier), earlier)))
+            earlier = [saved[key].pieces for key in alone]
+            is_unchanged = map(same_bytes, self._codec.encode_each(values, earlier), earlier)
+            return set(compress(alone, is_unchanged))
         return set()
 
 
@@ -121,14 +146,16 @@ def _private_classes(values: list[Any]) -> set[type] | None:
 
     A constant with several holders is harmless, and its inside is not searched. It adds `object` to the classes, so
     that `unchanged` does not take the values for plain built-in data."""
-    level, classes = values, set[type]()
+    level = values
+    classes = set[type]()
     while level:
         classes.update(map(type, level))
         if not (classes <= _DATA or all(map(_shows_all_references, level))):
             return None
         if SCALARS.issuperset(map(type, cpython.referents(*level))):  # flat items need no loop in Python
             break
-        parts = dict(enumerate([each for each in cpython.referents(*level) if type(each) not in SCALARS]))
+        # Only this dict may hold the parts: a further list or variable would add to their reference counts.
+        parts = dict(enumerate([part for part in cpython.referents(*level) if type(part) not in SCALARS]))
         # The parts with more than one reference. `beyond=1` allows for that of the containing object.
         for key in parts.keys() - cpython.keys_without_references(parts, parts, beyond=1):
             if not is_constant(parts.pop(key)):
@@ -141,7 +168,8 @@ def _private_classes(values: list[Any]) -> set[type] | None:
 def _shows_all_references(value: Any) -> bool:
     """Whether code can reach the value's content only through counted references. That is not so for an array view, a
     tensor or a pandas frame, whose memory other objects may share, or for a value with a weak reference."""
-    if (kind := kind_of(value)) is TypeKind.ARRAY:
+    kind = kind_of(value)
+    if kind is TypeKind.ARRAY:
         return value.base is None and not (value.dtype.hasobject or weakref.getweakrefcount(value))
     # A class that keeps `object.__new__` has no base written in C, which could hide references.
     is_of_python = kind is TypeKind.MUTABLE and type(value).__new__ is object.__new__  # type: ignore[comparison-overlap]
@@ -152,14 +180,19 @@ def _visible_parts(item: Any, actor: object) -> tuple[dict[int, Any], dict[int, 
     """Returns the item's saved parts, and how often each object in the item refers to each part, all by id. A reference
     that the garbage collector cannot see, as from a view to its base, is not followed."""
     saved = saved_parts([item], skipped=[actor])
-    entered = {key for key, x in saved.items() if kind_of(x) not in NO_STATE and type(x) is not FunctionType}
-    parts, explained, holders = dict[int, Any](), defaultdict[int, Counter[int]](Counter), [item]
+    entered = {id(part) for part in saved.values() if kind_of(part) not in NO_STATE and type(part) is not FunctionType}
+    parts: dict[int, object] = {}
+    inside = defaultdict[int, Counter[int]](Counter)
+    holders = [item]
     for holder in holders:  # the list grows
-        # Enter every list, dict and set, even one that is not in `saved`: the pickle may hold only a copy of it, as of
-        # a `__dict__`.
-        for each in cpython.referents(holder):
-            if (id(each) in entered or kind_of(each) is TypeKind.CONTAINER) and each is not item:
-                explained[id(each)][id(holder)] += 1
-                if id(each) not in parts:
-                    holders.append(parts.setdefault(id(each), each))
-    return parts, explained
+        for part in cpython.referents(holder):
+            # Enter every list, dict and set, even one that is not in `saved`: the pickle may hold only a copy of it, as
+            # of a `__dict__`.
+            is_entered = id(part) in entered or kind_of(part) is TypeKind.CONTAINER
+            if not is_entered or part is item:
+                continue
+            inside[id(part)][id(holder)] += 1
+            if id(part) not in parts:
+                parts[id(part)] = part
+                holders.append(part)
+    return parts, inside

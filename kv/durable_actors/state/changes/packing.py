@@ -64,15 +64,22 @@ def _other_opcodes() -> re.Pattern[bytes]:
 
     def counted(codes: bytes, limit: int) -> bytes:
         """Matches one of these opcodes, a length byte below `limit`, and that many bytes."""
-        return b"[%b](?:%b)" % (codes, b"|".join(b"\\x%02x.{%d}" % (length, length) for length in range(limit)))
+        alternatives = [b"\\x%02x.{%d}" % (length, length) for length in range(limit)]
+        return b"[%b](?:%b)" % (codes, b"|".join(alternatives))
 
     def fixed(width: int) -> bytes:
         """Matches any opcode whose argument has `width` bytes."""
-        codes = [each.code for each in pickletools.opcodes if (each.arg.n if each.arg else 0) == width]
-        return b"[%b]%b" % (re.escape("".join(codes).encode("latin-1")), b"." * width)
+        codes = b""
+        for opcode in pickletools.opcodes:
+            argument_bytes = opcode.arg.n if opcode.arg else 0
+            if argument_bytes == width:
+                codes += opcode.code.encode("latin-1")
+        return b"[%b]%b" % (re.escape(codes), b"." * width)
 
-    short = counted(pickle.SHORT_BINUNICODE + pickle.LONG1, 256), counted(pickle.SHORT_BINBYTES, BYTES_LENGTH_MIN)
-    return re.compile(b"(?:%b)*+" % b"|".join([*map(fixed, (0, 1, 2, 4, 8)), *short]), re.DOTALL)
+    patterns = [fixed(width) for width in (0, 1, 2, 4, 8)]
+    patterns.append(counted(pickle.SHORT_BINUNICODE + pickle.LONG1, 256))
+    patterns.append(counted(pickle.SHORT_BINBYTES, BYTES_LENGTH_MIN))
+    return re.compile(b"(?:%b)*+" % b"|".join(patterns), re.DOTALL)
 
 
 _OTHER_OPCODES: Final = _other_opcodes()
@@ -94,17 +101,24 @@ class _DividedPiece:
 
 def _divide(piece: bytes) -> _DividedPiece:
     """Takes the buffers out of a frame. A piece that is no frame goes into the outline as a whole."""
-    if (scan_at := frame_start(piece)) is None:
+    scan_at = frame_start(piece)
+    if scan_at is None:
         return _DividedPiece(piece, piece, [len(piece), 0], [], is_frame=False)
-    view, outline, lengths, buffers, taken = memoryview(piece), [], list[int](), [], 0
+    view = memoryview(piece)
+    outline = []
+    lengths: list[int] = []
+    buffers = []
+    taken = 0
     # Each turn of the loop skips to the next opcode with a buffer. The opcode is followed by the buffer's length in
     # `width` bytes, and then by the buffer, `piece[start:end]`. `piece[:taken]` is divided already.
     while skipped := _OTHER_OPCODES.match(piece, scan_at):
         opcode_at = skipped.end()
-        if (width := _LENGTH_WIDTHS.get(piece[opcode_at : opcode_at + 1])) is None:
+        width = _LENGTH_WIDTHS.get(piece[opcode_at : opcode_at + 1])
+        if width is None:
             break
         start = opcode_at + 1 + width
-        if (end := start + int.from_bytes(piece[opcode_at + 1 : start], "little")) > len(piece):
+        end = start + int.from_bytes(piece[opcode_at + 1 : start], "little")
+        if end > len(piece):
             break  # a large buffer, which is in the next pieces
         outline.append(piece[taken:start])
         buffers.append(view[start:end])
@@ -119,18 +133,21 @@ class DividedPickle:
 
     def __init__(self, pieces: Pieces, earlier: DividedPickle | None) -> None:
         """`earlier`: the last pickle of the same value, whose unchanged frames need no second pass."""
-        old = dict(enumerate(earlier._divided)) if earlier else {}
-        self._divided: list[_DividedPiece] = [
-            old[position] if position in old and old[position].piece == piece else _divide(piece)
-            for position, piece in enumerate(pieces)
-        ]
-        self.buffers: Final = b"".join(chain.from_iterable(each.buffers for each in self._divided))
+        old = earlier._divided if earlier else []
+        self._divided: list[_DividedPiece] = []
+        for position, piece in enumerate(pieces):
+            is_unchanged = position < len(old) and old[position].piece == piece
+            self._divided.append(old[position] if is_unchanged else _divide(piece))
+        self.buffers: Final = b"".join(chain.from_iterable(divided.buffers for divided in self._divided))
         # A reused `_DividedPiece` still refers to the earlier pickle's memory. To free that memory, give each one the
         # new piece, and a single view of its share of `self.buffers`.
-        view, end = memoryview(self.buffers), 0
-        for each, piece in zip(self._divided, pieces, strict=True):
-            start, end = end, end + len(piece) - len(each.outline)
-            each.piece, each.buffers = piece, [view[start:end]]
+        view = memoryview(self.buffers)
+        end = 0
+        for divided, piece in zip(self._divided, pieces, strict=True):
+            start = end
+            end += len(piece) - len(divided.outline)
+            divided.piece = piece
+            divided.buffers = [view[start:end]]
 
     def is_worthwhile(self, margin: float) -> bool:
         """Whether the saved writes outweigh dividing and compressing. The first rule that applies decides:
@@ -144,31 +161,32 @@ class DividedPickle:
         each limit towards yes: 10% becomes 8%. So a pickle near a limit does not keep switching between divided and
         undivided.
         """
-        frames = [each for each in self._divided if each.is_frame]
-        frame_bytes, buffer_bytes = sum(len(each.piece) for each in frames), len(self.buffers)
-        buffer_count = sum(len(each.lengths) // 2 - 1 for each in frames)  # every pair but the last has a buffer
+        frames = [frame for frame in self._divided if frame.is_frame]
+        frame_bytes = sum(len(frame.piece) for frame in frames)
+        buffer_bytes = len(self.buffers)
+        buffer_count = sum(len(frame.lengths) // 2 - 1 for frame in frames)  # every pair but the last has a buffer
         outline_bytes = frame_bytes - buffer_bytes
-        if (
-            buffer_bytes * margin <= BUFFER_SHARE_MIN * frame_bytes
-            or frame_bytes * margin < BUFFER_DISTANCE_MIN * buffer_count
-        ):
+        if buffer_bytes * margin <= BUFFER_SHARE_MIN * frame_bytes:
+            return False
+        if frame_bytes * margin < BUFFER_DISTANCE_MIN * buffer_count:
             return False
         if buffer_bytes * margin >= max(outline_bytes, TINY_BYTES * buffer_count):
             return True
-        sample = b"".join(each.outline[-4096:] for each in frames[:: 1 + len(frames) // 8])  # of up to 8 frames
+        step = 1 + len(frames) // 8  # sample up to 8 frames
+        sample = b"".join(frame.outline[-4096:] for frame in frames[::step])
         compressed_bytes = outline_bytes * len(zlib.compress(sample, 1)) / len(sample)
         return compressed_bytes <= OUTLINE_SHARE_MAX * margin * frame_bytes
 
     def outline(self) -> Iterator[tuple[bytes, bool]]:
         """Yields the outline's pieces, each with whether it consists of opcodes. The others are large buffers."""
-        for is_frame, run in groupby(self._divided, lambda each: each.is_frame):
+        for is_frame, run in groupby(self._divided, lambda divided: divided.is_frame):
             if is_frame:
-                yield b"".join(each.outline for each in run), True
+                yield b"".join(divided.outline for divided in run), True
             else:
-                yield from ((each.piece, False) for each in run)
+                yield from ((divided.piece, False) for divided in run)
 
     def lengths(self) -> bytes:
-        return b"".join(struct.pack(f"<{len(each.lengths)}Q", *each.lengths) for each in self._divided)
+        return b"".join(struct.pack(f"<{len(divided.lengths)}Q", *divided.lengths) for divided in self._divided)
 
     def pack_starts(self, stored: Collection[memoryview]) -> list[int]:
         """Returns the offsets in `buffers` at which the packs begin. `stored`: the packs of the last write. Wherever
@@ -176,13 +194,17 @@ class DividedPickle:
 
         A stored pack below `PACK_BYTES` is not looked for. So it merges with new neighbours, and packs stay large."""
         full = [pack[:PACK_BYTES] for pack in stored if len(pack) >= PACK_BYTES]
-        prefixes, hashes = {bytes(pack[:_PREFIX_BYTES]) for pack in full}, set(map(xxh3_64_intdigest, full))
-        data, view = self.buffers, memoryview(self.buffers)
+        prefixes = {bytes(pack[:_PREFIX_BYTES]) for pack in full}
+        hashes = set(map(xxh3_64_intdigest, full))
+        data = self.buffers
+        view = memoryview(self.buffers)
         # `lengths` is [outline, buffer, outline, buffer, ..., outline, 0]. Take the buffers, without the final 0.
-        buffer_lengths = chain.from_iterable(each.lengths[1:-1:2] for each in self._divided)
+        buffer_lengths = chain.from_iterable(divided.lengths[1:-1:2] for divided in self._divided)
         bounds = [0, *accumulate(buffer_lengths)]  # where each buffer begins: only there may a pack begin
-        starts, position = list[int](), 0
-        while position < len(bounds) and (at := bounds[position]) < len(data):
+        starts: list[int] = []
+        position = 0
+        while position < len(bounds) and bounds[position] < len(data):
+            at = bounds[position]
             is_known = data[at : at + _PREFIX_BYTES] in prefixes and xxh3_64_intdigest(view[at:][:PACK_BYTES]) in hashes
             if is_known or not starts or at - starts[-1] >= PACK_BYTES:
                 starts.append(at)
@@ -193,12 +215,17 @@ class DividedPickle:
 
 def join_parts(outline: bytes, lengths: bytes, buffers: bytes) -> bytes:
     """Returns the pickle. Raises `ValueError` if the parts do not belong together."""
-    if len(lengths) % 16:
+    if len(lengths) % struct.calcsize("<QQ") != 0:
         raise ValueError("the lengths are not in pairs")
-    joined, view, outline_at, buffers_at = bytearray(), memoryview(buffers), 0, 0
+    joined = bytearray()
+    view = memoryview(buffers)
+    outline_at = 0
+    buffers_at = 0
     for outline_bytes, buffer_bytes in struct.iter_unpack("<QQ", lengths):
-        joined += outline[outline_at : (outline_at := outline_at + outline_bytes)]
-        joined += view[buffers_at : (buffers_at := buffers_at + buffer_bytes)]
+        joined += outline[outline_at : outline_at + outline_bytes]
+        joined += view[buffers_at : buffers_at + buffer_bytes]
+        outline_at += outline_bytes
+        buffers_at += buffer_bytes
     if (outline_at, buffers_at) != (len(outline), len(buffers)):
         raise ValueError("the lengths do not add up")
     return bytes(joined)

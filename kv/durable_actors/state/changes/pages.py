@@ -47,7 +47,8 @@ class EntryKeys:
         try:
             for name, pieces in stored.items():
                 if name.startswith(PAGE):
-                    page = enumerate(msgpack.unpackb(pieces[0]), PAGE_ENTRIES * int(name.removeprefix(PAGE), 16))
+                    first_number = PAGE_ENTRIES * int(name.removeprefix(PAGE), 16)
+                    page = enumerate(msgpack.unpackb(pieces[0]), start=first_number)
                     self._paged |= {number: data for number, data in page if data is not None}
                 else:
                     entries[int(name, 16)] = pieces

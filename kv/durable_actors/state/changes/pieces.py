@@ -28,7 +28,8 @@ class PieceFile(list[bytes]):
 
     def write(self, data: Any) -> None:
         if type(data) is pickle.PickleBuffer:
-            memory, piece_for = data.raw(), self._known.piece_for
+            memory = data.raw()
+            piece_for = self._known.piece_for
             self.extend([piece_for(memory[at : at + CHUNK_BYTES]) for at in range(0, len(memory), CHUNK_BYTES)])
         elif type(data) is bytearray:
             self._write_bytearray(bytes(data))  # a copy, because a thread could not resize it while a view exists
@@ -38,9 +39,11 @@ class PieceFile(list[bytes]):
     def _write_bytearray(self, content: bytes) -> None:
         """Appends a large bytearray, and corrects its length. The previous piece ends with the opcode and the 8 bytes
         of that length, but a thread may have resized the bytearray since the pickler wrote them."""
-        if self[-1][-9:-8] != pickle.BYTEARRAY8:
+        up_to_length = self[-1][:-8]
+        if not up_to_length.endswith(pickle.BYTEARRAY8):
             raise pickle.PicklingError("this Python writes a large bytearray in an unknown way; use bytes instead")
-        self[-1:] = self[-1][:-8] + len(content).to_bytes(8, "little"), content
+        self[-1] = up_to_length + len(content).to_bytes(8, "little")
+        self.append(content)
 
     @cached_property
     def _known(self) -> _KnownPieces:
@@ -51,7 +54,9 @@ class _KnownPieces:
     """The pieces of the last dirty check's large buffers. Expects them in the same order."""
 
     def __init__(self, earlier: Iterable[Pieces]) -> None:
-        self._pieces = [x for pieces in earlier for x in pieces if len(x) <= CHUNK_BYTES and frame_start(x) is None]
+        self._pieces: Pieces = []
+        for pieces in earlier:
+            self._pieces += [piece for piece in pieces if len(piece) <= CHUNK_BYTES and frame_start(piece) is None]
         self._next = 0
         """The position of the piece that is expected next."""
 
@@ -66,7 +71,9 @@ class _KnownPieces:
         self._next += 1
         if len(expected) == len(memory) and expected.startswith(memory):  # `==` on a view is many times slower
             return expected
-        if (positions := self._positions.get(copy := bytes(memory))) is None:
+        copy = bytes(memory)
+        positions = self._positions.get(copy)
+        if positions is None:
             return copy
         if len(positions) == 1:  # a repeated piece, such as zeros, does not tell where the array has moved
             self._next = positions[0] + 1
@@ -96,19 +103,26 @@ def size_of(pieces: Pieces) -> int:
 
 def same_bytes(first: Pieces, second: Pieces | None) -> bool:
     """Whether the concatenations are equal. A pickle that was read from the store is cut in other places."""
-    if second is None or first == second:  # None, for no earlier pickle, equals nothing
-        return second is not None
+    if second is None:  # there is no earlier pickle
+        return False
+    if first == second:
+        return True
     # The lists differ. If they are cut in the same places, or differ in total length, so do their concatenations.
-    lengths, other_lengths = list(map(len, first)), list(map(len, second))
+    lengths = list(map(len, first))
+    other_lengths = list(map(len, second))
     if lengths == other_lengths or sum(lengths) != sum(other_lengths):
         return False
     # Walk through `first`. `rest` is what has not been compared yet of the present piece of `second`.
-    others, rest = (memoryview(each) for each in second), memoryview(b"")
+    others = (memoryview(piece) for piece in second)
+    rest = memoryview(b"")
     for piece in first:
         at = 0
         while at < len(piece):
-            rest = rest or next(others)
-            if not piece.startswith(part := rest[: len(piece) - at], at):
+            if not rest:
+                rest = next(others)
+            part = rest[: len(piece) - at]
+            if not piece.startswith(part, at):
                 return False
-            at, rest = at + len(part), rest[len(part) :]
+            at += len(part)
+            rest = rest[len(part) :]
     return True

@@ -34,7 +34,6 @@ import pickle
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
-from functools import partial
 from typing import Any, Final, TypeAlias
 
 from raft_actors.kv.durable_actors.layout import (
@@ -49,7 +48,7 @@ from raft_actors.kv.durable_actors.layout import (
 )
 from raft_actors.kv.durable_actors.lists import List
 from raft_actors.kv.durable_actors.process.advice import warn_once
-from raft_actors.kv.durable_actors.state.changes.aliases import AliasCost, find_aliases, repeated_parts
+from raft_actors.kv.durable_actors.state.changes.aliases import AliasCost, UsedEntry, find_aliases, repeated_parts
 from raft_actors.kv.durable_actors.state.changes.attributes import WHOLE
 from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues, sizes_by_path
 from raft_actors.kv.durable_actors.state.changes.diffs.numbers import NUMBERS
@@ -60,7 +59,7 @@ from raft_actors.kv.durable_actors.state.changes.pieces import Pieces, same_byte
 from raft_actors.kv.durable_actors.state.objects.in_place import InPlaceLoad
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.objects.load_hooks import is_built_by_user
-from raft_actors.kv.durable_actors.state.objects.pickling import Pickled, StateCodec
+from raft_actors.kv.durable_actors.state.objects.pickling import Pickled, StateCodec, any_table_number
 from raft_actors.kv.durable_actors.state.objects.primitives import Author
 from raft_actors.kv.durable_actors.state.objects.references import SavedReference
 from raft_actors.kv.durable_actors.state.objects.resources import holds_only_resources
@@ -86,9 +85,10 @@ def read_index(data: bytes) -> tuple[list[str], list[str], dict[str, str]]:
     pickles, and a dict that maps the path of each container saved as diffs to an attribute that holds the container."""
     try:
         names, order, *further = json.loads(data)
-        return names, order, dict(*further[:1])  # the third element is absent if there is no such container
+        holders = dict(further[0]) if further else {}  # absent if there is no such container
     except (TypeError, ValueError):
         raise damaged("index") from None
+    return names, order, holders
 
 
 class ChangeTracker:
@@ -103,7 +103,8 @@ class ChangeTracker:
         values = self._chunks.read(stored)
         self._index = b"".join(values.get(INDEX, ())) if values else None
         """The stored index. None until the first dirty check of a new state."""
-        self.names, order, holders = read_index(self._index) if self._index is not None else ([], [], {})
+        names, order, holders = ([], [], {}) if self._index is None else read_index(self._index)
+        self.names = names
         """The attributes, in the object's order."""
         if not all(ATTRIBUTES + name in values for name in order):
             raise damaged("attributes")
@@ -183,11 +184,12 @@ class ChangeTracker:
         def table_of(number: int) -> Table[Any, Any]:
             entries = self._stored_table(number)
             # `loaded` grows during the load, so `order[len(loaded)]` is the attribute that is being unpickled.
-            entries.attribute = entries.attribute or f"{self._class_name}.{order[len(loaded)]}"
+            if not entries.attribute:
+                entries.attribute = f"{self._class_name}.{order[len(loaded)]}"
             return entries.table
 
         try:
-            self.has_new_fields, _ = self._codec.load(
+            outdated = self._codec.load(
                 data,
                 len(self._pickles),
                 loaded,
@@ -196,7 +198,7 @@ class ChangeTracker:
                 in_place=in_place,
                 initial_memo=lambda: self._containers.load(find),
             )
-            self.has_new_fields |= self._containers.has_new_fields
+            self.has_new_fields = outdated.lacks_fields or self._containers.has_new_fields
         finally:
             found = dict(zip(self._pickles, loaded, strict=False))
             self.cancelled = found.pop(CANCELLED, "")
@@ -215,14 +217,19 @@ class ChangeTracker:
     def bytes_by_attribute(self, changes: Changes) -> dict[str, int]:
         """Returns how many bytes belong to each attribute. `changes`: the result of the last `take`, or the keys that
         were just loaded."""
-        tables = {each.number: each.attribute.removeprefix(f"{self._class_name}.") for each in self._tables.values()}
+        holders = {entries.number: self._holder_of(entries) for entries in self._tables.values()}
         written = defaultdict[str, int](int)
         for path, size_bytes in sizes_by_path(changes).items():
             if path.startswith(TABLES):
-                written[tables[int(path.split("/")[1], 16)]] += size_bytes
+                table_number = int(path.split("/")[1], 16)
+                written[holders[table_number]] += size_bytes
             elif path != INDEX:
                 written[attribute_of(path, self._containers.holders)] += size_bytes
         return written
+
+    def _holder_of(self, entries: TableEntries) -> str:
+        """Returns the name of the attribute that holds a table, without the class's name."""
+        return entries.attribute.removeprefix(f"{self._class_name}.")
 
     # -- comparing ----------------------------------------------------------------------------------------------------
 
@@ -233,35 +240,34 @@ class ChangeTracker:
         Raises `TypeMismatch`, and then the bytes of the last dirty check stay as they were. `is_trial`: the changes
         will not be committed."""
         self.growth_bytes = 0
-        if (numbers := self._replaced_numbers(attributes)) is not None:
+        numbers = self._replaced_numbers(attributes)
+        if numbers is not None:
             compared = _compare_entries(self._tables)
             # The shortcut does not search for shared objects, so it is ruled out if two entries share a part. It is
             # also ruled out if an entry holds a table, because an attribute may hold that same table.
             if not (self._codec.has_nested_tables or repeated_parts(compared)):
                 return self._take_numbers(attributes, numbers, compared, authors)
             del compared  # it refers to the entries, and the next comparison would take that for an outside holder
+
+        # Step 1: pickle the attributes.
         met = self._codec.references.met  # grows by each `ObjectRef` that is pickled
         met_before = len(met)
-        # Step 1. Steps 2 and 3 are `_compare_entries` and `find_aliases`.
         pickled, pickles, tables = self._pickle_attributes(attributes, may_search=not (is_trial or self._is_restart))
         references = met[met_before:]
+
+        # Step 2: compare the entries.
         began_s = time.thread_time()
         compared = _compare_entries(tables)
         comparing_s = time.thread_time() - began_s
+
+        # Step 3: find and pickle the aliases.
         repeated = repeated_parts(compared)
-        if aliases := find_aliases(attributes, pickled, tables, repeated, self._codec, is_restart=self._is_restart):
-            rows = [(each.entries.number, each.entries.key_text(each.key), each.value) for each in aliases]
-            dump = partial(self._codec.dump, number_of=lambda table: getattr(tables.get(id(table)), "number", None))
-            # The attributes' pickler continues with the rows, so the rows refer to the very objects in the attributes'
-            # pickles. Normally the codec pickles a second time if it finds array views that overlap, now knowing the
-            # memory that they share (`roots`, state/objects/views.py). A continued pickler cannot start again. So a
-            # separate dump first finds the `roots` of the aliases that the pickler may not have written yet.
-            unwritten = [each.value for each in aliases if each.acts_as_alias]
-            roots = dump([unwritten]).views.roots if unwritten else None
-            pickles[ALIASES] = dump([rows], after=pickled, roots=roots).values[-1]
+        aliases = find_aliases(attributes, pickled, tables, repeated, self._codec, is_restart=self._is_restart)
+        if aliases:
+            pickles[ALIASES] = self._pickle_aliases(aliases, pickled, tables)
         self._alias_cost.check(aliases, comparing_s, time.thread_time() - began_s)
 
-        # Step 4. From here on, the new bytes replace those of the last dirty check.
+        # Step 4: from here on, the new bytes replace those of the last dirty check.
         changes: Changes = {}
         self._save_attributes(pickles, list(attributes), changes)
         warn_of_secrets(self._class_name, attributes, pickled.classes)
@@ -271,12 +277,12 @@ class ChangeTracker:
             names = [name for name in reversed(pickles) if name in attributes]
             warn_of_losses([(f"{self._class_name}.{name}", attributes[name]) for name in names], self._codec.actor)
         if self._is_restart or self._tables.keys() != tables.keys():
-            holders = {x.attribute.removeprefix(f"{self._class_name}.") for x in (self._tables | tables).values()}
-            before, self.places = self.places, classes_by_place({x: attributes.get(x) for x in holders})
-            warn_of_plain(self._class_name, before, self.places, "edit a container in place, as in `del items[:-20]`")
-        for key in self._tables.keys() - tables.keys():
-            self.growth_bytes += self._tables[key].remove(changes)
-        self._tables, self._is_restart, self._references = tables, False, references
+            self._warn_of_replaced_tables(attributes, tables)
+        for table_id in self._tables.keys() - tables.keys():
+            self.growth_bytes += self._tables[table_id].remove(changes)
+        self._tables = tables
+        self._is_restart = False
+        self._references = references
         self._stored_tables.clear()
         # `_take_numbers` updates neither aliases nor containers that are saved as diffs, so there must be none. Even a
         # state of scalars can still list such a container: the bytes of a scalar may happen to look like pickle's
@@ -289,6 +295,33 @@ class ChangeTracker:
         for alias in aliases:
             alias.entries.aliased[alias.key] = alias.is_tolerated
         return changes
+
+    def _pickle_aliases(self, aliases: list[UsedEntry], pickled: Pickled, tables: Mapping[int, TableEntries]) -> Pieces:
+        """Returns the pickle of `ALIASES`, which has a row for each alias: the table's number, the key and the value.
+
+        The attributes' pickler continues with the rows, so they refer to the very objects in the attributes."""
+
+        def number_of(table: Table[Any, Any]) -> int | None:
+            entries = tables.get(id(table))
+            return None if entries is None else entries.number
+
+        rows = [(alias.entries.number, alias.entries.key_text(alias.key), alias.value) for alias in aliases]
+        # Normally the codec pickles a second time if it finds array views that overlap, now knowing the memory that
+        # they share (`roots`, state/objects/views.py). A continued pickler cannot start again. So a separate dump first
+        # finds the `roots` of the aliases that the pickler may not have written yet.
+        unwritten = [alias.value for alias in aliases if alias.acts_as_alias]
+        roots = None
+        if unwritten:
+            roots = self._codec.dump([unwritten], number_of).views.roots
+        return self._codec.dump([rows], number_of, after=pickled, roots=roots).values[-1]
+
+    def _warn_of_replaced_tables(self, attributes: Mapping[str, object], tables: dict[int, TableEntries]) -> None:
+        """Updates `places`, and warns where a plain container has replaced a table. `tables`: the present tables."""
+        old_and_new = self._tables | tables
+        holders = {self._holder_of(entries) for entries in old_and_new.values()}
+        before = self.places
+        self.places = classes_by_place({name: attributes.get(name) for name in holders})
+        warn_of_plain(self._class_name, before, self.places, "edit a container in place, as in `del items[:-20]`")
 
     def _pickle_attributes(
         self, attributes: Mapping[str, Any], *, may_search: bool
@@ -307,7 +340,9 @@ class ChangeTracker:
         began_s = clock()
         order = [name for name in self._pickles if name in attributes]
         order += [name for name in attributes if name not in self._pickles]
-        containers, tables, may_sort = self._containers, None, len(order) > 1
+        containers = self._containers
+        tables = None
+        may_sort = len(order) > 1
         containers.begin()
         while True:
             pickled, tables = self._dump(attributes, order, tables)
@@ -322,7 +357,7 @@ class ChangeTracker:
                     continue
             pickled_order = order
             if has_changed and may_sort:
-                order = sorted(order, key=lambda x: -_size_class(pickles[x]))
+                order = sorted(order, key=lambda name: _size_class(pickles[name]), reverse=True)
             if order != pickled_order:  # pickle again, with the largest first
                 may_sort = False
             elif containers.compare(attributes, pickles, pickled, tables.values()):
@@ -353,7 +388,8 @@ class ChangeTracker:
         same scalars and tables as before. Pickles only those numbers."""
         changes: Changes = {}
         for name in names:
-            if (pieces := [pickle.dumps(attributes[name], pickle.HIGHEST_PROTOCOL)]) != self._pickles[name]:
+            pieces = [pickle.dumps(attributes[name], pickle.HIGHEST_PROTOCOL)]
+            if pieces != self._pickles[name]:
                 self.growth_bytes += size_of(pieces) - size_of(self._pickles[name])
                 self._pickles[name] = pieces
                 self._chunks.put(ATTRIBUTES + name, pieces, changes)
@@ -369,7 +405,7 @@ class ChangeTracker:
         found: dict[int, TableEntries] = {}
         current = ""  # the attribute that is being pickled
 
-        def each_value() -> Any:
+        def each_value() -> Iterator[object]:
             nonlocal current
             for current in order:
                 yield attributes[current]
@@ -394,7 +430,7 @@ class ChangeTracker:
     def _require_loadable(self, pickled: Pickled, attributes: Mapping[str, Any], order: list[str]) -> None:
         """Loads the pickles on trial if they hold a new class, or if loading a changed attribute runs the user's code.
         Raises `TypeMismatch` if the trial fails."""
-        hashes = {name: each for name, each in self._tried_hashes.items() if name in attributes}
+        hashes = {name: tried for name, tried in self._tried_hashes.items() if name in attributes}
 
         def changed() -> Iterator[int]:
             """Yields the position of each attribute whose load may now have another outcome."""
@@ -422,31 +458,38 @@ class ChangeTracker:
         returns a new `object()`, which equals no earlier result. That is so if the attribute holds a changed container
         that is saved as diffs, because the container's items are not in the pickle."""
         try:
-            alone = self._codec.dump([value], lambda _: 0, earlier=pickled.values, initial_memo=pickled.initial_memo)
+            alone = self._codec.dump(
+                [value], any_table_number, earlier=pickled.values, initial_memo=pickled.initial_memo
+            )
         except Unsaveable:  # on its own, a chain of objects can be too deep
             return object()
-        pieces, changed = tuple(alone.values[0]), self._containers.changed_paths()
-        return object() if changed and any(changed & paths_in(piece) for piece in pieces) else hash(pieces)
+        pieces = tuple(alone.values[0])
+        changed = self._containers.changed_paths()
+        if changed and any(changed & paths_in(piece) for piece in pieces):
+            return object()
+        return hash(pieces)
 
     def _error(self, attributes: Mapping[str, Any], failed: str, failure: Unsaveable) -> Exception:
         """Returns one error that names the attribute `failed`, and every other attribute that cannot be saved."""
         if failed == WHOLE:  # `__getstate__` has returned no dict of attributes, so `transient=` cannot help
             failure.advice = failure.advice or "leave that object out in __getstate__"
             return cannot_be_saved({f"the state of {self._class_name}": failure})
-        # `dispensable` gets the failed attributes that hold no data of a call. For those the error advises
-        # `transient=`.
-        failures, dispensable = {}, {}
+        failures = {}
+        dispensable = {}  # the failed attributes that hold no data of a call, for which the error advises `transient=`
+        is_from_init = self._index is None
         for name, value in attributes.items():
-            if (found := failure if name == failed else self._failure_of(value)) is not None:
-                failures[what := f"the attribute {self._class_name}.{name}"] = found
-                is_from_init = self._index is None
-                if is_from_init or kind_of(value) is TypeKind.OS_OBJECT or holds_only_resources(value):
-                    dispensable[what] = name
+            found = failure if name == failed else self._failure_of(value)
+            if found is None:
+                continue
+            description = f"the attribute {self._class_name}.{name}"
+            failures[description] = found
+            if is_from_init or kind_of(value) is TypeKind.OS_OBJECT or holds_only_resources(value):
+                dispensable[description] = name
         return cannot_be_saved(failures, dispensable)
 
     def _failure_of(self, value: Any) -> Unsaveable | None:
         try:
-            self._codec.require_loadable(self._codec.dump([value], lambda _: 0), [value], is_whole=False)
+            self._codec.require_loadable(self._codec.dump([value], any_table_number), [value], is_whole=False)
         except Unsaveable as failure:
             return failure
         return None
@@ -455,7 +498,8 @@ class ChangeTracker:
         """Keeps these pickles for the next dirty check. Adds the changes of the pickles, the containers and the
         index."""
         for name, pieces in pickles.items():
-            if pieces == (old := self._pickles.get(name)):
+            old = self._pickles.get(name)
+            if pieces == old:
                 pickles[name] = old  # the chunks keep these pieces in memory anyway
             elif not same_bytes(pieces, old):
                 self._chunks.put(ATTRIBUTES + name, pieces, changes)
@@ -465,11 +509,15 @@ class ChangeTracker:
             self.growth_bytes -= size_of(self._pickles[name])
         old_holders = self._containers.holders
         self.growth_bytes += self._containers.save(changes)
-        has_new_holders = (holders := self._containers.holders) != old_holders
-        if has_new_holders or self._index is None or names != self.names or list(pickles) != list(self._pickles):
-            self._index = json.dumps([names, list(pickles), *([holders] if holders else [])]).encode()
+        holders = self._containers.holders
+        order = list(pickles)
+        has_index_changed = names != self.names or order != list(self._pickles) or holders != old_holders
+        if self._index is None or has_index_changed:
+            index = [names, order, holders] if holders else [names, order]
+            self._index = json.dumps(index).encode()
             self._chunks.put(INDEX, [self._index], changes)
-        self._pickles, self.names = pickles, names
+        self._pickles = pickles
+        self.names = names
 
     def _save_entries(self, compared: _Compared, authors: Collection[Author], changes: Changes) -> None:
         for entries, comparison in compared:

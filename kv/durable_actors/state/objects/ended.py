@@ -26,7 +26,9 @@ def reduce_thread(thread: threading.Thread) -> tuple[Any, ...]:
 
 def reduce_future(future: concurrent.futures.Future[Any]) -> Any:
     """Saves a future as cancelled, unless it is done."""
-    return NotImplemented if future.done() else (cancelled_future, ())
+    if future.done():
+        return NotImplemented  # pickle's ordinary rules apply
+    return cancelled_future, ()
 
 
 class TaskReducer:
@@ -48,4 +50,6 @@ class TaskReducer:
                 self._try_to_save(ending)
             except Unsaveable:
                 self._is_saveable[task] = False
-        return EndedTask, (task.get_name(),), ending if self._is_saveable.get(task) else ()
+        if not self._is_saveable.get(task):
+            ending = ()
+        return EndedTask, (task.get_name(),), ending

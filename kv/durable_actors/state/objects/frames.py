@@ -52,14 +52,19 @@ def reduce_holder(groups: Groups, copies: dict[int, Any], holder: Any) -> Any:
 
     `groups`: this pickler's lists, by the tracker's id. `copies`: gets each copy that pandas would have pickled instead
     of a block's array, by the array's id. views.py writes that copy if the array turns out to share nothing."""
-    if (references := references_of(holder)[1]) is None:
+    _, tracker = references_of(holder)
+    if tracker is None:
         return NotImplemented
     make, arguments, *rest = holder.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
-    if hasattr(holder, "refs") and hasattr(holder.values, "base") and arguments[0] is not holder.values:
+    is_numpy_block = hasattr(holder, "refs") and hasattr(holder.values, "base")
+    if is_numpy_block and arguments[0] is not holder.values:
         # pandas pickles a copy of an array that is not contiguous, and would hide what the array shares.
-        copies[id(holder.values)], arguments = arguments[0], (holder.values, *arguments[1:])
+        copies[id(holder.values)] = arguments[0]
+        arguments = (holder.values, *arguments[1:])
+    own_state = rest[0] if rest else None
+    group = groups.setdefault(id(tracker), [])
     # The sixth element of a reduction is the function that a load calls with the new object and its state.
-    return make, arguments, (rest[0] if rest else None, groups.setdefault(id(references), [])), None, None, fill_holder
+    return make, arguments, (own_state, group), None, None, fill_holder
 
 
 def grouping(make: Any, groups: Groups, owner_of: Callable[[Any], Any]) -> Any:
@@ -68,9 +73,11 @@ def grouping(make: Any, groups: Groups, owner_of: Callable[[Any], Any]) -> Any:
     memory."""
 
     def join(made: Any) -> Any:
-        holder, references = references_of(made)
-        if references is not None:
-            fill_holder(holder, (None, groups.setdefault(id(owner_of(_arrays(holder)[0])), [])))
+        holder, tracker = references_of(made)
+        if tracker is not None:
+            owner = owner_of(_arrays(holder)[0])
+            group = groups.setdefault(id(owner), [])
+            fill_holder(holder, (None, group))
         elif hasattr(holder, "mgr_locs"):  # a block without a tracker, in another version of pandas: share nothing
             holder.values = holder.values.copy()
         return made
@@ -88,17 +95,30 @@ def grouping(make: Any, groups: Groups, owner_of: Callable[[Any], Any]) -> Any:
 def groups_by_array(saved: list[Any]) -> dict[int, int]:
     """For the blocks and indexes among these objects, maps the id of each array to the id of its reference tracker."""
     classes = holder_classes()
-    holders = [references_of(each) for each in saved if issubclass(type(each), classes)]
-    return {id(array): id(group) for holder, group in holders if group is not None for array in _arrays(holder)}
+    holders = [references_of(obj) for obj in saved if issubclass(type(obj), classes)]
+    trackers = {}
+    for holder, tracker in holders:
+        if tracker is not None:
+            for array in _arrays(holder):
+                trackers[id(array)] = id(tracker)
+    return trackers
 
 
 def arrays_of_indexes(saved: list[Any]) -> list[Any]:
     classes = imported("pandas.Index")
-    return [array for each in saved if issubclass(type(each), classes) for array in _arrays(each)]
+    indexes = [obj for obj in saved if issubclass(type(obj), classes)]
+    return [array for index in indexes for array in _arrays(index)]
 
 
 def _arrays(obj: Any) -> list[Any]:
     """Returns the arrays in a block or index. An extension type, such as `Int64`, may have two. An Arrow array is
     returned as it is."""
-    names = ("values",) if hasattr(obj, "refs") else ("_ndarray", "_data", "_mask", "_left", "_right")
-    return [array for name in names if hasattr(obj, name) for array in _arrays(getattr(obj, name))] or [obj]
+    is_block = hasattr(obj, "refs")
+    names = ("values",) if is_block else ("_ndarray", "_data", "_mask", "_left", "_right")
+    arrays = []
+    for name in names:
+        if hasattr(obj, name):
+            arrays += _arrays(getattr(obj, name))
+    if not arrays:  # the object wraps no array, so it is one itself
+        return [obj]
+    return arrays

@@ -28,8 +28,14 @@ _LOCKS: Final = (type(threading.Lock()), type(threading.RLock()), threading.Cond
 
 def _by_name(attributes: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the attributes that are loaded in place, and the locks of the conditions among them."""
-    found = {name: x for name, x in attributes.items() if type(x) in _LOCKS or kind_of(x) is TypeKind.THREAD_SIGNAL}
-    return found | {f"{name}.lock": cpython.lock_of(x) for name, x in found.items() if type(x) is threading.Condition}
+    found = {}
+    inner_locks = {}
+    for name, value in attributes.items():
+        if type(value) in _LOCKS or kind_of(value) is TypeKind.THREAD_SIGNAL:
+            found[name] = value
+        if type(value) is threading.Condition:
+            inner_locks[f"{name}.lock"] = cpython.lock_of(value)
+    return found | inner_locks
 
 
 class InPlaceReducer:
@@ -39,12 +45,15 @@ class InPlaceReducer:
         # An item may refer back to its queue. The pickler then meets the same `_Copy` again, and does not recurse.
         # `reversed`: if one object is in several attributes, the first name wins.
         self._arguments = {
-            id(each): (name, _Copy(each, primitives)) for name, each in reversed(_by_name(attributes).items())
+            id(primitive): (name, _Copy(primitive, primitives))
+            for name, primitive in reversed(_by_name(attributes).items())
         }
 
     def reduce(self, value: Any) -> tuple[Any, ...] | None:
         """Returns None if the value is not loaded in place."""
-        return (load_in_place, self._arguments[id(value)]) if id(value) in self._arguments else None
+        if id(value) not in self._arguments:
+            return None
+        return load_in_place, self._arguments[id(value)]
 
 
 class _Copy:
@@ -52,18 +61,19 @@ class _Copy:
     because the pickler would reduce it to `load_in_place` again."""
 
     def __init__(self, original: Any, primitives: PrimitiveReducer) -> None:
-        self._original, self._primitives = original, primitives
+        self._original = original
+        self._primitives = primitives
 
     def __reduce__(self) -> Any:
         original = self._original
         if type(original) in _LOCKS:
             return self._primitives.reduce(original)
-        make, arguments, *rest = original.__reduce_ex__(
-            1
-        )  # from protocol 2 on, pickle rejects another class than `_Copy`
-        if isinstance(original, queue.Queue) and rest and type(rest[0]) is dict and "queue" in rest[0]:
+        # From protocol 2 on, pickle would reject a reduction that creates another class than `_Copy`.
+        make, arguments, *rest = original.__reduce_ex__(1)
+        state = rest[0] if rest else None
+        if isinstance(original, queue.Queue) and type(state) is dict and "queue" in state:
             with original.mutex:  # pickle a snapshot, because a thread may take an item during the pickling
-                rest[0] = rest[0] | {"queue": copy.copy(rest[0]["queue"])}
+                rest[0] = state | {"queue": copy.copy(state["queue"])}
         return make, arguments, *rest
 
 
@@ -76,7 +86,7 @@ class InPlaceLoad:
         self.originals: Final = _by_name(created)
         self._loaded: dict[str, Any] = {}
         """The loaded copies for which `resolve` has returned the original, by name."""
-        self._initial = {name: _contents(each) for name, each in self.originals.items()}
+        self._initial = {name: _contents(primitive) for name, primitive in self.originals.items()}
         """What each original held after `__init__`."""
         self._abandoned: list[tuple[queue.Queue[Any], int]] = []
         """How many items the earlier process had taken from each queue, without a `task_done`."""
@@ -104,7 +114,8 @@ class InPlaceLoad:
         loaded copy, and the original takes over the copy's attributes, [a, b, c]. The original keeps only its own
         lock and conditions, because threads are waiting on those."""
         for name, loaded in self._loaded.items():
-            if type(original := self.originals[name]) in _LOCKS:
+            original = self.originals[name]
+            if type(original) in _LOCKS:
                 continue
             with _conditions(original)[0]:  # acquires the original's one lock
                 added = _added_items(_contents(original), self._initial[name])
@@ -114,7 +125,7 @@ class InPlaceLoad:
                     cpython.put_beyond_maxsize(loaded, added)
                 elif added:  # an event, which a new thread has set
                     loaded.set()
-                vars(original).update({key: x for key, x in vars(loaded).items() if type(x) not in _LOCKS})
+                vars(original).update({key: value for key, value in vars(loaded).items() if type(value) not in _LOCKS})
 
     def wake(self, *, has_threads: bool) -> None:
         """Wakes the threads that wait on an original, so that they see its saved contents.
@@ -122,10 +133,13 @@ class InPlaceLoad:
         `has_threads`: whether the actor has threads. If so, threads are taken to be the consumers of the queues. The
         items that the earlier process had taken then count as done, so that `join` does not wait for them. Without
         threads these items stay unfinished, because a later call may report one with `task_done`."""
-        for items, count in self._abandoned if has_threads else ():
-            with items.mutex:
-                items.unfinished_tasks -= max(0, min(count, cpython.items_in_progress(items)))
-        for original in (self.originals[name] for name in self._loaded):
+        if has_threads:
+            for original_queue, count in self._abandoned:
+                with original_queue.mutex:
+                    done_count = min(count, cpython.items_in_progress(original_queue))
+                    original_queue.unfinished_tasks -= max(0, done_count)
+        for name in self._loaded:
+            original = self.originals[name]
             # Notify a condition in a new thread, because the thread that has its lock may wait for the start's end.
             if type(original) is threading.Condition:
                 threading.Thread(target=_notify, args=(original,), name="kv-durable-wake", daemon=True).start()
@@ -143,17 +157,18 @@ def _contents(primitive: Any) -> list[Any]:
 
 def _added_items(present: list[Any], initial: list[Any]) -> list[Any]:
     """Returns the present items that are not among the initial items, by identity and counting repeats."""
-    expected, added = Counter(map(id, initial)), []
-    for each in present:
-        expected[id(each)] -= 1
-        if expected[id(each)] < 0:
-            added.append(each)
+    expected = Counter(map(id, initial))
+    added = []
+    for item in present:
+        expected[id(item)] -= 1
+        if expected[id(item)] < 0:
+            added.append(item)
     return added
 
 
 def _conditions(signal: Any) -> list[threading.Condition]:
     """Returns the conditions inside an event or a queue. All of them share one lock."""
-    return [each for each in vars(signal).values() if type(each) is threading.Condition]
+    return [value for value in vars(signal).values() if type(value) is threading.Condition]
 
 
 def _notify(condition: threading.Condition) -> None:

@@ -159,7 +159,9 @@ _KINDS: Final[dict[type, TypeKind]] = {}
 
 
 def kind_of(value: object) -> TypeKind:
-    if (kind := _KINDS.get(cls := type(value))) is None:
+    cls = type(value)
+    kind = _KINDS.get(cls)
+    if kind is None:
         if len(_KINDS) >= CLASSES_MAX:
             _KINDS.clear()
         kind = _KINDS[cls] = _look_up(cls)
@@ -180,8 +182,13 @@ def _look_up(cls: type) -> TypeKind:
 
 def imported(*names: str) -> tuple[type, ...]:
     """Returns those of the classes, such as "numpy.ndarray", whose modules are imported."""
-    found = (getattr(sys.modules.get(name.rpartition(".")[0]), name.rpartition(".")[2], None) for name in names)
-    return tuple(filter(None, found))
+    classes = []
+    for name in names:
+        module, _, class_name = name.rpartition(".")
+        cls = getattr(sys.modules.get(module), class_name, None)
+        if cls:
+            classes.append(cls)
+    return tuple(classes)
 
 
 def _is_record(cls: type) -> bool:
@@ -191,20 +198,25 @@ def _is_record(cls: type) -> bool:
     options = vars(cls).get("__dataclass_params__")  # a subclass that is no dataclass itself can set new attributes
     if options is None or not (options.frozen and options.eq):
         return False
-    has_cache = any(isinstance(member, cached_property) for base in cls.__mro__ for member in vars(base).values())
-    return not has_cache and cls.__new__ is object.__new__  # a base class such as list has contents beside the fields
+    for base in cls.__mro__:
+        if any(isinstance(member, cached_property) for member in vars(base).values()):
+            return False
+    return cls.__new__ is object.__new__  # a base class such as list has contents beside the fields
 
 
 def is_constant(value: Any) -> bool:
     """Whether nothing in the value can change, at any depth."""
-    pending, seen = [value], set[int]()
+    pending = [value]
+    seen = set[int]()
     while pending:
-        if (kind := kind_of(each := pending.pop())) in ALWAYS_CONSTANT or id(each) in seen:
+        part = pending.pop()
+        kind = kind_of(part)
+        if kind in ALWAYS_CONSTANT or id(part) in seen:
             continue
         if kind not in FROZEN:
             return False
-        seen.add(id(each))
-        pending += contents(each)
+        seen.add(id(part))
+        pending += contents(part)
     return True
 
 

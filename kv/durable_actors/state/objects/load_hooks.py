@@ -81,7 +81,7 @@ def _hashed_objects(pickler: Pickler, skipped: Iterable[object]) -> list[object]
     written_classes = set(map(type, written))
     container_classes = {cls for cls in written_classes if issubclass(cls, dict | set | frozenset)}
     skipped_ids = {id(container) for container in skipped}
-    containers = [each for each in written if type(each) in container_classes and id(each) not in skipped_ids]
+    containers = [obj for obj in written if type(obj) in container_classes and id(obj) not in skipped_ids]
     return list(chain.from_iterable(cast("list[Iterable[object]]", containers)))
 
 

@@ -50,9 +50,12 @@ def saved_parts(values: list[Any], *, skipped: Collection[Any], separate_tables:
     what only they lead to, and the entries of the tables whose ids are in `separate_tables`."""
     pickler = _search(values, skipped, separate_tables)
     parts = {key: part for key, (_, part) in cpython.memo_of(pickler).items() if type(part) not in SCALARS}
-    for each in (values, *skipped):
-        parts.pop(id(each), None)
-    return parts | {id(each): each for part in parts.values() for each in _copied_by_getstate(part)}
+    for obj in (values, *skipped):
+        parts.pop(id(obj), None)
+    for part in list(parts.values()):
+        for container in _copied_by_getstate(part):
+            parts[id(container)] = container
+    return parts
 
 
 def _copied_by_getstate(value: Any) -> list[Any]:
@@ -62,8 +65,9 @@ def _copied_by_getstate(value: Any) -> list[Any]:
         return []
     with contextlib.suppress(Exception):  # the state may be no dict, and the value may have no `__dict__`
         state = value.__getstate__()
-        containers = {name: each for name, each in vars(value).items() if kind_of(each) is TypeKind.CONTAINER}
-        return [x for name, x in containers.items() if kind_of(state.get(name)) in (TypeKind.CONTAINER, TypeKind.TUPLE)]
+        containers = {name: held for name, held in vars(value).items() if kind_of(held) is TypeKind.CONTAINER}
+        kinds_of_copies = (TypeKind.CONTAINER, TypeKind.TUPLE)
+        return [container for name, container in containers.items() if kind_of(state.get(name)) in kinds_of_copies]
     return []
 
 
@@ -107,12 +111,14 @@ def _reduce_to_parts(value: Any) -> Any:
         return object, (), cpython.added_attributes(value)
     if kind in RESOURCES or kind is TypeKind.GENERATOR or (kind is TypeKind.FUTURE and not value.done()):
         return object, ()
-    if kind is TypeKind.THREAD_SIGNAL and type(items := vars(value).get("queue")) is deque:
-        return object, (), vars(value) | {"queue": items.copy()}  # a thread may take an item during the search
+    if kind is TypeKind.THREAD_SIGNAL:
+        items = vars(value).get("queue")
+        if type(items) is deque:
+            return object, (), vars(value) | {"queue": items.copy()}  # a thread may take an item during the search
     if type(value) is List:
         return object, (), [value._table]
     if kind is TypeKind.TABLE:  # nothing can share a part with an entry that is not loaded yet
-        return object, (), [each for each in value._entries.copy().values() if type(each) is not UnreadEntry]
+        return object, (), [entry for entry in value._entries.copy().values() if type(entry) is not UnreadEntry]
     if type(value) is FunctionType and "<locals>" not in value.__qualname__:  # a global function is code, not state
         return object, ()
     if kind is TypeKind.RECORD and _has_own_pickle(type(value)) and not is_constant(value):
@@ -122,11 +128,20 @@ def _reduce_to_parts(value: Any) -> Any:
     if kind is TypeKind.DICT_VIEW or type(value) is CellType:
         return object, (), cpython.referents(value)
     if kind is TypeKind.ARRAY:
-        base = value.base if kind_of(value.base) is TypeKind.ARRAY or type(value.base) is bytearray else None
-        return object, (), [base, value.tolist() if value.dtype.hasobject else None]
+        return object, (), _parts_of_array(value)
     if kind is TypeKind.PRIMITIVE:
         return PrimitiveReducer().reduce(value)
     return NotImplemented
+
+
+def _parts_of_array(array: Any) -> list[object]:
+    """Returns the array or bytearray of which this array is a view, and its items if those are Python objects."""
+    parts = []
+    if kind_of(array.base) is TypeKind.ARRAY or type(array.base) is bytearray:
+        parts.append(array.base)
+    if array.dtype.hasobject:
+        parts.append(array.tolist())
+    return parts
 
 
 def _has_own_pickle(cls: type) -> bool:
@@ -145,23 +160,26 @@ def reachable(
     """Yields the objects that the roots refer to, nearest first, whether or not they can be pickled.
 
     The walk does not enter `actor` (the user's durable object), the program's globals, this package's own objects
-    other than tables, objects of the classes in `leaves`, or those whose ids
-    are in `skipped`. It ends after `limit` objects."""
-    pending, seen = deque(roots), {id(actor), *skipped}
+    other than tables, objects of the classes in `leaves`, or those whose ids are in `skipped`. It ends after `limit`
+    objects."""
+    pending = deque(roots)
+    seen = {id(actor), *skipped}
     while pending and len(seen) < limit:
-        if type(each := pending.popleft()) in SCALARS or id(each) in seen:
+        obj = pending.popleft()
+        if type(obj) in SCALARS or id(obj) in seen:
             continue
-        seen.add(id(each))
-        yield each
-        cls, kind = type(each), kind_of(each)
+        seen.add(id(obj))
+        yield obj
+        cls = type(obj)
+        kind = kind_of(obj)
         is_ours = kind is not TypeKind.TABLE and str(cls.__module__).startswith(_OUR_PACKAGE)
         if cls in leaves or kind in NO_STATE or is_ours:
             continue
         if cls is FunctionType:
-            pending += (each.__closure__, each.__defaults__, each.__kwdefaults__)
+            pending += (obj.__closure__, obj.__defaults__, obj.__kwdefaults__)
         elif kind is TypeKind.RECORD:
-            pending += contents(each)
+            pending += contents(obj)
         elif kind is TypeKind.ARRAY:
-            pending.append(each.base)
+            pending.append(obj.base)
         else:
-            pending += islice(cpython.referents(each), limit)
+            pending += islice(cpython.referents(obj), limit)

@@ -140,6 +140,11 @@ _WRITING: Final[ContextVar[_Writing]] = ContextVar("durable pickler")
 _SHARED: Final[ContextVar[dict[int, Any]]] = ContextVar("objects that a copy shares, by id")
 
 
+def any_table_number(_table: object) -> int:
+    """A `number_of` for a dump that is never stored, and should only leave out the entries of tables."""
+    return 0
+
+
 class StateCodec:
     """Pickles the attributes, table entries and results of one object."""
 
@@ -219,28 +224,34 @@ class StateCodec:
         `initial_memo`: containers that are stored apart, and get only a reference (state/changes/diffs/tracking.py).
         `roots`: only for the second pass below. The buffers that cover the objects which share memory (views.py).
         `is_each_alone`: no pickle refers to an earlier one, and `classes_by_value` does not tell the values apart."""
-        file = PieceFile()
-        file.earlier = earlier
-        views = after.views if after else ViewReducer(saves_bases=number_of is not None)
-        views.roots |= roots or {}
-        pickled = after or Pickled(pickles.pickler(file, _reduce, is_state=is_state), file, views)  # type: ignore[arg-type]
+        if after is None:
+            file = PieceFile()
+            file.earlier = earlier
+            pickler = pickles.pickler(file, _reduce, is_state=is_state)  # type: ignore[arg-type]
+            pickled = Pickled(pickler, file, ViewReducer(saves_bases=number_of is not None))
+        else:
+            pickled = after
+        if roots:
+            pickled.views.roots |= roots
         if initial_memo:
             cpython.skip_objects(pickled.pickler, initial_memo)
             pickled.initial_memo = initial_memo
         dumped = []
-        token = _WRITING.set(writing := _Writing(self, pickled, number_of, is_state, has_placeholders))
+        writing = _Writing(self, pickled, number_of, is_state, has_placeholders)
+        token = _WRITING.set(writing)
         try:
-            for each in objects:
-                pickled.pickler.dump(each)
+            for obj in objects:
+                pickled.pickler.dump(obj)
                 pickled.values.append(pickled.file.copy())
                 pickled.file.clear()
                 pickled.classes |= writing.classes
                 pickled.classes_by_value.append(writing.classes)
-                dumped.append(each)
+                dumped.append(obj)
                 if is_each_alone:
                     pickled.pickler.clear_memo()
                 else:
-                    writing.classes, writing.reducers = set(), {}
+                    writing.classes = set()
+                    writing.reducers = {}
         except Exception as failure:  # an object's own methods may raise anything
             raise Unsaveable(len(pickled.values), failure) from failure
         finally:
@@ -248,10 +259,20 @@ class StateCodec:
             warn_of_removed(writing.watched)
         # If some views were written as copies although they overlap, pickle everything a second time, with those views
         # as parts of one buffer (views.py).
-        if not views.loose or roots or after or not (roots := views.find_roots(pickled.pickler)):
+        may_start_again = after is None and not roots
+        if not pickled.views.loose or not may_start_again:
             return pickled
-        again = partial(self.dump, has_placeholders=has_placeholders, earlier=earlier, initial_memo=initial_memo)
-        return again(dumped, number_of, roots=roots)
+        roots = pickled.views.find_roots(pickled.pickler)
+        if not roots:
+            return pickled
+        return self.dump(
+            dumped,
+            number_of,
+            has_placeholders=has_placeholders,
+            earlier=earlier,
+            initial_memo=initial_memo,
+            roots=roots,
+        )
 
     def _reduce_first(self, obj: Any, writing: _Writing) -> Any:
         """Returns the reduction of an object that needs a rule of this codec, or else `NotImplemented`. An ordinary
@@ -259,25 +280,27 @@ class StateCodec:
         cls: Any = type(obj)
         kind = kind_of(obj)
         if kind is TypeKind.TABLE:
-            if writing.number_of is not None and (number := writing.number_of(inner_table(obj))) is not None:
-                return (load_list, (number, obj.maxlen)) if cls is List else (load_table, (number,))
-            self.has_nested_tables |= writing.is_state
-            if cls is List and (self.allow_pickle or not writing.is_state):  # its own pickle is a plain list
-                return (List, ((), obj.maxlen), None, iter(obj)) if writing.is_state else NotImplemented
+            reduction = self._reduce_table(obj, writing)
+            if reduction is not None:
+                return reduction
         if not self.allow_pickle:
             # The pickler also asks about the functions that load tables and lists, which are permitted.
             if obj is load_table or obj is load_list or obj is list:
                 return NotImplemented
             raise Rejected(f"it holds a {cls.__name__}, and allow_pickle=False permits only built-in data")
-        if (reducers := reducers_of(cls)) is not None and reducers.is_users:
+        reducers = reducers_of(cls)
+        has_users_rule = reducers is not None and reducers.is_users
+        if has_users_rule:
             kind = TypeKind.MUTABLE  # a `kv.TypeRule` also decides for a file or a thread
         match kind:
             # An entry in the dispatch table means that the pickler has another reducer for arrays, which then decides.
             case TypeKind.ARRAY if cls not in writing.pickled.pickler.dispatch_table:
                 reduce: Any = writing.pickled.views.reduce_array if writing.is_state else _OWN_REDUCTION
                 return writing.reducers.setdefault(cls, reduce)(obj)
+            case TypeKind.DICT_VIEW if writing.number_of is not None:  # only in the attributes
+                return reduce_dict_view(obj)
             case TypeKind.ARRAY | TypeKind.DICT_VIEW:
-                return reduce_dict_view(obj) if kind is TypeKind.DICT_VIEW and writing.number_of else NotImplemented
+                return NotImplemented
             case TypeKind.PRIMITIVE | TypeKind.THREAD_SIGNAL:
                 return self._reduce_primitive(obj, writing)
             case _ if cls is type(self.actor):  # a reference to `self` loads as the new `self`
@@ -286,19 +309,30 @@ class StateCodec:
                 return TrialPlaceholder, ()
             case TypeKind.PLACEMENT_GROUP if writing.is_state:
                 return resources.reduce_group(obj)
-            case _ if issubclass(cls, StoreHandle) and not (reducers and reducers.is_users):
+            case _ if issubclass(cls, StoreHandle) and not has_users_rule:
                 return self._reduce_store_handle(obj)
             case _ if kind in _OF_THE_PROCESS:
                 return self._reduce_process_object(obj, is_state=writing.is_state)
             case _ if writing.has_placeholders and has_finalizer(cls):
                 return reduce_to_placeholder(obj, is_state=writing.is_state)
             case _:
-                writing.classes.add(cls)
-                if writing.is_state and not (reducers and reducers.is_users) and (reduce := _sharing_reducer(cls)):
-                    writing.reducers[cls] = partial(reduce, writing.pickled.views)
-                elif is_watched(cls):
-                    writing.reducers[cls] = partial(watch, writing.watched)
-                return writing.reducers[cls](obj) if cls in writing.reducers else NotImplemented
+                return _reduce_ordinary(obj, writing, has_users_rule=has_users_rule)
+
+    def _reduce_table(self, obj: Table[Any, Any] | List[Any], writing: _Writing) -> Any:
+        """Reduces a `kv.Table` or a `kv.List`. None: the object is treated like one of any other class."""
+        number = None if writing.number_of is None else writing.number_of(inner_table(obj))
+        if number is not None:  # the entries are stored in keys of their own
+            if type(obj) is List:
+                return load_list, (number, obj.maxlen)
+            return load_table, (number,)
+        if writing.is_state:
+            self.has_nested_tables = True
+        if type(obj) is List:
+            if not writing.is_state:
+                return NotImplemented  # a result gets the list's own pickle, which is a plain list
+            if self.allow_pickle:
+                return List, ((), obj.maxlen), None, iter(obj)
+        return None
 
     def _reduce_store_handle(self, handle: StoreHandle) -> Any:
         """Saves a client or a collection as store_handles.py describes."""
@@ -315,8 +349,10 @@ class StateCodec:
 
     def _reduce_primitive(self, obj: Any, writing: _Writing) -> Any:
         if writing.number_of is not None:  # only the attributes are loaded during a start
-            writing.in_place = writing.in_place or InPlaceReducer(all_attributes(self.actor), self.primitives)
-            if (reduction := writing.in_place.reduce(obj)) is not None:
+            if writing.in_place is None:
+                writing.in_place = InPlaceReducer(all_attributes(self.actor), self.primitives)
+            reduction = writing.in_place.reduce(obj)
+            if reduction is not None:
                 return reduction
         return self.primitives.reduce(obj) if kind_of(obj) is TypeKind.PRIMITIVE else NotImplemented
 
@@ -333,9 +369,10 @@ class StateCodec:
                 return self._tasks.reduce(obj)
             case TypeKind.FUTURE:
                 return ended.reduce_future(obj)
-            # Two objects are left to the ordinary rules: a standard stream, which cloudpickle saves by name, and a
-            # resource that belongs to the program, such as a metric in a global variable that a method uses.
-            case kind if obj in (sys.stdout, sys.stderr) or (kind is TypeKind.RESOURCE and pickles.IN_DEFINITION.get()):
+            case _ if obj in (sys.stdout, sys.stderr):  # cloudpickle saves these by name
+                return NotImplemented
+            # This resource belongs to the program, such as a metric in a global variable that a method uses.
+            case TypeKind.RESOURCE if pickles.IN_DEFINITION.get():
                 return NotImplemented
             case _:
                 raise resources.rejection(obj)
@@ -344,7 +381,7 @@ class StateCodec:
     def sharing(self, objects: Iterable[Any]) -> Iterator[None]:
         """Inside the block, pickling and loading a value copies everything except these objects, which the copy shares
         with the value. Such a pickle holds their ids, and must not be stored."""
-        self._not_copied = {id(each): each for each in objects}
+        self._not_copied = {id(obj): obj for obj in objects}
         token = _SHARED.set(self._not_copied)
         try:
             yield
@@ -373,16 +410,17 @@ class StateCodec:
         if pickled.classes <= self._plain_classes:
             return
         untried = pickled.classes - self._loadable_classes
-        classes = (cls for position in changed for cls in pickled.classes_by_value[position])
-        if not (untried or runs_hooks(set(classes), pickled.pickler, pickled.initial_memo)):
-            return
+        if not untried:
+            changed_classes = {cls for position in changed for cls in pickled.classes_by_value[position]}
+            if not runs_hooks(changed_classes, pickled.pickler, pickled.initial_memo):
+                return
         if len(self._tried_classes) < CLASSES_MAX:
             self._tried_classes |= untried
         if any(map(has_finalizer, pickled.classes)):
-            pickled = self.dump(objects, None if is_whole else lambda _: 0, has_placeholders=True)
+            pickled = self.dump(objects, None if is_whole else any_table_number, has_placeholders=True)
         self._try_load(pickled)
-        self._loadable_classes |= {each for each in untried if not is_always_tried(each)}
-        self._plain_classes |= {each for each in untried & self._loadable_classes if not has_hooks(each)}
+        self._loadable_classes |= {cls for cls in untried if not is_always_tried(cls)}
+        self._plain_classes |= {cls for cls in untried & self._loadable_classes if not has_hooks(cls)}
 
     def _try_load(self, pickled: Pickled) -> None:
         loaded: list[Any] = []
@@ -394,7 +432,7 @@ class StateCodec:
                 loaded,
                 lambda _: Table(),
                 is_trial=True,
-                initial_memo=lambda: [each.copy() for each in pickled.initial_memo],
+                initial_memo=lambda: [container.copy() for container in pickled.initial_memo],
             )
         except Exception as failure:  # an object's own methods may raise anything
             reason = f"its pickle cannot be loaded again, {type(failure).__name__}: {failure!s:.200}"
@@ -411,16 +449,17 @@ class StateCodec:
         """Encodes a value on its own, and leaves the bytes in pieces. `earlier`: the last encoding of a table's entry.
         If the bytes are unchanged, they need no second trial. `parts`: gets the pickled objects, except `_NO_PARTS`.
         Raises `Unsaveable`."""
-        kind = type(value)
-        if kind in SCALARS and (kind is not str or value.isascii()) and (kind is not int or _is_int64(value)):
+        if _needs_no_pickle(value):
             return [values.encode(value, value_bytes_max=sys.maxsize).data]
         pickled = self.dump([value], is_state=is_state, earlier=[earlier or []])
         if parts is not None:
             # The memo may also hold the pickler's own dicts and the actor, which are no parts of the value.
-            own = id(pickled.pickler.dispatch_table), id(vars(pickled.pickler)), id(self.actor)
-            parts += [x for x in cpython.written_by(pickled.pickler) if type(x) not in _NO_PARTS and id(x) not in own]
+            own_ids = id(pickled.pickler.dispatch_table), id(vars(pickled.pickler)), id(self.actor)
+            written = cpython.written_by(pickled.pickler)
+            parts += [part for part in written if type(part) not in _NO_PARTS and id(part) not in own_ids]
         first, *others = pickled.values[0]
-        if not same_bytes(pieces := [OPAQUE + first, *others], earlier):
+        pieces = [OPAQUE + first, *others]
+        if not same_bytes(pieces, earlier):
             self.require_loadable(pickled, [value], is_whole=True)
         return pieces
 
@@ -448,7 +487,10 @@ class StateCodec:
         written again, if so. `table_of`: returns the table with a number. `pickles.load_each` explains `find`,
         `is_trial` and `initial_memo`. Raises whatever the objects' own methods raise."""
         resolve = None if in_place is None else in_place.resolve
-        find = partial(_find_adapted, find or (None if self.allow_pickle else find_only_tables), {})
+        if find is None and not self.allow_pickle:
+            find = find_only_tables
+        pandas_groups: frames.Groups = {}
+        find = partial(_find_adapted, find, pandas_groups)
         load = partial(pickles.load_each, data, count, loaded, is_trial=is_trial, initial_memo=initial_memo)
         hides_actor = is_trial or self._hides_actor
         actor = TrialPlaceholder() if hides_actor else self.actor
@@ -479,7 +521,8 @@ class StateCodec:
 
     def decode(self, data: bytes) -> Any:
         """The reverse of `encode`."""
-        return self.decode_entry(data)[0]
+        value, _ = self.decode_entry(data)
+        return value
 
     def decode_entry(self, data: bytes) -> tuple[Any, bool]:
         """Returns the decoded value, and whether it should be written again because its classes have changed."""
@@ -490,17 +533,43 @@ class StateCodec:
         return loaded[0], any(outdated)
 
 
-def _is_int64(number: int) -> bool:
-    return INT64_MIN <= number <= INT64_MAX
+def _needs_no_pickle(value: object) -> bool:
+    """Whether the value is a scalar that is saved in the store's own encoding (kv/protocol/values.py)."""
+    if type(value) is str:
+        return value.isascii()
+    if type(value) is int:
+        return INT64_MIN <= value <= INT64_MAX
+    return type(value) in SCALARS
 
 
 def _reduce(obj: Any) -> Any:
+    """The pickler's hook, which gets each object that is not built-in data."""
     writing = _WRITING.get()
     if writing.codec._not_copied and id(obj) in writing.codec._not_copied:
         return _shared_object, (id(obj),)
-    if reduce := writing.reducers.get(cls := type(obj)):
+    cls = type(obj)
+    reduce = writing.reducers.get(cls)
+    if reduce:
         return reduce(obj)
-    return NotImplemented if cls in writing.classes else writing.codec._reduce_first(obj, writing)
+    if cls in writing.classes:
+        return NotImplemented
+    return writing.codec._reduce_first(obj, writing)
+
+
+def _reduce_ordinary(obj: object, writing: _Writing, *, has_users_rule: bool) -> Any:
+    """Reduces the first object of an ordinary class, and notes how `_reduce` should treat the class's other objects."""
+    cls: type = type(obj)
+    writing.classes.add(cls)
+    reduce_sharing = None
+    if writing.is_state and not has_users_rule:
+        reduce_sharing = _sharing_reducer(cls)
+    if reduce_sharing is not None:
+        writing.reducers[cls] = partial(reduce_sharing, writing.pickled.views)
+    elif is_watched(cls):
+        writing.reducers[cls] = partial(watch, writing.watched)
+    else:
+        return NotImplemented
+    return writing.reducers[cls](obj)
 
 
 @lru_cache(CLASSES_MAX)
@@ -518,13 +587,14 @@ def _find_adapted(find: pickles.Finder | None, groups: frames.Groups, module: st
     that loaded arrays own their memory (views.py), and frames know what they share (frames.py). The caller's `find`, if
     there is one, decides first whether the name is imported at all."""
     if find is not None:
-        return find(module, name, lambda *names: _find_adapted(None, groups, names[0], names[1], import_))
+        return find(module, name, partial(_find_adapted, None, groups, import_=import_))
     if name == unpickle_client.__name__ and module == unpickle_client.__module__:
         return _load_old_client
     if module.startswith("pandas.") and name in frames.HOLDER_MAKERS:
         return frames.grouping(import_(module, name), groups, owner_of)
-    is_array = module.startswith("numpy.") and name == "_frombuffer"
-    return partial(owning, import_(module, name)) if is_array else import_(module, name)
+    if module.startswith("numpy.") and name == "_frombuffer":
+        return partial(owning, import_(module, name))
+    return import_(module, name)
 
 
 def _load_old_client(*pickled: Any) -> Client:
@@ -541,11 +611,14 @@ def _shared_object(key: int) -> Any:
 
 def find_only_tables(module: str, name: str, _: object) -> Any:
     """A `Finder` under which a pickle imports nothing, and calls nothing but `load_table`, `load_list` and `list`."""
-    permitted: Any = {(x.__module__, x.__name__): x for x in (load_table, load_list, list)}.get((module, name))
+    by_name = {(function.__module__, function.__name__): function for function in (load_table, load_list, list)}
+    permitted: Any = by_name.get((module, name))
     if permitted is None:
         raise PickleForbidden(
             f"the stored value names {module}.{name}, and opening it would run its writer's code: if you trust the "
             "writer, use allow_pickle=True"
         )
+    if permitted is list:
+        return list
     # A pickle can set attributes on whatever it is given, so it gets a throwaway lambda instead of the real function.
-    return list if permitted is list else lambda *given: permitted(*given)  # noqa: PLW0108 - see above
+    return lambda *given: permitted(*given)  # noqa: PLW0108 - see above

@@ -66,9 +66,9 @@ class PrimitiveReducer:
 
     def __init__(
         self,
-        coroutines: Callable[[], Iterable[object]] = tuple,
+        coroutines: Callable[[], Iterable[object]] = lambda: (),
         author: Callable[[], Author | None] = lambda: None,
-        has_threads: Callable[[], bool] = bool,
+        has_threads: Callable[[], bool] = lambda: False,
     ) -> None:
         """`coroutines` returns the coroutines of the actor's calls and tasks. `author` returns who has run since the
         last dirty check. `has_threads` returns whether the actor has threads of its own."""
@@ -83,7 +83,9 @@ class PrimitiveReducer:
 
     def detach(self) -> None:
         """Drops the functions that refer to a discarded object, which has no further dirty check."""
-        self._coroutines, self._author, self._has_threads = tuple, lambda: None, bool
+        self._coroutines = lambda: ()
+        self._author = lambda: None
+        self._has_threads = lambda: False
 
     def begin_dirty_check(self) -> None:
         self.has_met_held_lock = False
@@ -99,33 +101,41 @@ class PrimitiveReducer:
 
     def reduce(self, primitive: Any) -> tuple[Any, ...]:
         """Returns a reduction that builds the primitive as a restart should find it."""
-        kind = type(primitive)
-        self.has_met_held_lock |= is_held(primitive)
-        if kind in _THREAD_LOCKS:
-            return _THREAD_LOCKS[kind], ()
+        cls = type(primitive)
+        if is_held(primitive):
+            self.has_met_held_lock = True
+        if cls in _THREAD_LOCKS:
+            return _THREAD_LOCKS[cls], ()
         # The standard class that the primitive derives from. The table lists the attributes that hold its waiters.
-        base = next(each for each in kind.__mro__ if each in cpython.WAITER_ATTRIBUTES)
+        base = next(ancestor for ancestor in cls.__mro__ if ancestor in cpython.WAITER_ATTRIBUTES)
         state = {name: value for name, value in vars(primitive).items() if name not in cpython.WAITER_ATTRIBUTES[base]}
         if base is asyncio.Lock:
             is_free = not primitive.locked() or self._held_in_blocks(primitive) > 0
-            state[cpython.LOCKED_ATTRIBUTE] = self._free_after_a_crash(primitive, int(is_free), at_first=1) == 0
+            free = 1 if is_free else 0
+            state[cpython.LOCKED_ATTRIBUTE] = self._free_after_a_crash(primitive, free, at_first=1) == 0
         elif base is asyncio.Semaphore:
             # Permits that a release has given to waiters which have not woken yet.
             handed_over = cpython.permits_handed_over(primitive)
             free = state[cpython.PERMITS_ATTRIBUTE] + handed_over + self._held_in_blocks(primitive)
             state[cpython.PERMITS_ATTRIBUTE] = self._free_after_a_crash(primitive, free, at_first=free)
         elif base is threading.Semaphore:
-            free, author = state[cpython.PERMITS_ATTRIBUTE] + self._held_in_blocks(primitive), self._author()
-            is_in_a_call = author is not None and not author.is_background
-            if (permits := self._permits.get(primitive)) is not None and (self._has_threads() or not is_in_a_call):
-                # A thread may have taken the missing permits. Lower the last dirty check's count too, so that
-                # `_free_after_a_crash` sees no drop, and the permits are saved as acquired.
-                permits.free = min(permits.free, free)
+            free = state[cpython.PERMITS_ATTRIBUTE] + self._held_in_blocks(primitive)
+            self._allow_for_threads(primitive, free)
             state[cpython.PERMITS_ATTRIBUTE] = self._free_after_a_crash(primitive, free, at_first=free)
             # If more permits are saved as free than are free now, an open call or task holds the difference.
-            self.has_met_held_lock |= state[cpython.PERMITS_ATTRIBUTE] > vars(primitive)[cpython.PERMITS_ATTRIBUTE]
-        arguments = (kind, base, cpython.lock_of(primitive)) if base in _CONDITIONS else (kind, base)
+            if state[cpython.PERMITS_ATTRIBUTE] > vars(primitive)[cpython.PERMITS_ATTRIBUTE]:
+                self.has_met_held_lock = True
+        arguments = (cls, base, cpython.lock_of(primitive)) if base in _CONDITIONS else (cls, base)
         return new_primitive, arguments, state
+
+    def _allow_for_threads(self, semaphore: threading.Semaphore, free: int) -> None:
+        """If a thread may have taken the missing permits, lowers the last dirty check's count to `free`. Then
+        `_free_after_a_crash` sees no drop, and the permits are saved as acquired."""
+        author = self._author()
+        is_in_a_call = author is not None and not author.is_background
+        permits = self._permits.get(semaphore)
+        if permits is not None and (self._has_threads() or not is_in_a_call):
+            permits.free = min(permits.free, free)
 
     def _held_in_blocks(self, primitive: object) -> int:
         """Returns how many open `with` blocks of the actor's coroutines are on this primitive."""
@@ -142,8 +152,10 @@ class PrimitiveReducer:
 
         `at_first`: stands for the last dirty check's count if the primitive is new."""
         permits = self._permits.setdefault(primitive, _Permits(at_first))
-        if (author := self._author()) is not None:
+        author = self._author()
+        if author is not None:
             permits.acquired[author] += permits.free - free
         permits.free = free
-        permits.acquired = Counter({each: n for each, n in permits.acquired.items() if n > 0 and each.is_open})
+        still_held = {holder: count for holder, count in permits.acquired.items() if count > 0 and holder.is_open}
+        permits.acquired = Counter(still_held)
         return free + permits.acquired.total()

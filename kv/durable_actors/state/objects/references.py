@@ -75,7 +75,9 @@ class SavedReferences:
 
     def reduce(self, reference: Any) -> tuple[Any, ...]:
         """Returns a reduction that loads the reference's outcome. A new reference that is ready is fetched first."""
-        if (saved := self._by_id.get(ray_id := reference.binary())) is None:
+        ray_id = reference.binary()
+        saved = self._by_id.get(ray_id)
+        if saved is None:
             token = hashlib.sha256(f"{ray_objects.cluster_name()}".encode() + ray_id).digest()[:16]
             saved = self._by_id[ray_id] = SavedReference(reference, token)
             self.pending.add(saved)
@@ -86,20 +88,23 @@ class SavedReferences:
             # Two `ObjectRef` objects have the same id, and the value should be written only once. A reduction must be a
             # call, so pickle this one as `[saved.reference][0]`, which loads as the same object as `saved.reference`.
             return operator.getitem, ([saved.reference], 0)
-        return load_outcome, (saved.token, *(saved.outcome or ("lost", "its task had not finished")))
+        if saved.outcome is None:
+            return load_outcome, (saved.token, "lost", "its task had not finished")
+        return load_outcome, (saved.token, *saved.outcome)
 
     def poll(self, *, everywhere: bool) -> bool:
         """Fetches the pending references that are ready, and returns whether there were any. `everywhere`: poll all
         pending references of the state, and not only those that this dirty check has pickled or loaded (`met`)."""
-        pending = [each for each in set(self.pending if everywhere else self.met) if not each.outcome]
+        candidates = set(self.pending if everywhere else self.met)
+        pending = [saved for saved in candidates if not saved.outcome]
         self._fetch_ready(pending, LATE_TRANSFER_S)
-        return any(each.outcome for each in pending)
+        return any(saved.outcome for saved in pending)
 
     def unsaved(self) -> list[SavedReference]:
         """Returns the references that a load might find as lost. Any thread may ask, because `valuerefs` makes a
         copy."""
         known = [weak() for weak in self._by_id.valuerefs()]
-        return [each for each in known if each is not None and each.is_unsaved]
+        return [saved for saved in known if saved is not None and saved.is_unsaved]
 
     def end_dirty_check(self) -> None:
         self.met.clear()
@@ -107,14 +112,16 @@ class SavedReferences:
 
     def _fetch_ready(self, pending: list[SavedReference], transfer_s: float) -> None:
         """Fetches the outcomes of those references that are ready. Skips a reference whose transfer is still open."""
-        if asked := {each.reference: each for each in pending if each.transfer is None or each.transfer.done()}:
+        asked = {saved.reference: saved for saved in pending if saved.transfer is None or saved.transfer.done()}
+        if asked:
             for reference in ray_objects.ready_among(list(asked)):
                 self._fetch(asked[reference], transfer_s)
 
     def _fetch(self, saved: SavedReference, transfer_s: float) -> None:
         """Sets the outcome of a ready reference. After a timeout, the transfer continues in the background instead."""
         timeout_s = max(0, transfer_s - self._waited_s)
-        if (outcome := ray_objects.outcome_of(saved.reference, timeout_s)) is None:
+        outcome = ray_objects.outcome_of(saved.reference, timeout_s)
+        if outcome is None:
             self._waited_s += timeout_s
             saved.transfer = saved.reference.future()
             return
@@ -129,13 +136,15 @@ class SavedReferences:
                 str(self._class_name),
                 failure.reason,
             )
-        saved.outcome, saved.transfer = outcome, None
+        saved.outcome = outcome
+        saved.transfer = None
         self.pending.discard(saved)
 
     def load(self, token: bytes, outcome: ReferenceOutcome) -> Any:
         """Returns an `ObjectRef` with the saved outcome."""
         kind, content = outcome
-        if (saved := self._loaded.get((token, kind))) is None:
+        saved = self._loaded.get((token, kind))
+        if saved is None:
             saved = SavedReference(ray_objects.reference_to(outcome), token, outcome)
             self._loaded[token, kind] = self._by_id[saved.reference.binary()] = saved
         if kind == "lost" and self._class_name is not None:

@@ -53,12 +53,15 @@ _SAVE_A_POSITION: Final = (
 def holds_only_resources(value: Any) -> bool:
     """Whether the value is a resource, or a plain container of resources. Raises `HeadUnreachable`."""
     members = _members(value)
-    if not members or not all(kind_of(each) in RESOURCES or _is_child(each) for each in members):
+    if not members or not all(kind_of(member) in RESOURCES or _is_child(member) for member in members):
         return False
-    return type(value) is not dict or all(map(is_constant, list(value)))
+    if type(value) is dict:
+        return all(is_constant(key) for key in list(value))
+    return True
 
 
 def _members(value: Any) -> Collection[Any]:
+    """Returns the items of a plain container, or else the value alone."""
     if type(value) is dict:
         return list(value.values())
     return list(value) if type(value) in (list, tuple, set, frozenset) else [value]
@@ -66,7 +69,10 @@ def _members(value: Any) -> Collection[Any]:
 
 def _is_child(value: Any) -> bool:
     """Whether the value is the handle of a child actor: one without a name, which ends with this actor's process."""
-    return kind_of(value) is TypeKind.HANDLE and (actor := ray_objects.identify(value)).is_owned and not actor.name
+    if kind_of(value) is not TypeKind.HANDLE:
+        return False
+    actor = ray_objects.identify(value)
+    return actor.is_owned and not actor.name
 
 
 class ResourceAttributes:
@@ -75,16 +81,22 @@ class ResourceAttributes:
     def __init__(self, class_name: str, created: Mapping[str, Any]) -> None:
         """`created`: the attributes after `__init__`. The name `WHOLE` is no real attribute: it stands for the result
         of a `__getstate__` that returns no dict of attributes."""
-        self.names: Final = frozenset(name for name, x in created.items() if name != WHOLE and holds_only_resources(x))
-        self.tasks: Final = InitTasks(class_name, {name: x for name, x in created.items() if name in self.names})
+        resources = {name: value for name, value in created.items() if name != WHOLE and holds_only_resources(value)}
+        self.names: Final = frozenset(resources.keys())
+        self.tasks: Final = InitTasks(class_name, resources)
         self._class_name = class_name
         self._initial_keys = {name: set(created[name]) for name in self.names if _has_threads_or_tasks(created[name])}
         """The keys that `__init__` has put into each dict of threads or tasks."""
-        members = [(name, each) for name in self.names for each in _members(created[name])]
-        self._with_threads = {name for name, x in members if kind_of(x) is TypeKind.THREAD and not can_be_cancelled(x)}
+        self._with_threads: set[str] = set()
         """The attributes with a thread of `__init__`, other than a timer."""
-        self._pools = {name for name, each in members if _is_child(each)}
+        self._pools: set[str] = set()
         """The attributes with child actors."""
+        for name, value in resources.items():
+            for member in _members(value):
+                if kind_of(member) is TypeKind.THREAD and not can_be_cancelled(member):
+                    self._with_threads.add(name)
+                if _is_child(member):
+                    self._pools.add(name)
         for name in sorted(self._pools):
             warn_once(
                 "%s holds child actors, which end with this actor's process, so after a crash the attribute "
@@ -103,7 +115,8 @@ class ResourceAttributes:
     def leave_out(self, attributes: dict[str, Any]) -> None:
         """Removes from `attributes` each of `names` that is not to be saved."""
         for name in self.names:
-            if self.is_unsaved(name, value := attributes.get(name)):
+            value = attributes.get(name)
+            if self.is_unsaved(name, value):
                 del attributes[name]
                 initial_keys = self._initial_keys.get(name)
                 if initial_keys is not None and type(value) is dict and not initial_keys.issuperset(value):
@@ -122,7 +135,9 @@ class ResourceAttributes:
 
 
 def _has_threads_or_tasks(value: Any) -> bool:
-    return type(value) is dict and any(kind_of(each) in (TypeKind.THREAD, TypeKind.TASK) for each in _members(value))
+    if type(value) is not dict:
+        return False
+    return any(kind_of(member) in (TypeKind.THREAD, TypeKind.TASK) for member in _members(value))
 
 
 def reduce_handle(handle: Any, *, is_state: bool) -> tuple[Any, ...]:
@@ -141,8 +156,10 @@ def reduce_handle(handle: Any, *, is_state: bool) -> tuple[Any, ...]:
 def reduce_group(group: Any) -> Any:
     """Saves a placement group that `__init__` has made by its position among the groups of `__init__`, so that it
     loads as the next `__init__`'s group (process/placement_groups.py). Any other group follows the ordinary rules."""
-    made = placement_groups.MADE
-    return (load_group, (made.index(key), key)) if (key := group.id.hex()) in made else NotImplemented
+    group_id = group.id.hex()
+    if group_id not in placement_groups.MADE:
+        return NotImplemented
+    return load_group, (placement_groups.MADE.index(group_id), group_id)
 
 
 def revive(saved: Any, created: Any) -> Any:
@@ -156,9 +173,13 @@ def revive(saved: Any, created: Any) -> Any:
     if type(saved) is not type(created) or type(saved) not in (list, tuple, dict):
         return choose(saved, created)
     keys = saved.keys() & created.keys() if type(saved) is dict else range(min(len(saved), len(created)))
-    changes = {key: new for key in keys if (new := choose(saved[key], created[key])) is not saved[key]}
+    changes = {}
+    for key in keys:
+        chosen = choose(saved[key], created[key])
+        if chosen is not saved[key]:
+            changes[key] = chosen
     if type(saved) is tuple and changes:
-        return tuple(changes.get(index, each) for index, each in enumerate(saved))
+        return tuple(changes.get(index, member) for index, member in enumerate(saved))
     for key, new in changes.items():
         saved[key] = new  # in place, because another attribute may share the container
     return saved
@@ -187,8 +208,10 @@ def releases_something(value: Any) -> bool:
     """Whether Python code runs when the object is dropped, as it does to delete a `TemporaryDirectory`."""
     if kind_of(value) is not TypeKind.MUTABLE:
         return False
-    callbacks = [each.__callback__ for each in weakref.getweakrefs(value) if type(each) is weakref.ref]
-    return isinstance(getattr(type(value), "__del__", None), FunctionType) or weakref.finalize in map(type, callbacks)
+    if isinstance(getattr(type(value), "__del__", None), FunctionType):
+        return True
+    callbacks = [weak.__callback__ for weak in weakref.getweakrefs(value) if type(weak) is weakref.ref]
+    return any(type(callback) is weakref.finalize for callback in callbacks)
 
 
 def needs_a_new_process(actor: object, saved: Iterable[Any], unsaved: Iterable[Any]) -> bool:
@@ -199,9 +222,9 @@ def needs_a_new_process(actor: object, saved: Iterable[Any], unsaved: Iterable[A
     thread. It is also needed if dropping a saved value would release something that the new object needs, such as a
     temporary directory. Tasks do not count, because they can be cancelled."""
     try:
-        return any(map(_keeps_running, reachable(unsaved, actor))) or any(
-            _keeps_running(each) or releases_something(each) for each in reachable(saved, actor)
-        )
+        if any(map(_keeps_running, reachable(unsaved, actor))):
+            return True
+        return any(_keeps_running(obj) or releases_something(obj) for obj in reachable(saved, actor))
     except HeadUnreachable:
         return True
 

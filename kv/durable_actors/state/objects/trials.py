@@ -54,20 +54,24 @@ def has_finalizer(kind: type) -> bool:
 def reduce_to_placeholder(obj: Any, *, is_state: bool) -> Any:
     """Returns a reduction (as `__reduce__` does) that loads as a `TrialPlaceholder`. The object's contents become the
     placeholder's state, so the trial still loads those. `is_state`: False if the object is in a call's result."""
-    if (reduction := reduce_by_rule(obj, is_state=is_state)) is NotImplemented:
+    reduction = reduce_by_rule(obj, is_state=is_state)
+    if reduction is NotImplemented:
         reducer = copyreg.dispatch_table.get(type(obj))
         reduction = reducer(obj) if reducer else obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
     if isinstance(reduction, str):  # the name of a global variable, which a load does not copy
         return reduction
     # Elements 1 to 4 of a reduction: the constructor's arguments, the state, a list's items, and a dict's items.
-    return TrialPlaceholder, (), [*reduction[1:3], *(list(items or ()) for items in reduction[3:5])]
+    contents = list(reduction[1:3])
+    for items in reduction[3:5]:  # an iterator, or None
+        contents.append(list(items) if items else [])
+    return TrialPlaceholder, (), contents
 
 
 def is_due_to_placeholder(failure: BaseException | None) -> bool:
     """Whether a load has failed because some `__setstate__` or constructor needed the real object."""
-    return failure is not None and (
-        TrialPlaceholder.__name__ in str(failure) or is_due_to_placeholder(failure.__context__)
-    )
+    if failure is None:
+        return False
+    return TrialPlaceholder.__name__ in str(failure) or is_due_to_placeholder(failure.__context__)
 
 
 def substitute_for(failure: Exception) -> TrialPlaceholder | None:

@@ -24,7 +24,8 @@ from raft_actors.kv.protocol.encoded import Encoded, ValueKind
 def readable_attributes(tracker: ChangeTracker, *, allow_pickle: bool) -> dict[str, Any]:
     """Returns all attributes, with a `kv.types.Encoded` for each that cannot be read here. Raises `ValueUnreadable`."""
     # If the load fails with the classes that are installed here, a second load replaces every class.
-    for find in (_import_if_present, _import_nothing) if allow_pickle else (_import_nothing,):
+    finders = [_import_if_present, _import_nothing] if allow_pickle else [_import_nothing]
+    for find in finders:
         attributes: dict[str, Any] = {}
         try:
             tracker.load(attributes, find, is_readable=lambda value: not _holds_absent(value))
@@ -55,7 +56,7 @@ def _absent_class() -> type:
 
 
 def _holds_absent(value: Any) -> bool:
-    return any(type(each) is _Absent for each in reachable([value]))
+    return any(type(part) is _Absent for part in reachable([value]))
 
 
 def _import_if_present(module: str, name: str, find: Callable[[str, str], Any]) -> Any:
@@ -72,7 +73,7 @@ def _import_if_present(module: str, name: str, find: Callable[[str, str], Any]) 
 
 def _unless_absent(build: Callable[..., Any], *arguments: Any) -> Any:
     """Calls a function that creates or fills an object, unless the object's class is missing."""
-    absent = [each for each in arguments if type(each) is _Absent]
+    absent = [argument for argument in arguments if type(argument) is _Absent]
     return absent[0] if absent else build(*arguments)
 
 

@@ -43,11 +43,21 @@ def cannot_be_saved(failures: Mapping[str, Unsaveable], dispensable: Mapping[str
     then lose the data, so the advice is to move the unsaveable part into an attribute of its own."""
     names = dispensable or {}
     problems = "; ".join(f"{what} cannot be saved ({failure.reason})" for what, failure in failures.items())
-    leave_out = _leave_out([names[what] for what, each in failures.items() if what in names and not each.advice])
-    # For each failure its own advice, or else one of the two general ones. The dict drops repeats, and keeps the order.
-    cures = dict.fromkeys(each.advice or (leave_out if what in names else _SEPARATE) for what, each in failures.items())
+    transient = [names[what] for what, failure in failures.items() if what in names and not failure.advice]
+    cures = []
+    for what, failure in failures.items():
+        if failure.advice:
+            cure = failure.advice
+        elif what in names:
+            cure = _leave_out(transient)
+        else:
+            cure = _SEPARATE
+        if cure not in cures:
+            cures.append(cure)
     advice = "; ".join(cures)
-    return TypeMismatch(f"{problems}: {advice}{_TRANSIENT_LOSES if 'transient=' in advice else ''}")
+    if "transient=" in advice:
+        advice += _TRANSIENT_LOSES
+    return TypeMismatch(f"{problems}: {advice}")
 
 
 def _leave_out(names: Collection[str]) -> str:

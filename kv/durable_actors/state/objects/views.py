@@ -107,7 +107,8 @@ class ViewReducer:
 
         This skips the rules of kv/pickling/type_rules.py. A state may have thousands of small arrays, and looking up a
         rule takes longer than pickling such an array."""
-        if (base := array.base) is None:
+        base = array.base
+        if base is None:
             self._written.add(id(array))
         elif self.saves_bases and _stays_a_view(array) and id(array) not in self.copies and base.flags.writeable:
             return type(array), (array.shape, array.dtype, base, _offset(array, base), array.strides)
@@ -118,15 +119,19 @@ class ViewReducer:
         else:
             array = self.copies.get(id(array), array)
         # NumPy returns the same reduction, but imports two modules for each array, which takes three times as long.
-        if (dtype := array.dtype).kind in _NUMBER_KINDS and dtype.isnative and array.flags.c_contiguous:
+        dtype = array.dtype
+        if dtype.kind in _NUMBER_KINDS and dtype.isnative and array.flags.c_contiguous:
             return _from_buffer(), (pickle.PickleBuffer(array), dtype, array.shape, "C")
-        if len(reduction := array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)) == 2:
+        reduction = array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+        if len(reduction) == 2:  # a function and its arguments, without a separate state
             return reduction
         # NumPy's other pickle, as for dates and objects, loses the flags. It also gives the array its memory only after
         # the items, and an item may be a view of the array.
-        strides = array.strides if array.nbytes and (base is None or array.flags.forc) else None
-        arguments = array.shape, array.dtype, None, 0, strides
-        return type(array), arguments, (reduction[2], array.flags.writeable), None, None, fill_array
+        keeps_strides = array.nbytes > 0 and (base is None or array.flags.forc)
+        strides = array.strides if keeps_strides else None
+        arguments = array.shape, array.dtype, None, 0, strides  # no buffer, and no offset
+        numpy_state = reduction[2]
+        return type(array), arguments, (numpy_state, array.flags.writeable), None, None, fill_array
 
     def reduce_buffer(self, obj: Any) -> Any:
         """Reduces an object that may be loose. `NotImplemented`: the object's own pickle is the copy."""
@@ -136,26 +141,47 @@ class ViewReducer:
             return NotImplemented
         if type(obj) is memoryview or is_array(obj):
             reject_mapped_array(obj)
-        if type(obj) is memoryview and (obj.ndim != 1 or obj.format not in _NATIVE_FORMATS or is_array(obj.obj)):
+        if type(obj) is memoryview and _needs_numpy(obj):
             import numpy as np  # noqa: PLC0415 - only for such a view
 
             return memoryview, (np.asarray(obj),)
         self.loose.append(obj)
-        # `root is obj` below: no overlap is known, as always in the first pickle, so the object is saved as a copy.
-        root, start = self.roots.get((extent := extent_of(obj))[:2], (obj, 0)) if self.roots else (obj, 0)
-        if root is obj and type(obj) is memoryview:
-            return new_buffer_view, ((bytes if obj.readonly else bytearray)(obj), 0, obj.nbytes, memoryview, obj.format)
-        if root is obj:
-            return NotImplemented
-        if is_array(obj):
-            return _reduce_array_view(obj, root, extent.address - start)
-        layout = (obj.format, obj.strides[0] // obj.itemsize, obj.readonly) if hasattr(obj, "format") else ()
-        return new_buffer_view, (root, extent.start - start, extent.end - start, type(obj), *layout)
+        if self.roots:
+            extent = extent_of(obj)
+            root, root_address = self.roots.get((extent.start, extent.end), (obj, 0))
+            if root is not obj:
+                return _reduce_as_part_of(root, root_address, extent)
+        # No overlap is known, as always in the first pickle, so the object is saved as a copy.
+        if type(obj) is memoryview:
+            copy = bytes(obj) if obj.readonly else bytearray(obj)
+            return new_buffer_view, (copy, 0, obj.nbytes, memoryview, obj.format)
+        return NotImplemented
 
     def find_roots(self, pickler: pickle.Pickler) -> Roots:
         """Returns the covering buffers for the loose objects that overlap."""
-        groups = overlapping(self.loose, cpython.written_by(pickler))
-        return {extent[:2]: root for extents in groups for root in [_root_of(extents)] for extent in extents}
+        roots: Roots = {}
+        for extents in overlapping(self.loose, cpython.written_by(pickler)):
+            root = _root_of(extents)
+            for extent in extents:
+                roots[extent.start, extent.end] = root
+        return roots
+
+
+def _needs_numpy(view: memoryview) -> bool:
+    """Whether a load has to build this view from a NumPy array."""
+    return view.ndim != 1 or view.format not in _NATIVE_FORMATS or is_array(view.obj)
+
+
+def _reduce_as_part_of(root: object, root_address: int, extent: Extent) -> Any:
+    """Reduces the extent's buffer to a view of `root`, the buffer that covers it."""
+    buffer: Any = extent.buffer
+    if is_array(buffer):
+        return _reduce_array_view(buffer, root, extent.address - root_address)
+    arguments = root, extent.start - root_address, extent.end - root_address, type(buffer)
+    if hasattr(buffer, "format"):  # a `memoryview`, and not a tensor's storage
+        step = buffer.strides[0] // buffer.itemsize
+        return new_buffer_view, (*arguments, buffer.format, step, buffer.readonly)
+    return new_buffer_view, arguments
 
 
 @cache
@@ -165,20 +191,26 @@ def _from_buffer() -> Any:
 
 
 def _root_of(extents: list[Extent]) -> tuple[Any, int]:
-    """Returns the saved object that owns the memory of these extents, or else just the memory that they cover."""
-    start, end = extents[0].start, max(extent.end for extent in extents)
+    """Returns a buffer that covers these extents, and its address. That buffer is the saved object that owns their
+    memory, or else just the memory between their ends."""
+    start = extents[0].start
+    end = max(extent.end for extent in extents)
     for extent in extents:
         if owner_of(extent.buffer) is extent.buffer and not is_tensor_storage(extent.buffer):
             return extent.buffer, extent.start
-    if not (is_array(owner := owner_of(extents[0].buffer)) and owner.dtype.hasobject):
-        # A load turns this buffer into a bytearray.
-        return pickle.PickleBuffer((ctypes.c_ubyte * (end - start)).from_address(start)), start
-    items = owner.ravel("K")
-    first, last = ((address - items.ctypes.data) // items.itemsize for address in (start, end - 1))
-    return (root := items[first : last + 1]), root.ctypes.data
+    owner = owner_of(extents[0].buffer)
+    if is_array(owner) and owner.dtype.hasobject:  # its bytes are pointers, so the root has to be a slice of its items
+        items = owner.ravel("K")
+        first = (start - items.ctypes.data) // items.itemsize
+        last = (end - 1 - items.ctypes.data) // items.itemsize
+        root = items[first : last + 1]
+        return root, root.ctypes.data
+    memory = (ctypes.c_ubyte * (end - start)).from_address(start)
+    return pickle.PickleBuffer(memory), start  # a load turns this buffer into a bytearray
 
 
 def _offset(array: Any, base: Any) -> Any:
+    """Returns how many bytes the view's first item is from the start of its base."""
     is_whole = array.nbytes == base.nbytes and array.flags.forc  # a shortcut, because `array.ctypes` is slow
     return 0 if is_whole or not array.size else array.ctypes.data - base.ctypes.data
 
@@ -188,14 +220,16 @@ def _reduce_array_view(array: Any, root: Any, offset: int) -> Any:
     # if the root is an array of Python objects, and not for raw memory or `StringDType` (kind "T").
     if array.dtype.hasobject and (array.dtype.kind == "T" or not is_array(root)):
         raise Rejected(f"it holds overlapping arrays of {array.dtype}", "give one of the arrays a copy()")
-    arguments = array.shape, array.dtype, root, offset, array.strides
+    arguments = type(array), array.flags.writeable, array.shape, array.dtype, root, offset, array.strides
+    if kind_of(array) is TypeKind.ARRAY:
+        return new_array_view, arguments
     # A subclass has attributes, such as the mask of a masked array.
-    state = () if kind_of(array) is TypeKind.ARRAY else (attributes_of(array), None, None, set_attributes)
-    return new_array_view, (type(array), array.flags.writeable, *arguments), *state
+    return new_array_view, arguments, attributes_of(array), None, None, set_attributes
 
 
 def owning(from_buffer: Any, *arguments: Any) -> Any:
     """Takes the place of NumPy's `_frombuffer` in a load. That function returns a view, which cannot be resized."""
-    array = (view := from_buffer(*arguments)).copy("K")
+    view = from_buffer(*arguments)
+    array = view.copy("K")
     array.setflags(view.flags.writeable)
     return array

@@ -23,16 +23,17 @@ class ClassContainers:
         self._class_name = cls.__name__
         members = {name: inspect.getattr_static(cls, name, None) for name in dir(cls) if not name.startswith("__")}
         self._watched = {
-            name: (each, _summary(each))
-            for name, each in members.items()
-            if isinstance(each, list | dict | set | deque)
+            name: (member, _summary(member))
+            for name, member in members.items()
+            if isinstance(member, list | dict | set | deque)
         }
 
     def warn_of_changes(self) -> None:
         """Warns once of each container whose summary has changed."""
         if not self._watched:
             return
-        for name in [name for name, (each, summary) in self._watched.items() if _summary(each) != summary]:
+        changed = [name for name, (container, summary) in self._watched.items() if _summary(container) != summary]
+        for name in changed:
             del self._watched[name]
             warn_once(
                 "%s has changed, but belongs to the class and is not saved: create it in __init__",

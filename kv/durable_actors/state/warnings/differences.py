@@ -68,8 +68,8 @@ def _has_own_pickle(cls: type) -> bool:
     reducers = type_rules.reducers_of(cls)
     if cls in copyreg.dispatch_table or (reducers is not None and reducers.is_users):
         return True
-    bases = (each for each in cls.__mro__ if each.__module__ not in ("builtins", "collections"))
-    return any(not PICKLE_METHODS.isdisjoint(vars(each)) for each in bases)
+    bases = (base for base in cls.__mro__ if base.__module__ not in ("builtins", "collections"))
+    return any(not PICKLE_METHODS.isdisjoint(vars(base)) for base in bases)
 
 
 def differences(live: Mapping[str, Any], copies: Mapping[str, Any]) -> Iterator[Difference]:
@@ -77,16 +77,18 @@ def differences(live: Mapping[str, Any], copies: Mapping[str, Any]) -> Iterator[
     pairs = [_Pair(name, value, copies.get(name, _ABSENT)) for name, value in live.items()]
     seen: set[tuple[int, int, bool]] = set()
     for pair in pairs:  # the list grows, and keeps alive the objects whose ids are in `seen`
-        how, key = None, (id(pair.live), id(pair.copy), pair.is_public)
+        how = None
+        key = (id(pair.live), id(pair.copy), pair.is_public)
         with contextlib.suppress(Exception):  # `__len__` may raise anything, and a thread may change a container
             if key in seen or not _is_compared(pair):
                 continue
-            if kind_of(pair.live) not in (TypeKind.SCALAR, TypeKind.CONSTANT):
+            has_parts = kind_of(pair.live) not in (TypeKind.SCALAR, TypeKind.CONSTANT)
+            if has_parts:
                 seen.add(key)
             has_own_pickle = _is_of_one_class(pair) and decides_its_pickle(pair.live)
             current = pair._replace(cause=type(pair.live)) if has_own_pickle else pair
             how = _how_it_differs(current)
-            if how is None and kind_of(pair.live) not in (TypeKind.SCALAR, TypeKind.CONSTANT):
+            if how is None and has_parts:
                 pairs += islice(_parts(current, has_own_pickle), max(0, OBJECTS_MAX - len(pairs)))
         if how is not None and pair.is_public:
             yield Difference(pair.path, how, current.cause)
@@ -109,7 +111,9 @@ def _is_of_one_class(pair: _Pair) -> bool:
 
 def _how_it_differs(pair: _Pair) -> str | None:
     """Returns the `how` of a `Difference`, or None. Looks only at the two objects, and not at their parts."""
-    live, copy, kind = pair.live, pair.copy, kind_of(pair.live)
+    live = pair.live
+    copy = pair.copy
+    kind = kind_of(pair.live)
     if copy is _ABSENT:
         return "does not come back"
     if not _is_of_one_class(pair):
@@ -123,16 +127,23 @@ def _how_it_differs(pair: _Pair) -> str | None:
         is_equal = live.shape == copy.shape and (live.dtype.kind not in "biufcmMSU" or _sample(live) == _sample(copy))
         return None if is_equal else "comes back with other items"
     has_gained_keys = type(live) is dict and 0 < len(live) < len(copy)  # a `__setstate__` may add default settings
-    if not has_gained_keys and (length := _length(live)) != (other := _length(copy)):
-        return f"has length {length}, and comes back with length {other}"
+    if has_gained_keys:
+        return None
+    live_length = _length(live)
+    copy_length = _length(copy)
+    if live_length != copy_length:
+        return f"has length {live_length}, and comes back with length {copy_length}"
     return None
 
 
 def _sample(values: Any) -> bytes:
-    return bytes(values.flat[:: values.size // ARRAY_ITEMS + 1].tobytes())
+    """Returns the bytes of up to `ARRAY_ITEMS` items of an array, at equal distances."""
+    step = values.size // ARRAY_ITEMS + 1
+    return bytes(values.flat[::step].tobytes())
 
 
 def _container_base(value: Any) -> Any:
+    """Returns the built-in container class of the value, or None. Its methods run no code of a subclass."""
     return next((base for base in _CONTAINERS if issubclass(type(value), base)), None)
 
 
@@ -140,7 +151,8 @@ def _length(value: Any) -> int | None:
     """Returns the length of a container, or of an object with pickle methods of its own; else None. `len` is not called
     on any other object, because its `__len__` may make a request to a server, and comparing its attributes shows any
     loss."""
-    if (base := _container_base(value)) is not None:
+    base = _container_base(value)
+    if base is not None:
         return int(base.__len__(value))
     with contextlib.suppress(TypeError):
         return len(value) if decides_its_pickle(value) else None
@@ -149,9 +161,11 @@ def _length(value: Any) -> int | None:
 
 def _parts(pair: _Pair, has_own_pickle: bool) -> Iterator[_Pair]:
     """Yields a pair for each attribute of the live object, and for some of its items."""
-    cls, copied = type(pair.live), _attributes(pair.copy, has_own_pickle)
+    cls = type(pair.live)
+    copied = _attributes(pair.copy, has_own_pickle)
     for name, value in _attributes(pair.live, has_own_pickle).items():
-        if hasattr(member := getattr(cls, name, None), "__get__") and not hasattr(member, "__set__"):
+        member = getattr(cls, name, None)
+        if hasattr(member, "__get__") and not hasattr(member, "__set__"):
             continue  # the value of a cached property, which the copy computes again
         copy = copied.get(name, _ABSENT)
         is_public = not name.startswith("_") if has_own_pickle else pair.is_public
@@ -176,7 +190,9 @@ def _items(live: Any, copy: Any) -> Iterator[tuple[str, Any, Any]]:
             if type(item) in (int, str, bytes) and not base.__contains__(copy, item):
                 yield "...", item, _ABSENT
     elif base in (dict, OrderedDict):
-        for (key, value), (_, at_same_position) in zip(_ends(base.items(live)), _ends(base.items(copy)), strict=False):
+        live_items = _ends(base.items(live))
+        copied_items = _ends(base.items(copy))
+        for (key, value), (_, at_same_position) in zip(live_items, copied_items, strict=False):
             if type(key) in (int, str, bytes):
                 yield f"{key!r:.40}", value, dict.get(copy, key, _ABSENT)
             elif len(base.keys(live)) == len(base.keys(copy)):  # the copy of such a key may not equal the key
@@ -188,6 +204,6 @@ def _items(live: Any, copy: Any) -> Iterator[tuple[str, Any, Any]]:
 
 def _ends(items: Any) -> list[Any]:
     """Returns the first and the last `END_ITEMS` items."""
-    return (
-        list(items) if len(items) <= 2 * END_ITEMS else [*islice(items, END_ITEMS), *islice(reversed(items), END_ITEMS)]
-    )
+    if len(items) <= 2 * END_ITEMS:
+        return list(items)
+    return [*islice(items, END_ITEMS), *islice(reversed(items), END_ITEMS)]

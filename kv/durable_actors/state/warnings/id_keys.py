@@ -57,7 +57,11 @@ def _warn_of_id_keys(actor: object, attributes: Mapping[str, object]) -> None:
 
 def _has_key_among(objects: Iterable[object], ids: set[int]) -> bool:
     """Whether one of the objects is a container that has one of the `ids` as a key."""
-    return any(type(key) is int and key in ids for each in objects for key in islice(_keys_of(each), OBJECTS_MAX))
+    for obj in objects:
+        for key in islice(_keys_of(obj), OBJECTS_MAX):
+            if type(key) is int and key in ids:
+                return True
+    return False
 
 
 def _keys_of(obj: object) -> Iterable[object]:

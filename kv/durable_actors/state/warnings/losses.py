@@ -36,8 +36,11 @@ class LossCheck:
     """Decides when to check the attributes of one object, or the entries of one table."""
 
     def __init__(self) -> None:
-        self._dirty_checks = self._commits = self._classes = 0
-        """The dirty checks so far, those of them that found a change, and the last `class_count`."""
+        self._dirty_checks = 0
+        self._commits = 0
+        """The dirty checks that have found a change."""
+        self._classes = 0
+        """The `class_count` of the last dirty check."""
 
     def is_due(self, class_count: int, *, has_changed: bool) -> bool:
         """Counts a dirty check, and returns whether to look for losses. `class_count`: the classes seen so far.
@@ -45,8 +48,10 @@ class LossCheck:
         That is due for a new class, and when the count of the dirty checks or of the commits reaches a power of two.
         Dirty checks without a change count too, because a change that the pickle misses causes no commit."""
         self._dirty_checks += 1
-        self._commits += has_changed
-        has_new_class, self._classes = self._classes < class_count, class_count
+        if has_changed:
+            self._commits += 1
+        has_new_class = self._classes < class_count
+        self._classes = class_count
         is_power_of_two = self._dirty_checks.bit_count() == 1 or (has_changed and self._commits.bit_count() == 1)
         return class_count > 0 and (is_power_of_two or has_new_class)
 
@@ -58,9 +63,8 @@ def warn_of_losses(values: Iterable[tuple[str, Any]], actor: object) -> None:
             # No class on the path has its own pickle methods, so nothing was lost: a thread has changed the live value.
             continue
         if loss.cause in module_globals.WARNINGS:
-            warn_once(
-                module_globals.WARNINGS[loss.cause], loss.path.partition("[")[0], loss.how
-            )  # without an entry's key
+            attribute = loss.path.partition("[")[0]  # without an entry's key
+            warn_once(module_globals.WARNINGS[loss.cause], attribute, loss.how)
         elif loss.path.endswith(".grad_fn"):
             warn_once(
                 "a restart of %s would lose the autograd graph of %s: keep the tensor's detach() there, and run the "
@@ -79,10 +83,13 @@ def warn_of_losses(values: Iterable[tuple[str, Any]], actor: object) -> None:
 
 def find_losses(values: Iterable[tuple[str, Any]], actor: object) -> Iterator[Difference]:
     """Yields what the pickles of these named values lose. Stops at `BYTES_MAX`, so pass the small values first."""
-    live, copies, copier = {}, {}, _Copier(actor)
+    live = {}
+    copies = {}
+    copier = _Copier(actor)
     for name, value in values:
         try:
-            copies[name], live[name] = copier.copy(name, value), value
+            copies[name] = copier.copy(name, value)
+            live[name] = value
         except _TooLarge:
             break
         except Exception:  # a `__setstate__` may need the object behind a placeholder
@@ -114,7 +121,9 @@ class _Copier:
         """Returns the value after pickling and loading it, or the value itself if its pickle cannot lose anything."""
         if type(value) in SCALARS:
             return value
-        self._name, self._file, self._has_own_pickling = name, io.BytesIO(), {}
+        self._name = name
+        self._file = io.BytesIO()
+        self._has_own_pickling = {}
         token = _COPIER.set(self)
         try:
             pickles.pickler(self, _reduce, is_state=True).dump(value)  # type: ignore[arg-type]
@@ -126,7 +135,8 @@ class _Copier:
             return pickles.loads(self._file.getvalue())
 
     def write(self, data: Any) -> None:
-        self._bytes_left -= (view := memoryview(data)).nbytes
+        view = memoryview(data)
+        self._bytes_left -= view.nbytes
         if self._bytes_left < 0:
             raise _TooLarge
         self._file.write(view.tobytes("A"))
@@ -135,14 +145,17 @@ class _Copier:
         """Replaces an object by a placeholder if its kind is not in `_COPIED`, or it is of the actor's class, has a
         finalizer that a copy would run, or has `kv.TypeRule(compare=False)`. `NotImplemented` lets pickle copy the
         object as usual."""
-        if (cls := type(obj)) not in self._has_own_pickling:
+        cls = type(obj)
+        if cls not in self._has_own_pickling:
             is_copied = kind_of(obj) in _COPIED and cls is not type(self._actor)
             if not is_copied or has_finalizer(cls) or not type_rules.is_compared(cls):
                 return TrialPlaceholder, ()
             self._has_own_pickling[cls] = decides_its_pickle(obj)
         # A definition belongs to the program: the next process normally uses its own class instead.
-        if not pickles.IN_DEFINITION.get() and (how := module_globals.describe(obj, self._actor)):
-            self.copied_globals.append(Difference(self._name, how, cls))
+        if not pickles.IN_DEFINITION.get():
+            how = module_globals.describe(obj, self._actor)
+            if how:
+                self.copied_globals.append(Difference(self._name, how, cls))
         return NotImplemented
 
 

@@ -9,7 +9,7 @@ compares two such notes.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Any, Final, TypeAlias
 
@@ -31,20 +31,32 @@ def classes_by_place(attributes: Mapping[str, Any]) -> Places:
     """Returns the class of each attribute, and of the values in its dicts, lists, tuples and objects."""
     found: list[tuple[tuple[str, ...], Any]] = [((name,), value) for name, value in attributes.items()]
     for place, value in found:  # the list grows
-        # The pairs (index, key or attribute name; value) inside this value.
-        inside: Any = enumerate(value) if type(value) in (list, tuple) else ()
-        if is_object := kind_of(value) in (TypeKind.MUTABLE, TypeKind.RECORD) and not issubclass(type(value), dict):
-            inside = attributes_of(value).items()
-        elif issubclass(type(value), dict):
-            inside = dict.items(value)
-        first = list(islice(inside, max(0, VALUES_MAX - len(found))))  # a copy, because a thread may change a dict
-        found += [((*place, f".{x}" if is_object else f"[{x!r:.40}]"), each) for x, each in first if type(x) in SCALARS]
+        for step, inner in _values_inside(value, max(0, VALUES_MAX - len(found))):
+            found.append(((*place, step), inner))
     return {place: type(value) for place, value in found}
+
+
+def _values_inside(value: Any, count_max: int) -> list[tuple[str, object]]:
+    """Returns the first values directly inside this one, each with the step to it, such as "[0]" or ".steps"."""
+    inside: Iterable[tuple[object, object]]
+    step_format = "[{!r:.40}]"
+    if type(value) in (list, tuple):
+        inside = enumerate(value)
+    elif issubclass(type(value), dict):
+        inside = dict.items(value)
+    elif kind_of(value) in (TypeKind.MUTABLE, TypeKind.RECORD):
+        inside = attributes_of(value).items()
+        step_format = ".{}"
+    else:
+        return []
+    first = list(islice(inside, count_max))  # a copy, because a thread may change a dict
+    return [(step_format.format(key), inner) for key, inner in first if type(key) in SCALARS]
 
 
 def warn_of_plain(class_name: str, before: Places, now: Places, advice: str) -> None:
     """Warns of each place that had a `Table` or a `List`, and now has its plain counterpart."""
     message = "%s%s is a plain container in the place of a kv.%s, so every call pickles it whole: %s"
-    for (name, *steps), cls in before.items():
-        if issubclass(now.get((name, *steps), object), PLAIN.get(cls, ())):
+    for place, cls in before.items():
+        if cls in PLAIN and place in now and issubclass(now[place], PLAIN[cls]):
+            name, *steps = place
             warn_once(message, f"{class_name}.{name}", "".join(steps), cls.__name__, advice)

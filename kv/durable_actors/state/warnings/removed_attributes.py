@@ -21,19 +21,23 @@ Watched: TypeAlias = list[tuple[type, dict[str, Any], set[str]]]
 
 @lru_cache(CLASSES_MAX)
 def is_watched(cls: type) -> bool:
-    """Pydantic's own method removes nothing, and a state may hold thousands of models."""
+    """Whether the class has a `__getstate__` in Python, and a `__dict__` from which that method could remove something.
+
+    Pydantic's own method is exempt: it removes nothing, and a state may hold thousands of models."""
     method = cls.__getstate__
     return type(method) is FunctionType and method.__module__ != "pydantic.main" and "__dict__" in dir(cls)
 
 
 def watch(watched: Watched, obj: Any) -> Any:
     """Notes the object's attributes. As a `pickles.Reducer`, this function leaves the object to the ordinary rules."""
-    watched.append((type(obj), attributes := object.__getattribute__(obj, "__dict__"), set(attributes)))
+    attributes = object.__getattribute__(obj, "__dict__")
+    watched.append((type(obj), attributes, set(attributes)))
     return NotImplemented
 
 
 def warn_of_removed(watched: Watched) -> None:
-    """A private attribute may be a cache. So may an attribute that the class defines too, as a cached property does."""
+    """Warns of each attribute that a watched object has lost, unless the attribute may be a cache: a private attribute,
+    or one that the class defines too, as a cached property does."""
     for cls, attributes, names in watched:
         for name in names.difference(attributes):
             if not str(name).startswith("_") and name not in dir(cls) and type_rules.is_compared(cls):

@@ -18,11 +18,12 @@ SECRET_CLASSES: Final = ("SecretStr", "SecretBytes")
 
 def warn_of_secrets(class_name: str, attributes: Mapping[str, Any], classes: Iterable[type]) -> None:
     """Warns once for each such attribute. `classes`: those of the pickled objects, at any depth."""
-    subjects = [
-        f"{class_name}.{name}"
-        for name, value in attributes.items()
-        if (name.lower().endswith(SECRET_SUFFIXES) if type(value) is str else type(value).__name__ in SECRET_CLASSES)
-    ]
-    # If no attribute is itself a secret, warn of any secret class deeper inside the attributes.
-    for subject in subjects or [f"a {x.__name__} inside {class_name}" for x in classes if x.__name__ in SECRET_CLASSES]:
+    subjects = []
+    for name, value in attributes.items():
+        has_secret_name = type(value) is str and name.lower().endswith(SECRET_SUFFIXES)
+        if has_secret_name or type(value).__name__ in SECRET_CLASSES:
+            subjects.append(f"{class_name}.{name}")
+    if not subjects:  # no attribute is itself a secret, so look deeper inside the attributes
+        subjects = [f"a {cls.__name__} inside {class_name}" for cls in classes if cls.__name__ in SECRET_CLASSES]
+    for subject in subjects:
         warn_once("%s is saved, so the store's clients and backups can read it: list a secret in transient=", subject)

@@ -61,46 +61,50 @@ class Census:
 
 def take_census(columns: list[list[Any]]) -> Census:
     """Counts the items in these lists, and all their parts. Raises `NotDiffable` if an item is not immutable."""
-    census, parts_max = Census(), PARTS_PER_ITEM_MAX * (sum(map(len, columns)) + 1000)
+    census = Census()
+    parts_max = PARTS_PER_ITEM_MAX * (sum(map(len, columns)) + 1000)
     for _ in range(DEPTH_MAX):  # each pass counts one level, and replaces `columns` by the next level's parts
-        groups = [group for column in columns if column for group in _by_class(column)]
-        columns = [column for group in groups for column in _count(group, census, parts_max)]
+        parts = []
+        for column in columns:
+            for items in _by_class(column):
+                parts += _count(items, census, parts_max)
+        columns = parts
         if not columns:
             return census
-        if (parts_max := parts_max - sum(map(len, columns))) < 0:
+        parts_max -= sum(map(len, columns))
+        if parts_max < 0:
             break
     raise NotDiffable
 
 
 def _by_class(items: list[Any]) -> list[list[Any]]:
     """Splits the items into one list for each class. If all items are scalars, they stay in one list."""
-    if len(classes := set(map(type, items))) == 1 or classes <= SCALARS:
+    if not items:
+        return []
+    classes = set(map(type, items))
+    if len(classes) == 1 or classes <= SCALARS:
         return [items]
     groups = defaultdict[type, list[Any]](list)
-    for each in items:
-        groups[type(each)].append(each)
+    for item in items:
+        groups[type(item)].append(item)
     return list(groups.values())
 
 
 def _count(items: list[Any], census: Census, parts_max: int) -> list[list[Any]]:
     """Adds items of one class to the census, and returns their parts."""
-    cls, kind = type(items[0]), kind_of(items[0])
+    cls = type(items[0])
+    kind = kind_of(items[0])
     if kind is TypeKind.SCALAR:
         census.scalars += items
         return []
     if kind not in (TypeKind.CONSTANT, TypeKind.TUPLE, TypeKind.RECORD) or _runs_user_code(cls, kind):
         raise NotDiffable
     census.object_count += len(items)
-    name = f"{cls.__module__}.{cls.__qualname__}"
-    if issubclass(cls, Enum):
-        census.names.update({f"{name}.{member}": n for member, n in Counter(x._name_ for x in items).items()})
-    elif kind is TypeKind.RECORD:
-        fields = items[0]._fields if issubclass(cls, tuple) else items[0].__dataclass_fields__
-        census.names[f"{name}({','.join(fields)})"] += len(items)
-    elif name.partition(".")[0] not in sys.stdlib_module_names:
-        census.names[name] += len(items)
-    if kind is TypeKind.CONSTANT:  # only a time zone is checked as a part, because it may be of the user's class
-        return [[each.tzinfo for each in items]] if issubclass(cls, datetime | time) else []
+    _count_names(items, kind, census.names)
+    if kind is TypeKind.CONSTANT:
+        if issubclass(cls, datetime | time):  # a time zone may be of the user's class
+            return [[item.tzinfo for item in items]]
+        return []
     census.identities.update(map(id, items))
     del census.identities[id(())]  # Python has only one empty tuple, also after a load
     if not issubclass(cls, tuple | frozenset):
@@ -112,26 +116,54 @@ def _count(items: list[Any], census: Census, parts_max: int) -> list[list[Any]]:
     return [list(chain.from_iterable(map(base.__iter__, items)))]
 
 
+def _count_names(items: list[Any], kind: TypeKind, names: Counter[str]) -> None:
+    """Counts the names that a load needs for items of one class, such as "shop.Color.RED" or "shop.Point(x,y)"."""
+    cls = type(items[0])
+    name = f"{cls.__module__}.{cls.__qualname__}"
+    if issubclass(cls, Enum):
+        for member, count in Counter(item._name_ for item in items).items():
+            names[f"{name}.{member}"] += count
+    elif kind is TypeKind.RECORD:
+        fields = items[0]._fields if issubclass(cls, tuple) else items[0].__dataclass_fields__
+        names[f"{name}({','.join(fields)})"] += len(items)
+    elif name.partition(".")[0] not in sys.stdlib_module_names:
+        names[name] += len(items)
+
+
 def _runs_user_code(cls: type, kind: TypeKind) -> bool:
     """Whether the class has a finalizer, a `kv.TypeRule` or pickle methods that the user has written.
 
     A pickle method may make a loaded item differ from the stored one, which no comparison would see. A finalizer would
     run late, because a removed item stays alive until the container is next written whole."""
-    if has_finalizer(cls) or ((reducers := reducers_of(cls)) is not None and reducers.is_users):
+    if has_finalizer(cls):
         return True
-    methods = [getattr(cls, name, None) for name in _PICKLE_METHODS] if kind is TypeKind.RECORD else []
-    modules = {str(each.__module__) for each in methods if type(each) is FunctionType} - {"dataclasses", "collections"}
-    # Methods that Python generates are not the user's. A named tuple's `__new__` has the module "namedtuple_<class>".
-    return not all(name.startswith(("namedtuple_", "raft_actors.")) for name in modules)
+    reducers = reducers_of(cls)
+    if reducers is not None and reducers.is_users:
+        return True
+    if kind is not TypeKind.RECORD:
+        return False
+    return any(_is_users_method(getattr(cls, name, None)) for name in _PICKLE_METHODS)
+
+
+def _is_users_method(method: object) -> bool:
+    if type(method) is not FunctionType:
+        return False
+    module = str(method.__module__)
+    # A named tuple's `__new__` has the module "namedtuple_<class>".
+    is_generated = module in ("dataclasses", "collections") or module.startswith("namedtuple_")
+    return not is_generated and not module.startswith("raft_actors.")
 
 
 def _fields_of(records: list[Any]) -> list[list[Any]]:
     """Returns one list for each slot of these objects of one class, and one for the values of all their `__dict__`s."""
     cls = type(records[0])
-    slots = [name for base in cls.__mro__ for name, x in vars(base).items() if type(x) is MemberDescriptorType]
+    slots = []
+    for base in cls.__mro__:
+        slots += [name for name, member in vars(base).items() if type(member) is MemberDescriptorType]
+    # The `map` calls `getattr(record, name, None)` for each record, without a loop in Python.
     columns = [list(map(getattr, records, repeat(name), repeat(None))) for name in slots]
-    if cls.__dictoffset__:
-        columns.append([value for each in records for value in each.__dict__.values()])
+    if cls.__dictoffset__:  # the objects have a `__dict__`
+        columns.append([value for record in records for value in record.__dict__.values()])
     return columns
 
 
@@ -152,4 +184,7 @@ class FrozenFields:
 
     def have_changed(self) -> bool:
         """Whether any field of a watched object now holds another object than it did in `watch`."""
-        return not all(all(map(are_identical, old, _fields_of(records))) for records, *old in self._by_class.values())
+        for records, *old_fields in self._by_class.values():
+            if not all(map(are_identical, old_fields, _fields_of(records))):
+                return True
+        return False

@@ -36,6 +36,7 @@ from raft_actors.kv.durable_actors.state.changes.diffs.edits import (
     are_identical,
     count_shifts,
     find_edits,
+    inserted_items,
 )
 from raft_actors.kv.durable_actors.state.changes.diffs.journal import DiffJournal, page_path, spare_bytes
 from raft_actors.kv.durable_actors.state.changes.diffs.numbers import NUMBERS, pickle_built_in
@@ -89,8 +90,12 @@ class ContainerUpdate:
         """Whether the container now has a tuple or a record with one of these ids."""
         earlier = {} if self.base else self.container.identities  # with a base, `added` has all items
         # An earlier object is still there if the container held it more often than the diff removes it.
-        keeps_one = any(earlier[key] > self.removed.identities[key] for key in filter(earlier.__contains__, ids))
-        return keeps_one or (bool(self.added.identities) and not self.added.identities.keys().isdisjoint(ids))
+        for item_id in filter(earlier.__contains__, ids):
+            if earlier[item_id] > self.removed.identities[item_id]:
+                return True
+        if not self.added.identities:  # saves a second pass over the ids
+            return False
+        return not self.added.identities.keys().isdisjoint(ids)
 
 
 class TrackedContainer:
@@ -100,7 +105,8 @@ class TrackedContainer:
         self.live = live
         """The actor's own container. For a stored container, None until `load`."""
         self.path: Final = path
-        self._codec, self._chunks = codec, chunks
+        self._codec = codec
+        self._chunks = chunks
         self.journal = DiffJournal(path)
         self._stored_base = b""
         """The pickle of the base, from `read` until the first dirty check."""
@@ -126,9 +132,12 @@ class TrackedContainer:
         """The dirty checks since the last change. A load counts as one."""
         self._numbers_pickle: list[bytes] | None = None
         """The pickle of a container of numbers that has not changed for `QUIET_DIRTY_CHECKS`; else None."""
-        self._shifts = self._compaction_debt = self.dirty_check_count = 0
-        """The journal's edits that change a column's length, the counter that `DEBT_MAX` limits, and the number of
-        calls of `save`."""
+        self._shifts = 0
+        """How many of the journal's edits change a column's length."""
+        self._compaction_debt = 0
+        """The counter that `DEBT_MAX` limits."""
+        self.dirty_check_count = 0
+        """The dirty checks that this process has completed with the container."""
 
     # -- loading ------------------------------------------------------------------------------------------------------
 
@@ -144,20 +153,18 @@ class TrackedContainer:
     def load(self, find: Finder | None) -> bool:
         """Builds `live`. Returns whether an item has got the default of a new field. Raises whatever the items' own
         methods raise."""
-        by_pickler = [[self._stored_base]]  # the pickles of one pickler refer to each other, and are loaded together
-        for diff, has_new_pickler in self.journal.diffs():
-            if has_new_pickler:
-                by_pickler.append([])
-            by_pickler[-1].append(diff)
-        loaded: list[list[Any]] = [[] for _ in by_pickler]
-        outdated = [
-            self._codec.load(b"".join(pickles), len(pickles), values, lambda _: Table(), find=find)
-            for pickles, values in zip(by_pickler, loaded, strict=True)
-        ]
-        (_, self._shape, columns), *diffs = chain.from_iterable(loaded)
+        loaded: list[Any] = []
+        outdated = []  # for each pickler, the reasons to write its pickles again, such as a class's new field
+        for pickles in self._pickles_by_pickler():
+            values: list[Any] = []
+            outdated.append(self._codec.load(b"".join(pickles), len(pickles), values, lambda _: Table(), find=find))
+            loaded += values
+        base, *diffs = loaded
+        _, self._shape, columns = base
         self._shifts = 0
         for number, column in enumerate(columns, start=1):  # element 0 of a diff is its digest
-            apply_edits(column, edits := [edit for diff in diffs for edit in diff[number]])
+            edits = [edit for diff in diffs for edit in diff[number]]
+            apply_edits(column, edits)
             self._shifts += count_shifts(edits)
         self.live = _build(self._shape, columns)
         # A set has another order in each process, and keys that were distinct may be equal in a later release.
@@ -165,12 +172,21 @@ class TrackedContainer:
         self._columns = columns if self._has_stored_order else _columns_of(self.live)
         try:
             self._reset_census(take_census(self._columns))
-            newest_digest = loaded[-1][-1][0]  # of the last diff, or else of the base
-            # `outdated` has, for each pickler, the reasons to write its pickles again, such as a class's new field.
-            self._is_base_due = any(map(any, outdated)) or newest_digest != _digest(self._names)
+            newest_digest, *_ = loaded[-1]  # of the last diff, or else of the base
+            is_outdated = any(any(reasons) for reasons in outdated)
+            self._is_base_due = is_outdated or newest_digest != _digest(self._names)
         except NotDiffable:  # a class is missing, or no longer frozen
             self._is_base_due = True
-        return any(each.lacks_fields for each in outdated)
+        return any(reasons.lacks_fields for reasons in outdated)
+
+    def _pickles_by_pickler(self) -> list[list[bytes]]:
+        """Groups the base and the diffs. The pickles of one pickler refer to each other, and are loaded together."""
+        groups = [[self._stored_base]]
+        for diff, has_new_pickler in self.journal.diffs():
+            if has_new_pickler:
+                groups.append([])
+            groups[-1].append(diff)
+        return groups
 
     # -- comparing ----------------------------------------------------------------------------------------------------
 
@@ -185,14 +201,18 @@ class TrackedContainer:
         columns = _columns_of(self.live)
         # Above this many changed items, `find_edits` gives up, and a new base is written.
         cost_max = len(columns[0]) // CHANGED_SHARE + 100
-        edits, removed = [], []
+        edits = []
+        removed = []
         for old, new in zip(self._columns, columns, strict=True):
-            if (found := find_edits(old, new, cost_max)) is None:
+            found = find_edits(old, new, cost_max)
+            if found is None:
                 return self._compaction(columns)
             column_edits, removed_items = found
             edits.append(column_edits)
             removed.append(removed_items)
-        return self._diff(columns, edits, removed) if any(edits) else ContainerUpdate(self, self._columns)
+        if not any(edits):
+            return ContainerUpdate(self, self._columns)
+        return self._diff(columns, edits, removed)
 
     def _is_unchanged(self) -> bool:
         """Compares the container without copying it, which is faster in a series of calls that only read."""
@@ -203,30 +223,28 @@ class TrackedContainer:
     def _diff(self, columns: list[list[Any]], edits: list[list[Edit]], old: list[list[Any]]) -> ContainerUpdate:
         """Returns an update with a diff, or a compaction if no diff will do. `edits` and `old` have a list for each
         column: the column's edits, and the items that those remove."""
-        new = [[item for _, _, inserted in each for item in inserted] for each in edits]
-        added, removed, shifts = take_census(new), take_census(old), sum(map(count_shifts, edits))
-        if not (shifts or added.object_count or removed.object_count) and pickle.dumps(new) == pickle.dumps(old):
+        new = [inserted_items(column_edits) for column_edits in edits]
+        added = take_census(new)
+        removed = take_census(old)
+        shifts = sum(map(count_shifts, edits))
+        replaces_only_scalars = not (shifts or added.object_count or removed.object_count)
+        if replaces_only_scalars and pickle.dumps(new) == pickle.dumps(old):
             return ContainerUpdate(self, columns)  # assigning the same value again is no change
         names = self._names + added.names - removed.names
         growth_bytes = added.size_bytes() - removed.size_bytes()
         # If this dirty check fails, the pickler must not be used again: it would refer to items that were never stored.
-        earlier, self._open_dump = self._open_dump, None
-        self._has_base_pickler &= earlier is not None
-        if (
-            not self._has_stored_order
-            or self._shifts + shifts > SHIFTS_MAX
-            # The last item of some class has gone. The base must not keep naming a class that the user may now delete.
-            or self._names.keys() - names.keys()
-            # The diff inserts a tuple or record that is stored already. Only the base's pickler is sure to refer to
-            # the stored one. Another pickler may write a copy, and a load would then make two objects.
-            or not (self._has_base_pickler or self.identities.keys().isdisjoint(added.identities))
-        ):
+        earlier = self._open_dump
+        self._open_dump = None
+        if earlier is None:
+            self._has_base_pickler = False
+        if self._needs_new_base(added, names, shifts):
             return self._compaction(columns, growth_bytes)
         if added.object_count:
             self._codec.encode(new)  # checks that the items can be loaded; a diff cannot be loaded on its own
         pickled = self._codec.dump([(_digest(names), *edits)], after=earlier)
         diff = b"".join(pickled.values.pop())
-        if not self.journal.has_space(diff, growth_bytes := min(growth_bytes, len(diff))):
+        growth_bytes = min(growth_bytes, len(diff))
+        if not self.journal.has_space(diff, growth_bytes):
             return self._compaction(columns, growth_bytes)
         return ContainerUpdate(
             self,
@@ -240,6 +258,19 @@ class TrackedContainer:
             shifts=shifts,
         )
 
+    def _needs_new_base(self, added: Census, names: Counter[str], shifts: int) -> bool:
+        """Whether a change cannot be stored as a diff. `names`: the container's `Census.names` after the change."""
+        if not self._has_stored_order or self._shifts + shifts > SHIFTS_MAX:
+            return True
+        # The last item of some class has gone. The base must not keep naming a class that the user may now delete.
+        if self._names.keys() - names.keys():
+            return True
+        # The diff may insert a tuple or record that is stored already. Only the base's pickler is sure to refer to
+        # the stored one. Another pickler may write a copy, and a load would then make two objects.
+        if self._has_base_pickler:
+            return False
+        return not self.identities.keys().isdisjoint(added.identities)
+
     def _compaction(self, columns: list[list[Any]], growth_bytes: int | None = None) -> ContainerUpdate:
         """Returns an update with a new base. `growth_bytes`: None if the changed items are not known. Raises
         `NotDiffable` if the container is compacted too often."""
@@ -250,10 +281,14 @@ class TrackedContainer:
         pickled = self._codec.dump([base])
         self._codec.require_loadable(pickled, [base], is_whole=True)
         pieces = pickled.values.pop()
-        # With a first base, the items move out of their attribute's pickle, and may take a few more bytes here. A full
-        # store must not reject that as growth, so a margin of `spare_bytes` is subtracted.
         if growth_bytes is None:
-            growth_bytes = size_of(pieces) - (self.journal.stored_bytes or spare_bytes(size_of(pieces)))
+            base_bytes = size_of(pieces)
+            if self.journal.stored_bytes:
+                growth_bytes = base_bytes - self.journal.stored_bytes
+            else:
+                # With a first base, the items move out of their attribute's pickle, and may take a few more bytes
+                # here. A full store must not reject that as growth, so a margin is subtracted.
+                growth_bytes = base_bytes - spare_bytes(base_bytes)
         return ContainerUpdate(self, columns, census, pickled=pickled, base=pieces, growth_bytes=growth_bytes)
 
     # -- saving -------------------------------------------------------------------------------------------------------
@@ -262,13 +297,19 @@ class TrackedContainer:
         """Keeps the update's items for the next dirty check, and adds what has to be written."""
         self.dirty_check_count += 1
         self._count_unchanged(has_changed=update.columns is not self._columns)
-        self._columns, self._stored_base, self._open_dump = update.columns, b"", update.pickled or self._open_dump
+        self._columns = update.columns
+        self._stored_base = b""
+        if update.pickled is not None:
+            self._open_dump = update.pickled
         if update.base is not None:
             self._chunks.put(self.path, update.base, changes)
             self.journal.reset(size_of(update.base), changes)
             self._reset_census(update.added)
-            self._shape, self._shifts = _shape_of(self.live), 0
-            self._is_base_due, self._has_base_pickler, self._has_stored_order = False, True, True
+            self._shape = _shape_of(self.live)
+            self._shifts = 0
+            self._is_base_due = False
+            self._has_base_pickler = True
+            self._has_stored_order = True
             self._compaction_debt += COMPACTION_DEBT
         elif update.diff is not None:
             self.journal.append(update.diff, update.growth_bytes, changes, has_new_pickler=update.has_new_pickler)
@@ -290,7 +331,8 @@ class TrackedContainer:
         """Counts the dirty checks without a change, and keeps `_numbers_pickle` once there are enough of them."""
         self._unchanged_count += 1
         if has_changed:
-            self._unchanged_count, self._numbers_pickle = 0, None
+            self._unchanged_count = 0
+            self._numbers_pickle = None
         elif (
             self._unchanged_count == QUIET_DIRTY_CHECKS
             and type(self.live) in (list, dict)
@@ -300,7 +342,9 @@ class TrackedContainer:
 
     def _reset_census(self, census: Census) -> None:
         """Replaces the counts by those of `census`, which covers all items."""
-        self.identities, self._names, self._frozen = census.identities, census.names, FrozenFields()
+        self.identities = census.identities
+        self._names = census.names
+        self._frozen = FrozenFields()
         self._frozen.watch(census)
 
 
@@ -309,6 +353,7 @@ def _shape_of(container: Any) -> tuple[str, int | None]:
 
 
 def _views_of(container: Any) -> tuple[Collection[Any], ...]:
+    """Returns the container's columns without copying them."""
     return (container, container.values()) if type(container) is dict else (container,)
 
 
@@ -319,7 +364,8 @@ def _columns_of(container: Any) -> list[list[Any]]:
     columns: list[list[Any]] = [[], []]
     # Extends one column with the keys and the other with the values; `any` only drives the `map`. That way no bytecode
     # and no garbage collection runs between the two copies, so no thread changes the dict there.
-    any(map(list.extend, columns, [*map(iter, _views_of(container))]))
+    iterators = list(map(iter, _views_of(container)))
+    any(map(list.extend, columns, iterators))
     return columns
 
 

@@ -18,6 +18,9 @@ from typing import Any, Final, TypeAlias
 Edit: TypeAlias = tuple[int, int, list[Any]]
 """A position in the list after the earlier edits, how many items to remove there, and the items to insert."""
 
+_Match: TypeAlias = tuple[int, int, int]
+"""A matching range: its start in the old list, its start in the new list, and its length."""
+
 MATCH_MIN: Final = 16
 """The least length of a matching range. A shorter range may match by chance, as in a list of bools."""
 EDIT_COST: Final = 16
@@ -28,15 +31,22 @@ def find_edits(old: list[Any], new: list[Any], cost_max: int) -> tuple[list[Edit
     """Returns the edits, and the items that they remove. None: more than `cost_max` items have changed."""
     edits: list[Edit] = []
     removed: list[Any] = []
+    cost = 0
     old_at = new_at = _match_length(old, new, 0, 0)
     while old_at < len(old) or new_at < len(new):
-        match = _likely_match(old, new, old_at, new_at) or _next_match(old, new, old_at, new_at, cost_max)
-        old_end, new_end, length = match
-        if (cost_max := cost_max - EDIT_COST - max(old_end - old_at, new_end - new_at)) < 0:
+        match = _likely_match(old, new, old_at, new_at)
+        if match is None:
+            match = _next_match(old, new, old_at, new_at, cost_max - cost)
+        old_end, new_end, length = match  # the edit ends where the match starts
+        removed_count = old_end - old_at
+        inserted_count = new_end - new_at
+        cost += EDIT_COST + max(removed_count, inserted_count)
+        if cost > cost_max:
             return None
-        edits.append((new_at, old_end - old_at, new[new_at:new_end]))
+        edits.append((new_at, removed_count, new[new_at:new_end]))
         removed += old[old_at:old_end]
-        old_at, new_at = old_end + length, new_end + length
+        old_at = old_end + length
+        new_at = new_end + length
     return edits, removed
 
 
@@ -50,6 +60,10 @@ def apply_edits(items: list[Any], edits: Iterable[Edit]) -> None:
         else:
             start += count
     del items[:start]
+
+
+def inserted_items(edits: Iterable[Edit]) -> list[object]:
+    return [item for _, _, inserted in edits for item in inserted]
 
 
 def count_shifts(edits: Iterable[Edit]) -> int:
@@ -73,30 +87,39 @@ def _match_length(old: list[Any], new: list[Any], old_at: int, new_at: int) -> i
     return min(len(old) - old_at, len(new) - new_at)
 
 
-def _likely_match(old: list[Any], new: list[Any], old_at: int, new_at: int) -> tuple[int, int, int] | None:
+def _likely_match(old: list[object], new: list[object], old_at: int, new_at: int) -> _Match | None:
     """Tries four common edits: removing or inserting the difference of the lengths, and replacing, removing or
     inserting one item. Returns where the best match begins in each list, and its length. None: all are too short."""
     # By how many items the rest of `old` is longer than the rest of `new`.
     surplus = (len(old) - old_at) - (len(new) - new_at)
-    best = (0, 0, 0)  # start in `old`, start in `new`, length
-    for removed, inserted in dict.fromkeys([(max(surplus, 0), max(-surplus, 0)), (1, 1), (1, 0), (0, 1)]):
-        old_end, new_end = old_at + removed, new_at + inserted
+    # Each guess is a count of removed items and a count of inserted items.
+    guesses = [(max(surplus, 0), max(-surplus, 0)), (1, 1), (1, 0), (0, 1)]
+    best = None
+    best_length = 0
+    for removed, inserted in dict.fromkeys(guesses):  # without repeats
+        old_end = old_at + removed
+        new_end = new_at + inserted
         length = _match_length(old, new, old_end, new_end)
-        old_rest, new_rest = len(old) - old_end - length, len(new) - new_end - length
-        ends_both, ends_one = old_rest == new_rest == 0, not (old_rest and new_rest)
+        old_rest = len(old) - old_end - length
+        new_rest = len(new) - new_end - length
+        ends_both = old_rest == 0 and new_rest == 0
+        ends_one = old_rest == 0 or new_rest == 0
         if ends_both or (length >= MATCH_MIN and ends_one):
             return old_end, new_end, length
-        if length > best[2]:
+        if length > best_length:
             best = old_end, new_end, length
-    return best if best[2] >= MATCH_MIN else None
+            best_length = length
+    return best if best_length >= MATCH_MIN else None
 
 
-def _next_match(old: list[Any], new: list[Any], old_at: int, new_at: int, distance_max: int) -> tuple[int, int, int]:
+def _next_match(old: list[object], new: list[object], old_at: int, new_at: int, distance_max: int) -> _Match:
     """Returns where the next match begins in each list, and its length.
 
     Takes `MATCH_MIN` items of the new list, 2, 4, 8, ... items ahead, and looks for their ids in the old list. If
     that fails, the empty range at the end of both lists is the match. Either match is then extended backwards."""
-    old_end, new_end, distance = len(old), len(new), 2
+    old_end = len(old)
+    new_end = len(new)
+    distance = 2
     while distance <= 2 * distance_max and new_at + distance + MATCH_MIN <= len(new):
         wanted = array("Q", map(id, new[new_at + distance : new_at + distance + MATCH_MIN]))
         window = array("Q", map(id, old[old_at : old_at + 2 * distance + MATCH_MIN]))
@@ -104,9 +127,11 @@ def _next_match(old: list[Any], new: list[Any], old_at: int, new_at: int, distan
         is_in_place = window[distance : distance + MATCH_MIN] == wanted
         found = distance if is_in_place else window.tobytes().find(wanted) // wanted.itemsize  # -1: not found
         if found >= 0:
-            old_end, new_end = old_at + found, new_at + distance
+            old_end = old_at + found
+            new_end = new_at + distance
             break
         distance *= 2
     while old_end > old_at and new_end > new_at and old[old_end - 1] is new[new_end - 1]:
-        old_end, new_end = old_end - 1, new_end - 1
+        old_end -= 1
+        new_end -= 1
     return old_end, new_end, _match_length(old, new, old_end, new_end)

@@ -41,7 +41,8 @@ class DiffJournal:
         self._data = bytearray().join(pages)
         self._page_count = len(pages)
         # Cut off the zeros that a release 1.x has stored after the last diff.
-        del self._data[sum(_HEADER.size + len(diff) for diff, _ in self.diffs()) :]
+        used_bytes = sum(_HEADER.size + len(diff) for diff, _ in self.diffs())
+        del self._data[used_bytes:]
         self._capacity_bytes = len(self._data) + spare_bytes(base_bytes)
 
     @property
@@ -52,11 +53,13 @@ class DiffJournal:
     def diffs(self) -> Iterator[tuple[bytes, bool]]:
         """Yields each diff, and whether a new pickler has written it."""
         end = 0
-        while (start := end + _HEADER.size) <= len(self._data):
+        while end + _HEADER.size <= len(self._data):
+            start = end + _HEADER.size
             length, has_new_pickler = _HEADER.unpack_from(self._data, end)
             if not length:
                 return
-            if (end := start + length) > len(self._data):
+            end = start + length
+            if end > len(self._data):
                 raise damaged("diffs")
             yield bytes(self._data[start:end]), has_new_pickler
 
@@ -67,23 +70,29 @@ class DiffJournal:
         All diffs must fit into the journal's new capacity. And the capacity must not become much larger than the base,
         as it would once the container has doubled."""
         needed_bytes = len(self._data) + _HEADER.size + len(diff)
-        new_bytes = self._capacity_bytes + growth_bytes
-        return needed_bytes <= new_bytes <= min(self.base_bytes + SPARE_BYTES_MIN, 2**31)
+        capacity_bytes = self._capacity_bytes + growth_bytes
+        return needed_bytes <= capacity_bytes <= min(self.base_bytes + SPARE_BYTES_MIN, 2**31)
 
     def append(self, diff: bytes, growth_bytes: int, changes: Changes, *, has_new_pickler: bool) -> None:
         """Writes the diff after the others, and changes the journal's capacity by `growth_bytes`."""
-        start, page_bytes = len(self._data), _page_bytes(self.base_bytes)
+        start = len(self._data)
+        page_bytes = _page_bytes(self.base_bytes)
         self._capacity_bytes += growth_bytes
         self._data += _HEADER.pack(len(diff), has_new_pickler) + diff
-        for page in range(start // page_bytes, (len(self._data) - 1) // page_bytes + 1):
+        first_page = start // page_bytes
+        last_page = (len(self._data) - 1) // page_bytes
+        for page in range(first_page, last_page + 1):
             changes[page_path(self._path, page)] = bytes(self._data[page * page_bytes : (page + 1) * page_bytes])
             self._page_count = max(self._page_count, page + 1)
 
     def reset(self, base_bytes: int, changes: Changes) -> None:
         """Empties the journal for a new base. An empty page stays, so that a load notices a lost journal."""
         self.remove(changes)
-        self.base_bytes, self._data, self._capacity_bytes = base_bytes, bytearray(), spare_bytes(base_bytes)
-        changes[page_path(self._path, 0)], self._page_count = b"", 1
+        self.base_bytes = base_bytes
+        self._data = bytearray()
+        self._capacity_bytes = spare_bytes(base_bytes)
+        changes[page_path(self._path, 0)] = b""
+        self._page_count = 1
 
     def remove(self, changes: Changes) -> None:
         changes.update({page_path(self._path, page): MISSING for page in range(self._page_count)})

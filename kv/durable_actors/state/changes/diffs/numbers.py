@@ -24,7 +24,8 @@ class _BuiltInPickler(pickle.Pickler):
 def pickle_built_in(container: Any) -> Pieces | None:
     """Returns the container's pickle, or None if it has anything but built-in data. Runs no code of the user."""
     try:
-        _BuiltInPickler(file := PieceFile()).dump(container)
+        file = PieceFile()
+        _BuiltInPickler(file).dump(container)
     except (pickle.PicklingError, RecursionError):
         return None
     return file

@@ -29,7 +29,7 @@ from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues
 from raft_actors.kv.durable_actors.state.changes.diffs.census import NotDiffable, take_census
 from raft_actors.kv.durable_actors.state.changes.diffs.container import ContainerUpdate, TrackedContainer
 from raft_actors.kv.durable_actors.state.changes.entries import TableEntries
-from raft_actors.kv.durable_actors.state.changes.pieces import Pieces
+from raft_actors.kv.durable_actors.state.changes.pieces import Pieces, size_of
 from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.objects.pickling import Pickled, StateCodec
 from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
@@ -71,14 +71,16 @@ class TrackedContainers:
         """`values`: the stored values, by path; empty for a new state. Raises `ValueUnreadable`."""
         if not holders.keys() <= _PLACES.keys():
             raise damaged("index")
-        self._codec, self._chunks = codec, chunks
+        self._codec = codec
+        self._chunks = chunks
         self.holders = holders
         """For each container, one attribute that holds the container."""
         self._saved = {path: TrackedContainer(path, codec, chunks) for path in holders}
         """The containers of the last completed dirty check."""
-        own = {path: value for path, value in values.items() if path.startswith(CONTAINERS)} if holders else {}
-        for each in self._saved.values():
-            each.read(own)
+        if holders:
+            container_values = {path: value for path, value in values.items() if path.startswith(CONTAINERS)}
+            for container in self._saved.values():
+                container.read(container_values)
         self.has_new_fields = False
         """Whether the load has given an item the default of a new field."""
         self._tracked = self._saved.copy()
@@ -88,8 +90,10 @@ class TrackedContainers:
         """`compare` leaves its results in `_updates` and `_next_holders`, and `save` makes them the saved state."""
         self._references: dict[bytes, set[str]] = {}
         """A cache: the containers to which a piece of a pickle refers."""
-        self._search_pause = self._until_search = SEARCH_PAUSE_MIN
-        """How many dirty checks with a change separate two searches at present, and how many are left."""
+        self._search_pause = SEARCH_PAUSE_MIN
+        """How many dirty checks with a change separate two searches at present."""
+        self._until_search = SEARCH_PAUSE_MIN
+        """How many of those dirty checks are left."""
         self._searched_bytes: int | None = None
         """The size of the attributes at the last search."""
         self._candidates: dict[int, Any] = {}
@@ -97,8 +101,8 @@ class TrackedContainers:
 
     def load(self, find: Finder | None) -> list[Any]:
         """Builds the containers, and returns the initial memo. Raises whatever the items' own methods raise."""
-        for each in self._saved.values():
-            self.has_new_fields |= each.load(find)
+        for container in self._saved.values():
+            self.has_new_fields |= container.load(find)
         # A stored pickle could append to a list in its memo. `_FILLERS` is shared by the process, so a load gets None
         # instead.
         return self.initial_memo([None] * len(_FILLERS))
@@ -108,28 +112,30 @@ class TrackedContainers:
         length does not depend on the number of containers, so one more container shifts no index in the pickles.
         Without any container, the list is empty."""
         memo = fillers.copy() if self._tracked else []
-        for path, each in self._tracked.items():
-            memo[_PLACES[path]] = each.live
+        for path, container in self._tracked.items():
+            memo[_PLACES[path]] = container.live
         return memo
 
     def size_bytes(self, attribute: str | None = None) -> int:
         """Returns the size of the containers as they were last written whole: those of one attribute, or with None
         all of them."""
-        if not self._tracked:
-            return 0
-        return sum(
-            x.journal.base_bytes for x in self._tracked.values() if attribute in (None, self.holders.get(x.path))
-        )
+        total_bytes = 0
+        for path, container in self._tracked.items():
+            if attribute is None or attribute == self.holders.get(path):
+                total_bytes += container.journal.base_bytes
+        return total_bytes
 
     # -- the steps of a dirty check ------------------------------------------------------------------------------------
 
     def begin(self) -> None:
         """Starts a dirty check. A container stays tracked if it is still large, and if anything other than its
         `TrackedContainer` still refers to it."""
-        self._tracked, self._next_holders, self._updates = {}, {}, {}
-        for path, each in self._saved.items():
-            if len(each.live) >= ITEMS_MIN // 2 and cpython.outside_references(vars(each), "live"):
-                self._tracked[path] = each
+        self._tracked = {}
+        self._next_holders = {}
+        self._updates = {}
+        for path, container in self._saved.items():
+            if len(container.live) >= ITEMS_MIN // 2 and cpython.outside_references(vars(container), "live"):
+                self._tracked[path] = container
 
     def search(self, pickled: Pickled, new_bytes: int, old_pickles: Mapping[str, Pieces]) -> bool:
         """If a search is due, looks for large containers among the objects that the pickler has written, and starts
@@ -141,9 +147,9 @@ class TrackedContainers:
         A search is due when `_until_search` has run out, or when the state has doubled since the last search."""
         if new_bytes < ITEMS_MIN:  # each item takes at least a byte, so no container is large enough
             return False
-        old_bytes = sum(sum(map(len, pieces)) for pieces in old_pickles.values())
+        old_bytes = sum(map(size_of, old_pickles.values()))
         if self._searched_bytes is None:
-            self._searched_bytes = old_bytes + sum(each.journal.base_bytes for each in self._saved.values())
+            self._searched_bytes = old_bytes + sum(container.journal.base_bytes for container in self._saved.values())
         size_bytes = new_bytes + self.size_bytes()
         has_doubled = size_bytes > 2 * self._searched_bytes
         self._until_search -= 1
@@ -151,18 +157,31 @@ class TrackedContainers:
         # writing the whole container.
         if new_bytes < old_bytes or not (has_doubled or self._until_search <= 0):
             return False
-        self._until_search, self._searched_bytes = self._search_pause, size_bytes
-        saved = {id(each.live) for each in self._saved.values()}
-        large = [x for x in cpython.written_by(pickled.pickler) if type(x) in _CLASSES and len(x) >= ITEMS_MIN]
-        found = {id(each): each for each in large if id(each) not in saved and _may_be_diffable(each)}
-        # Choose a container when a second search finds it, which rules out those that calls keep replacing. If the
-        # state has doubled, choose at once, because the state has to be written anyway.
-        chosen = [found.pop(key) for key in list(found) if has_doubled or key in self._candidates]
-        self._candidates = found
-        free_paths = (path for path in _PLACES if path not in self._saved)
-        added = list(zip(free_paths, chosen, strict=False))
-        self._tracked |= {path: TrackedContainer(path, self._codec, self._chunks, each) for path, each in added}
-        return bool(added)
+        self._until_search = self._search_pause
+        self._searched_bytes = size_bytes
+        chosen = self._choose(pickled, has_doubled=has_doubled)
+        free_paths = [path for path in _PLACES if path not in self._saved]
+        for path, live in zip(free_paths, chosen, strict=False):
+            self._tracked[path] = TrackedContainer(path, self._codec, self._chunks, live)
+        return bool(free_paths and chosen)
+
+    def _choose(self, pickled: Pickled, *, has_doubled: bool) -> list[object]:
+        """Returns the large containers to track from now on, and keeps the other large ones as candidates.
+
+        A container is chosen when a second search finds it, which rules out those that calls keep replacing. If the
+        state has doubled, it is chosen at once, because the state has to be written anyway."""
+        saved_ids = {id(container.live) for container in self._saved.values()}
+        large = [obj for obj in cpython.written_by(pickled.pickler) if type(obj) in _CLASSES and len(obj) >= ITEMS_MIN]
+        found = {id(live): live for live in large if id(live) not in saved_ids and _may_be_diffable(live)}
+        chosen = []
+        candidates = {}
+        for live_id, live in found.items():
+            if has_doubled or live_id in self._candidates:
+                chosen.append(live)
+            else:
+                candidates[live_id] = live
+        self._candidates = candidates
+        return chosen
 
     def compare(
         self,
@@ -175,7 +194,8 @@ class TrackedContainers:
         Returns False if a container can no longer be tracked, so that the attributes have to be pickled again."""
         if not self._tracked:
             return True
-        holders, updates = self._find_holders(attributes, pickles), {}
+        holders = self._find_holders(attributes, pickles)
+        updates = {}
         for path in holders:
             # After an error the container returns into its attribute's pickle. If it cannot be saved at all, that
             # pickling raises again, with the attribute's name.
@@ -188,7 +208,8 @@ class TrackedContainers:
         for path in unfit:
             del self._tracked[path]
         if not unfit:
-            self._next_holders, self._updates = holders, updates
+            self._next_holders = holders
+            self._updates = updates
         return not unfit
 
     def changed_paths(self) -> set[str]:
@@ -200,20 +221,27 @@ class TrackedContainers:
         grown."""
         if not (self._tracked or self._saved):
             return 0
-        ended = [each for path, each in self._saved.items() if path not in self._tracked]
-        growth_bytes = sum(each.remove(changes) for each in ended) + sum(x.growth_bytes for x in self._updates.values())
-        if any(each.dirty_check_count < WORTHWHILE_DIRTY_CHECKS for each in ended):
+        ended = [container for path, container in self._saved.items() if path not in self._tracked]
+        growth_bytes = sum(update.growth_bytes for update in self._updates.values())
+        for container in ended:
+            growth_bytes += container.remove(changes)
+        if any(container.dirty_check_count < WORTHWHILE_DIRTY_CHECKS for container in ended):
             self._back_off()
         elif ended:
-            self._search_pause = self._until_search = SEARCH_PAUSE_MIN
-        for path, each in self._tracked.items():
-            each.save(self._updates.pop(path), changes)
-        self.holders, self._saved = self._next_holders, self._tracked
+            self._set_search_pause(SEARCH_PAUSE_MIN)
+        for path, container in self._tracked.items():
+            container.save(self._updates.pop(path), changes)
+        self.holders = self._next_holders
+        self._saved = self._tracked
         return growth_bytes
 
     def _back_off(self) -> None:
         """Makes searches less frequent, after tracking has failed or has ended early."""
-        self._search_pause = self._until_search = min(4 * self._search_pause, SEARCH_PAUSE_MAX)
+        self._set_search_pause(min(4 * self._search_pause, SEARCH_PAUSE_MAX))
+
+    def _set_search_pause(self, dirty_checks: int) -> None:
+        self._search_pause = dirty_checks
+        self._until_search = dirty_checks
 
     def _find_holders(self, attributes: Mapping[str, Any], pickles: Mapping[str, Pieces]) -> dict[str, str]:
         """Returns, by path, one attribute that refers to each tracked container, if any attribute does.
@@ -221,12 +249,19 @@ class TrackedContainers:
         An attribute that is the container itself comes first. For the other containers, the pickles are searched for
         `_REFERENCE`. Other data may look like a reference. A container then stays stored needlessly, but only as long
         as something else in the process holds the container (`begin`)."""
-        names = {id(value): name for name, value in reversed([*attributes.items()])}
-        holders = {path: names[id(each.live)] for path, each in self._tracked.items() if id(each.live) in names}
-        earlier, self._references = self._references, {}
+        names = {id(value): name for name, value in reversed([*attributes.items()])}  # a value's first name wins
+        holders = {}
+        for path, container in self._tracked.items():
+            if id(container.live) in names:
+                holders[path] = names[id(container.live)]
+        earlier = self._references
+        self._references = {}
         for name in reversed([*pickles]):  # the smallest first
-            for piece in pickles[name] if len(holders) < len(self._tracked) else ():
-                if (paths := earlier.get(piece)) is None:
+            if len(holders) == len(self._tracked):
+                break
+            for piece in pickles[name]:
+                paths = earlier.get(piece)
+                if paths is None:
                     paths = paths_in(piece)
                 self._references[piece] = paths
                 for path in paths.intersection(self._tracked):
@@ -243,18 +278,26 @@ def _sharing_items(updates: dict[str, ContainerUpdate], pickled: Pickled, tables
     """Returns the containers that may share a tuple or record with the rest of the state. A record is a frozen
     dataclass or a named tuple. A tracked container is pickled apart, so a load would make two objects of the shared
     one."""
-    if not (suspects := {path: each for path, each in updates.items() if each.has_identities}):
+    suspects = {path: update for path, update in updates.items() if update.has_identities}
+    if not suspects:
         return set()
-    entries = [value for table in tables if table.collect_uses() for _, value in table.compared_values()]
     # Of the constant entries of tables, only records keep their identity across a load (../aliases.py).
-    records = [each for each in entries if kind_of(each) is TypeKind.RECORD]
+    records = []
+    for table in tables:
+        if table.collect_uses():
+            records += [value for _, value in table.compared_values() if kind_of(value) is TypeKind.RECORD]
     outside = [*map(id, cpython.written_by(pickled.pickler)), *map(id, records)]  # the rest of the state, by id
     others_count = len(outside) - len(_FILLERS)  # without the objects with which the memo started
     # The check visits each of those objects. If they are more than twice as many as the container's items, the check
     # costs more than diffs save. Such a container counts as sharing, without a check.
-    sharing = {path for path, x in suspects.items() if others_count > 2 * len(x.columns[0]) or x.holds_any(outside)}
+    sharing = set()
+    for path, update in suspects.items():
+        item_count = len(update.columns[0])
+        if others_count > 2 * item_count or update.holds_any(outside):
+            sharing.add(path)
     for path, update in suspects.items():  # two containers may also share an item with each other
-        if added := update.added.identities:
+        added = update.added.identities
+        if added:
             for other_path, other in suspects.items():
                 if other_path != path and other.holds_any(added):
                     sharing.update((path, other_path))
@@ -265,7 +308,9 @@ def _may_be_diffable(container: Any) -> bool:
     """Whether the first items are immutable, and the user has no `kv.TypeRule` for the container's class. Rules out
     most containers fast."""
     try:
-        take_census([list(islice(container.items() if type(container) is dict else container, 16))])
+        items = container.items() if type(container) is dict else container
+        take_census([list(islice(items, 16))])
     except (NotDiffable, RuntimeError):  # `RuntimeError`: a thread has changed the container
         return False
-    return (reducers := reducers_of(type(container))) is None or not reducers.is_users
+    reducers = reducers_of(type(container))
+    return reducers is None or not reducers.is_users
