@@ -140,14 +140,16 @@ def _number_of(name: str) -> int:
 
 
 def _has_own_key(path: str, value: object, bundled_bytes: int) -> bool:
-    """`bundled_bytes`: the size of the path's present value if that is in a bundle, and otherwise 0."""
+    """Whether the value is stored outside any bundle. `bundled_bytes`: the size of the path's present value if that is
+    in a bundle, and otherwise 0."""
     if type(value) is not bytes or len(path) > PATH_CHARACTERS_MAX:  # a list of chunks is no `bytes`
         return True
     if path == INDEX:  # a listing must find the index without opening every bundle
         return not _is_small_attribute(path, len(value))
     if len(value) < bundled_bytes:  # a value that shrinks must not lose its compression to an unlucky sample
         return False
-    is_journal = path.startswith(CONTAINERS) and path.count("/") > 1  # each call rewrites a journal's last page
+    # A journal holds the diffs of a large container, and each call rewrites the journal's last page.
+    is_journal = path.startswith(CONTAINERS) and path.count("/") > 1
     return is_journal or not _is_worth_bundling(value)
 
 
@@ -172,12 +174,13 @@ def _is_worth_bundling(value: bytes) -> bool:
 
 def _pack(contents: _Contents) -> Iterator[_Bundle]:
     """Yields as many bundles as the limits require. The first has the index, if the contents have it."""
-    paths = sorted(contents, key=lambda path: path != INDEX)
+    paths = sorted(contents, key=lambda path: path != INDEX)  # moves the index to the front
     for start in range(0, len(paths), PATHS_MAX):
         yield from _pack_by_size(paths[start : start + PATHS_MAX], contents)
 
 
 def _pack_by_size(paths: list[str], contents: _Contents) -> Iterator[_Bundle]:
+    """Yields one bundle of these paths. If that would be too large, splits the paths, and packs each part."""
     raw = msgpack.packb({path: contents[path] for path in paths}, unicode_errors="surrogatepass")
     if len(raw) > RAW_BYTES_MAX:
         part_count = math.ceil(len(raw) / RAW_BYTES_MAX)
@@ -198,7 +201,10 @@ def _size_bytes(value: object) -> int:
 
 def _repeated_bytes(value: object) -> int:
     """Estimates what a list of chunks saves by naming one chunk several times, as for an array of zeros."""
-    return CHUNK_BYTES * (len(value) - len(set(map(str, value)))) if type(value) is list else 0
+    if type(value) is not list:
+        return 0
+    distinct_chunks = set(map(str, value))
+    return CHUNK_BYTES * (len(value) - len(distinct_chunks))
 
 
 def _is_small_state(values: Mapping[str, object]) -> bool:
@@ -262,7 +268,7 @@ class Bundles:
         `may_convert` says, as when an entity's state was copied to a durable actor."""
         values, bundles = _open(stored)
         if bundles or manifest.format >= BUNDLED_FORMAT:
-            self.apply(AttributesUpdate(values, {}, dict(bundles), converts=True))
+            self.apply(AttributesUpdate(values, own_keys={}, bundles=dict(bundles), converts=True))
         elif may_convert:
             self._convertible = dict(values)
         return values
@@ -281,17 +287,29 @@ class Bundles:
         """Returns the writes that store these changes of paths."""
         if self._is_converted:
             return self._bundle(changes, self._sizes)
-        if self._convertible is None or _is_small_state(values := self._convertible | changes):
-            return AttributesUpdate(changes, changes)
+        if self._convertible is not None:
+            values = self._convertible | changes
+            if not _is_small_state(values):
+                return self._convert(values, self._convertible, changes)
+        return AttributesUpdate(changes, own_keys=changes)
+
+    def _convert(
+        self, values: Changes, stored_paths: Container[str], changed_paths: Container[str]
+    ) -> AttributesUpdate:
+        """Returns the update that gives a state its first bundles. `values`: the whole state after the commit."""
         # A scan has "t/0/10" before "t/0/2". Entries of one age belong together, because they are trimmed together.
         in_order = {path: values[path] for path in sorted(values, key=len)}
-        update = self._bundle(in_order, self._convertible)
-        update.own_keys = {path: x for path, x in update.own_keys.items() if x is MISSING or path in changes}
+        update = self._bundle(in_order, stored_paths)
+        # An unchanged value that keeps its own key need not be written again.
+        update.own_keys = {
+            path: value for path, value in update.own_keys.items() if value is MISSING or path in changed_paths
+        }
         update.converts = True
         return update
 
     def _bundle(self, changes: Changes, stored_paths: Container[str]) -> AttributesUpdate:
-        update = AttributesUpdate(changes, {})
+        """Takes each changed path out of its old place, and puts the new value into a bundle or under its own key."""
+        update = AttributesUpdate(changes, own_keys={})
         # The changes of each bundle. A bundle that has no name yet is listed under its table, or under its only path.
         edits = defaultdict[str, Changes](dict)
         for path, value in changes.items():
@@ -305,6 +323,11 @@ class Bundles:
                 edits[new][path] = value
             elif value is not MISSING:
                 update.own_keys[path] = value
+        self._repack(edits, update)
+        return update
+
+    def _repack(self, edits: Mapping[str, Changes], update: AttributesUpdate) -> None:
+        """Adds the edited bundles to the update. If a bundle has to be split, its first part keeps the name."""
         new_names = (f"{BUNDLES}{number:x}" for number in itertools.count(self._next_number))
         for name, edit in edits.items():
             parts = list(_pack(self._edited(name, edit)))
@@ -315,7 +338,6 @@ class Bundles:
                 update.bundles[name] = parts.pop(0) if parts else None
             for part in parts:
                 update.bundles[next(new_names)] = part
-        return update
 
     def _choose_bundle(self, path: str, value: object) -> str | None:
         """Returns the name of the bundle for this value. For a new bundle, returns the path or its table instead.
@@ -334,7 +356,8 @@ class Bundles:
         table = _table_of(path)
         if table is None:
             return path
-        if (name := self._last_of_table.get(table)) is not None:
+        name = self._last_of_table.get(table)
+        if name is not None:
             last = self._bundles[name]
             if len(last.paths) < PATHS_MAX and len(last.data) < FULL_BYTES:
                 return name
@@ -389,7 +412,8 @@ class Bundles:
             else:
                 self._sizes[path] = _size_bytes(value)
         for name in sorted(update.bundles, key=_number_of):
-            if (bundle := update.bundles[name]) is None:
+            bundle = update.bundles[name]
+            if bundle is None:
                 self._note_removed(name)
             else:
                 self._note_written(name, bundle)
@@ -397,7 +421,8 @@ class Bundles:
     def _note_written(self, name: str, bundle: _Bundle) -> None:
         if name not in self._bundles:
             self._next_number = max(self._next_number, _number_of(name) + 1)
-            if (table := _table_of(bundle.paths[0])) is not None:
+            table = _table_of(bundle.paths[0])
+            if table is not None:
                 self._last_of_table[table] = name
         self._bundles[name] = bundle
         self._bundle_of.update(dict.fromkeys(bundle.paths, name))

@@ -91,9 +91,17 @@ class StateCheckpoint:
 
     @property
     def counts_as_change(self) -> bool:
-        """False if the checkpoint has only the records of streams that read, and what timers do beside changing
-        attributes. Such work continues although the state is no longer used."""
-        return bool(self.changes) or any(not x.is_timer and (x.has_changed or x.items is None) for x in self.authors)
+        """Whether the checkpoint shows that the state is still in use (`ActorHead.changed_s`).
+
+        A changed attribute always counts. Otherwise timers do not count, and neither do streams that only read, because
+        such work continues although the state is no longer used."""
+        if self.changes:
+            return True
+        for author in self.authors:
+            is_reading_stream = author.items is not None and not author.has_changed
+            if not author.is_timer and not is_reading_stream:
+                return True
+        return False
 
     @property
     def is_awaited_read(self) -> bool:
@@ -113,8 +121,9 @@ class StateCheckpoint:
         calls = [author for author in self.authors if not author.is_background]
         if len(calls) < len(self.authors):
             log_error("the changes of a durable actor's background work were undone: %s", failure)
-        waiting = [] if self.call is None else [self.call]
-        for call in calls or waiting:
+        if not calls and self.call is not None:
+            calls = [self.call]
+        for call in calls:
             if not call.sharing.has_happened:
                 call.failure = failure
 
@@ -135,13 +144,16 @@ class SmallCommit:
 
 
 def _is_small(checkpoints: Sequence[StateCheckpoint]) -> bool:
-    size_bytes = key_count = 0
-    for each in checkpoints:
-        if each.delete_state or any(type(item) is not KeyChange for item in each.items):
+    """Whether a `CommitGroup` may send these checkpoints. A group sends no deletion and no queue item."""
+    size_bytes = 0
+    key_count = 0
+    for checkpoint in checkpoints:
+        if checkpoint.delete_state or any(type(item) is not KeyChange for item in checkpoint.items):
             return False
-        key_count += len(each.changes) + len(each.items)
-        size_bytes += stored_bytes(each.changes.values()) + sum(abs(item.size_bytes) for item in each.items)
-        size_bytes += sum(len(ending.data or b"") for ending in each.endings.values())
+        key_count += len(checkpoint.changes) + len(checkpoint.items)
+        size_bytes += stored_bytes(checkpoint.changes.values())
+        size_bytes += sum(abs(item.size_bytes) for item in checkpoint.items)
+        size_bytes += sum(len(ending.data or b"") for ending in checkpoint.endings.values())
     return size_bytes <= SMALL_BYTES_MAX and key_count <= SMALL_KEYS_MAX
 
 
@@ -184,7 +196,8 @@ class Committer:
         self._bundles = bundles
         self._records_prefix = current.keys.prefix(manifest.records_generation)
         self._area = StagingArea(current.keys, manifest.fields_generation)
-        self._thread, self._group = thread, current.connection.group
+        self._thread = thread
+        self._group = current.connection.group
         self._on_close: Callable[[], None] | None = on_close
         """None once closed, because the function refers to the object that holds this committer."""
         self._lock = threading.Lock()
@@ -208,13 +221,19 @@ class Committer:
     @property
     def has_queued_changes(self) -> bool:
         """Whether a checkpoint in the queue changes an attribute."""
-        return bool(self._queue) and any(each.changes for each in self._queue.copy())
+        if not self._queue:
+            return False
+        return any(checkpoint.changes for checkpoint in self._queue.copy())
 
     def expects_rejection(self) -> bool:
         """Whether a commit is at risk of being rejected, which would also undo the calls that end now. The risk exists
         if the store was full at the last commit of records, or if a waiting checkpoint has `items`: the queue that
         `kv.enqueue` adds to may be full."""
-        return self._is_store_full or (bool(self._queue) and any(each.items for each in self._queue.copy()))
+        if self._is_store_full:
+            return True
+        if not self._queue:
+            return False
+        return any(checkpoint.items for checkpoint in self._queue.copy())
 
     def unsaved_age_s(self) -> float:
         """Returns the seconds since the oldest answer that awaits its commit; 0 if there is none."""
@@ -233,7 +252,8 @@ class Committer:
     def find(self, call_id: str) -> tuple[RecordedEnding | None, bool]:
         """Returns the latest ending with this id, or None, and whether it is committed."""
         with self._lock:
-            if (queued := self._queued_endings.get(call_id)) is not None:
+            queued = self._queued_endings.get(call_id)
+            if queued is not None:
                 return queued, False
             found = self._remembered.find(call_id)
             return found, found is not None
@@ -254,7 +274,10 @@ class Committer:
         the next checkpoint. A call may not if an earlier answer has waited for its commit for more than `age_s_max`."""
         now_s = time.monotonic()
         with self._lock:
-            if self.is_closed or now_s - (self._oldest_answer_s() or now_s) > age_s_max:
+            if self.is_closed:
+                return False
+            oldest_answer_s = self._oldest_answer_s()
+            if oldest_answer_s and now_s - oldest_answer_s > age_s_max:
                 return False
             if self.answered_s is None:
                 self.answered_s = now_s
@@ -265,9 +288,12 @@ class Committer:
 
         `is_stale`: the call needs no check of the head, as with `kv.stale`. Neither does any call under the lease. If
         neither this checkpoint nor a queued one has anything to save, the checkpoint then counts as committed at
-        once. But no answer leaves before the head is taken, which shuts out an earlier instance's delayed commit."""
+        once.
+
+        An entity that has only read its state has not taken the head yet, so an earlier instance's delayed commit may
+        still apply. No answer may leave until the head is taken, even with `is_stale`."""
         if is_stale and not self.current.has_begun:
-            is_stale = checkpoint.call is not None and checkpoint.call.is_internal
+            is_stale = checkpoint.call is not None and checkpoint.call.is_internal  # such a call answers nobody
         with self._lock:
             checkpoint.answered_s, self.answered_s = self.answered_s, None
             if self.is_closed:
@@ -285,11 +311,13 @@ class Committer:
         The queued checkpoints are still committed, unless `with_queue` says that the caller is about to drop them.
         `cause`: None if a method or a commit was abandoned half-way, as at Ctrl-C."""
         with self._lock:
-            on_close, self._on_close, self.is_closed = self._on_close, None, True
+            self.is_closed = True
+            on_close, self._on_close = self._on_close, None
             # Answered calls are lost if a queue with changes is dropped, or if their checkpoint is not queued yet. A
             # dropped queue without changes loses nothing.
             drops_changes = with_queue and self.has_queued_changes and self._oldest_answer_s() is not None
-            has_loss, self.answered_s = drops_changes or self.answered_s is not None, None
+            has_loss = drops_changes or self.answered_s is not None
+            self.answered_s = None
         if has_loss:
             self.on_loss(cause)
         if on_close is not None:
@@ -313,8 +341,10 @@ class Committer:
         """Returns whether the checkpoint is committed. A lone caller's thread makes the commit itself."""
         with self._lock:
             must_start_commit = bool(self._queue) and not self._is_committing
-            self._is_committing |= must_start_commit
-        if must_start_commit and waiter.may_call_store and self._gathering.expected_count == 1 and not self._group:
+            if must_start_commit:
+                self._is_committing = True
+        is_lone_caller = self._gathering.expected_count == 1 and self._group is None
+        if must_start_commit and is_lone_caller and waiter.may_call_store:
             try:
                 self._commit_next()
             finally:
@@ -334,7 +364,8 @@ class Committer:
     def commit_in_background(self) -> None:
         """Has the queue committed although no call is in `wait`."""
         with self._lock:
-            was_committing, self._is_committing = self._is_committing, True
+            was_committing = self._is_committing
+            self._is_committing = True
         if not was_committing:
             self._hand_over()
         if self._group is not None:
@@ -344,7 +375,10 @@ class Committer:
         """Passes the duty to commit to the background thread, or gives the duty up if the queue is empty."""
         while self._continue_committing():
             try:
-                self._thread.submit(self._commit_all) if self._group is None else self._group.submit(self)
+                if self._group is None:
+                    self._thread.submit(self._commit_all)
+                else:
+                    self._group.submit(self)
                 return
             except RuntimeError as failure:  # the process can start no thread, and the calls would wait for ever
                 self._fail_all(failure)
@@ -375,8 +409,11 @@ class Committer:
         checkpoints = self._front() if sent is None else sent.checkpoints
         began_s = time.monotonic()
         try:
-            while (rejection := self._try_commit(checkpoints, sent)) is not None and len(checkpoints) > 1:
-                checkpoints, sent = checkpoints[: len(checkpoints) // 2], None
+            rejection = self._try_commit(checkpoints, sent)
+            while rejection is not None and len(checkpoints) > 1:
+                checkpoints = checkpoints[: len(checkpoints) // 2]
+                sent = None
+                rejection = self._try_commit(checkpoints, sent)
             if rejection is not None:
                 checkpoints[0].blame(rejection)
                 self._undo_all(rejection)
@@ -387,12 +424,13 @@ class Committer:
             self._undo_all(changed, in_doubt=checkpoints if changed.is_in_doubt else ())
         except (*OUTAGES, UnknownStore) as outage:
             self._fail_all(outage)
-        except BaseException as failure:  # Ctrl-C, or a bug here: only another load can find out what was applied
-            for checkpoint in checkpoints if isinstance(failure, Exception) else ():
-                checkpoint.blame(failure)  # type: ignore[arg-type]
-            self._undo_all(failure if isinstance(failure, Exception) else None, in_doubt=checkpoints)
-            if not isinstance(failure, Exception):
-                raise
+        except Exception as failure:  # a bug here: only another load can find out what was applied
+            for checkpoint in checkpoints:
+                checkpoint.blame(failure)
+            self._undo_all(failure, in_doubt=checkpoints)
+        except BaseException:  # Ctrl-C, which leaves the same doubt
+            self._undo_all(None, in_doubt=checkpoints)
+            raise
 
     def _front(self) -> list[StateCheckpoint]:
         with self._lock:
@@ -429,7 +467,8 @@ class Committer:
             self._gathering.expected_count = min(len(self._queue), CALLS_AT_ONCE)
             if self.current.has_lease:  # the reads that have waited only for this commit need no check of their own
                 later = islice(self._queue, len(checkpoints), None)
-                checkpoints = [*checkpoints, *takewhile(lambda each: each.is_awaited_read, later)]
+                reads = takewhile(lambda checkpoint: checkpoint.is_awaited_read, later)
+                checkpoints = [*checkpoints, *reads]
             for checkpoint in checkpoints:
                 self._queue.popleft().is_committed = True
                 for author in checkpoint.authors:
@@ -437,20 +476,24 @@ class Committer:
                 for call_id, ending in checkpoint.endings.items():
                     if self._queued_endings.get(call_id) is ending:
                         del self._queued_endings[call_id]
-        for author in (x for checkpoint in checkpoints for x in checkpoint.authors if x.on_progress and x.is_open):
-            author.on_progress(author)  # type: ignore[misc]
+        for checkpoint in checkpoints:
+            for author in checkpoint.authors:
+                if author.on_progress is not None and author.is_open:
+                    author.on_progress(author)
         return [checkpoint.decided for checkpoint in checkpoints]
 
     def _write(self, checkpoints: Sequence[StateCheckpoint]) -> RecordsUpdate:
         """Writes the checkpoints' changes, items and records atomically. Returns what that has done to the records."""
         changes, items, endings = self._contents(checkpoints)
-        if (delete_state := checkpoints[-1].delete_state) is not None:
+        delete_state = checkpoints[-1].delete_state
+        if delete_state is not None:
             delete_state(items, endings)
             return RecordsUpdate()
         attributes = self._bundles.prepare(changes)
 
         def write_with(update: RecordsUpdate, *, may_overdraw: bool = False) -> RecordsUpdate:
-            began_s, writes = time.monotonic(), self._writes(attributes, update)
+            began_s = time.monotonic()
+            writes = self._writes(attributes, update)
             write_atomically(self.current, self._area, writes, items, may_overdraw=may_overdraw)
             self._bundles.apply(attributes)
             self._measure(checkpoints, update, began_s)
@@ -461,7 +504,8 @@ class Committer:
         # Calls that do not grow the state must succeed in a full store, although their commit may take space: for the
         # ids, a diff or staged values. So try again without the results, and let such a commit use the overdraft.
         except StoreFull:
-            growth_bytes = self._bundles.growth_bytes(attributes, sum(each.growth_bytes for each in checkpoints))
+            pickles_growth_bytes = sum(checkpoint.growth_bytes for checkpoint in checkpoints)
+            growth_bytes = self._bundles.growth_bytes(attributes, pickles_growth_bytes)
             growth_bytes += outgoing_growth_bytes(self.current.store, items)
             if growth_bytes > 0 and not endings:  # no result to leave out and no overdraft, so a retry would fail too
                 raise
@@ -473,36 +517,45 @@ class Committer:
     ) -> tuple[Changes, list[Outgoing], dict[str, RecordedEnding]]:
         """Returns the changes by path, the items and the endings of a commit that begins now, and notes its time."""
         self.current.committed_s = time_of_day_s(self.current.store)
-        if any(each.counts_as_change for each in checkpoints):
+        if any(checkpoint.counts_as_change for checkpoint in checkpoints):
             self.current.changed_s = self.current.committed_s
-        changes = {path: x for each in checkpoints for path, x in each.changes.items()}
-        endings = {call_id: ending for each in checkpoints for call_id, ending in each.endings.items()}
-        return changes, [item for each in checkpoints for item in each.items], endings
+        changes: Changes = {}
+        items: list[Outgoing] = []
+        endings: dict[str, RecordedEnding] = {}
+        for checkpoint in checkpoints:
+            changes.update(checkpoint.changes)
+            items.extend(checkpoint.items)
+            endings.update(checkpoint.endings)
+        return changes, items, endings
 
     def _writes(self, attributes: AttributesUpdate, update: RecordsUpdate) -> Changes:
         writes = attributes.writes(self.current.keys, self._manifest)
         return writes | {self._records_prefix + path: value for path, value in update.changes.items()}
 
     def _measure(self, checkpoints: Sequence[StateCheckpoint], update: RecordsUpdate, began_s: float) -> None:
-        if self.current.meter.observers:
-            changes = {path: value for each in checkpoints for path, value in each.changes.items()}
-            self.current.meter.committed(
-                CommitMeasurement(
-                    time.monotonic() - began_s,
-                    stored_bytes(changes.values()),
-                    stored_bytes([ending.data for ending in update.endings.values()]),
-                    (checkpoints[0].number, checkpoints[-1].number),
-                    [each.cost for each in checkpoints if each.cost is not None],
-                    self.current.last_op_id,
-                )
-            )
+        if not self.current.meter.observers:
+            return
+        changes: Changes = {}
+        for checkpoint in checkpoints:
+            changes.update(checkpoint.changes)
+        measurement = CommitMeasurement(
+            took_s=time.monotonic() - began_s,
+            state_bytes=stored_bytes(changes.values()),
+            result_bytes=stored_bytes([ending.data for ending in update.endings.values()]),
+            checkpoints=(checkpoints[0].number, checkpoints[-1].number),
+            costs=[checkpoint.cost for checkpoint in checkpoints if checkpoint.cost is not None],
+            op_id=self.current.last_op_id,
+        )
+        self.current.meter.committed(measurement)
 
     # -- for a `CommitGroup` that has the duty to commit --------------------------------------------------------------
 
     def prepare_small(self) -> SmallCommit | None:
-        """Returns None if the next commit has to be made alone. Changes nothing that such a commit would miss."""
+        """Returns the next commit for the group to send, or None if that commit has to be made alone. The checkpoints
+        stay in the queue, so `commit_alone` can still commit them."""
         with contextlib.suppress(Exception):  # a commit that is made alone meets the same error, and handles it
-            if not _is_small(checkpoints := self._front()):
+            checkpoints = self._front()
+            if not _is_small(checkpoints):
                 return None
             if not any(checkpoint.writes for checkpoint in checkpoints):
                 head, encoded = self.current.prepare({}, ())
@@ -548,12 +601,16 @@ class Committer:
             self._hand_over()
 
     def _was_applied(self, sent: SmallCommit) -> bool:
-        """Goes on as `CurrentInstance.write` or `compare` would after the same failure."""
-        ending, sent.failure = BodyEnding(failure=sent.failure), None
+        """Returns whether a group's commit was applied, if that was a write with an unknown outcome. Otherwise raises
+        the commit's failure, as `CurrentInstance.write` or `compare` would."""
+        # A `BodyEnding` raises the failure without a reference cycle, which would keep the discarded object.
+        ending = BodyEnding(failure=sent.failure)
+        sent.failure = None
         is_unknown = isinstance(ending.failure, OperationError) and ending.failure.outcome == "unknown"
         if sent.head is None or not is_unknown or _are_reads(sent.checkpoints):
-            ending.unwrap()
-        if is_applied := self.current.settle_unknown_commit(str(sent.head)):
+            ending.unwrap()  # raises
+        is_applied = self.current.settle_unknown_commit(str(sent.head))
+        if is_applied:
             self._measure(sent.checkpoints, sent.update, sent.began_s)
         return is_applied
 

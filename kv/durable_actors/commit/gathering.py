@@ -28,7 +28,8 @@ class Gathering:
 
     def __init__(self, queue: Sized, lock: threading.Lock, gap_s_max: float = GAP_S_MAX) -> None:
         self._gap_s_max = gap_s_max
-        self._queue, self._complete = queue, threading.Condition(lock)
+        self._queue = queue
+        self._complete = threading.Condition(lock)
         self.expected_count = 1
         """The number of callers for which the next commit waits. The code that commits sets this to the length of the
         queue at the end of a commit, that commit's own callers included. So a single caller never waits."""
@@ -50,6 +51,8 @@ class Gathering:
         self._last_arrival_s = time.monotonic()
         deadline_s = self._last_arrival_s + GAPS * self._gap_s
         while len(self._queue) < self.expected_count:
-            if (wait_s := min(self._last_arrival_s + self._gap_s, deadline_s) - time.monotonic()) <= 0:
+            until_s = min(self._last_arrival_s + self._gap_s, deadline_s)
+            wait_s = until_s - time.monotonic()
+            if wait_s <= 0:
                 return
             self._complete.wait(wait_s)

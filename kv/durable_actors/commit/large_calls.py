@@ -31,7 +31,8 @@ def hash_of(call_id: str) -> bytes:
 def hashes_in(data: bytes) -> list[bytes]:
     """Splits a stored value into its hashes, and leaves out those that are all zeros. remembered_calls.py also uses
     this for the reserve key, which releases 1.x padded with zeros."""
-    return [each for start in range(0, len(data), HASH_BYTES) if any(each := data[start : start + HASH_BYTES])]
+    hashes = [data[start : start + HASH_BYTES] for start in range(0, len(data), HASH_BYTES)]
+    return [call_hash for call_hash in hashes if any(call_hash)]
 
 
 class LargeCalls:
@@ -54,17 +55,20 @@ class LargeCalls:
 
     def prepare(self, hashes: Iterable[bytes]) -> Changes:
         """Returns the changes that add these hashes, and remove the oldest pages beyond `keep`. Changes no memory."""
-        if not (new := [each for each in dict.fromkeys(hashes) if each not in self._hashes]):
+        new_hashes = [call_hash for call_hash in dict.fromkeys(hashes) if call_hash not in self._hashes]
+        if not new_hashes:
             return {}
-        first, last = next(iter(self._pages), 0), next(reversed(self._pages), 0)
+        first_number = next(iter(self._pages), 0)
+        last_number = next(reversed(self._pages), 0)
         page_bytes = PAGE_CALLS * HASH_BYTES
         # The new hashes fill up the last page, and continue on new pages.
-        tail = self._pages.get(last, b"") + b"".join(new)
-        pages: dict[int, Any] = {
-            last + start // page_bytes: tail[start : start + page_bytes] for start in range(0, len(tail), page_bytes)
-        }
-        surplus_pages = (len(self._hashes) + len(new) - self._keep) // PAGE_CALLS
-        pages |= dict.fromkeys(range(first, first + min(surplus_pages, REMOVED_AT_ONCE)), MISSING)
+        tail = self._pages.get(last_number, b"") + b"".join(new_hashes)
+        pages: dict[int, object] = {}
+        for number, start in enumerate(range(0, len(tail), page_bytes), last_number):
+            pages[number] = tail[start : start + page_bytes]
+        surplus_pages = (len(self._hashes) + len(new_hashes) - self._keep) // PAGE_CALLS
+        for number in range(first_number, first_number + min(surplus_pages, REMOVED_AT_ONCE)):
+            pages[number] = MISSING
         return {f"{LARGE_CALLS}{number:016x}": page for number, page in pages.items()}
 
     def apply(self, changes: Changes) -> None:

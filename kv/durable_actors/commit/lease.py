@@ -45,8 +45,8 @@ class LeaseTiming:
             self.sleep(left_s)
 
 
-NO_LEASE: Final = LeaseTiming(0, 0)
-ON_RAY = LeaseTiming(ACTOR_LEASE_S if COUNTS_SLEEP else 0, ACTOR_LEASE_WAIT_S)
+NO_LEASE: Final = LeaseTiming(lease_s=0, wait_s=0)
+ON_RAY = LeaseTiming(lease_s=ACTOR_LEASE_S if COUNTS_SLEEP else 0, wait_s=ACTOR_LEASE_WAIT_S)
 """The timing with a real store. If this system's clock stops while the machine sleeps, a process could overrun its
 lease without noticing. Such a process takes no lease, but still waits for the leases of others."""
 IN_MEMORY = NO_LEASE

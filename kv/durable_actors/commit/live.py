@@ -56,8 +56,7 @@ AUTOSAVE_S: Final = 1.0
 
 _BY_ID: Final = weakref.WeakValueDictionary[int, "LiveObject"]()
 """The `LiveObject` of each object of a user's class, by `id()`. Storing the link as an attribute of the user's object
-would make it show in
-`vars(self)` and `__getstate__`."""
+would make it show in `vars(self)` and `__getstate__`."""
 
 
 def live_object_of(actor: object) -> LiveObject | None:
@@ -163,9 +162,12 @@ class LiveObject:
         `deferred`: changes that the start could not write because the store was full, as when a loaded attribute now
         pickles to other bytes. Dirty checks compare with the new bytes, and would never find these changes again. So
         they are kept, and committed with the first change that a dirty check does find."""
-        self._tracker, self.committer, self._deferred_changes = tracker, committer, deferred
+        self._tracker = tracker
+        self.committer = committer
+        self._deferred_changes = deferred
         self._class_containers = ClassContainers(type(self.actor))
-        self.unsent, self._author = StateCheckpoint(), None
+        self.unsent = StateCheckpoint()
+        self._author = None
         self.constructor.close()
         self._unscheduled = set()
         self._release_references()
@@ -263,13 +265,15 @@ class LiveObject:
         Suppose that calls A and B are open, and A runs `self.work` through `run_in_executor` or a `Thread`. Neither
         passes context variables on, so the thread cannot tell which call has started it. Both A and B then count as
         authors. Otherwise a commit could hold the changes without A's record, and A would run again after a crash."""
-        calls, is_thread, thread = [self.scheduler.call], not is_on_event_loop(), threading.get_ident()
+        calls = [self.scheduler.call]
+        is_thread = not is_on_event_loop()
+        thread_id = threading.get_ident()
         # Only the outermost method of a thread guesses. The methods that it invokes are covered by that guess.
-        guesses_callers = is_thread and not self.scheduler.has_scope and thread not in self._possible_callers
+        guesses_callers = is_thread and not self.scheduler.has_scope and thread_id not in self._possible_callers
         if guesses_callers:
-            self._possible_callers[thread] = self.scheduler.open_calls()
-            self._pool_starters[thread] = self._last_call
-            calls += self._possible_callers[thread]
+            self._possible_callers[thread_id] = self.scheduler.open_calls()
+            self._pool_starters[thread_id] = self._last_call
+            calls += self._possible_callers[thread_id]
         if is_thread:
             self._in_threads += calls
         self._unscheduled.update(calls)
@@ -278,10 +282,12 @@ class LiveObject:
             yield
         finally:
             self._unscheduled.update(calls)
-            for call in calls if is_thread else ():
-                self._in_threads.remove(call)
+            if is_thread:
+                for call in calls:
+                    self._in_threads.remove(call)
             if guesses_callers:
-                del self._possible_callers[thread], self._pool_starters[thread]
+                del self._possible_callers[thread_id]
+                del self._pool_starters[thread_id]
             self._schedule_autosave()
 
     def find_changes(self, waiting: ActorCall) -> bool:
@@ -303,7 +309,8 @@ class LiveObject:
         # after `self.x` was pickled, so the thread's call is an author in both dirty checks.
         unscheduled_so_far, self._unscheduled = self._unscheduled, set()
         self._unscheduled.update(self._in_threads)
-        authors, had_threads = self._authors(unscheduled_so_far), bool(self._in_threads)
+        authors = self._authors(unscheduled_so_far)
+        had_threads = bool(self._in_threads)
         if self._threads.poll(self._author):
             had_threads = True
             if self._threads.running:
@@ -357,11 +364,13 @@ class LiveObject:
 
         Such a value is a change by background work. In the first dirty check, a call that merely waits would have
         become its author."""
-        everywhere, self._is_poll_due = self._is_poll_due, False
+        everywhere = self._is_poll_due
+        self._is_poll_due = False
         if self.codec.references.poll(everywhere=everywhere):
             for entries in self._tracker.tables():
                 entries.note_ready_references()
-            if changes := self.take_measured(self._tracker, self._unscheduled.copy()):
+            changes = self.take_measured(self._tracker, self._unscheduled.copy())
+            if changes:
                 self.unsent.changes |= self._deferred_changes | changes
                 self._deferred_changes = {}
                 for author in (self.scheduler.background, *self._unscheduled.copy()):
@@ -379,7 +388,8 @@ class LiveObject:
     def _only_signals(self, changes: Changes) -> bool:
         """Whether only the queues and events of threads have changed. That deserves no warning: a thread has to use
         them outside `kv.atomic`, because it could not wait for them inside."""
-        signals = {name for name, x in all_attributes(self.actor).items() if kind_of(x) is TypeKind.THREAD_SIGNAL}
+        attributes = all_attributes(self.actor)
+        signals = {name for name, value in attributes.items() if kind_of(value) is TypeKind.THREAD_SIGNAL}
         return all(path.removeprefix(ATTRIBUTES) in signals for path in changes)
 
     def _call_that_ran(self) -> ActorCall | None:
@@ -396,10 +406,13 @@ class LiveObject:
         """Returns the calls that may have changed the state since the last dirty check. `earlier`: calls that the
         caller has just taken out of `_unscheduled`, and that still count. Unscheduled code of a call that has ended
         counts as background work."""
-        if not (earlier or self._unscheduled):
-            return set() if self._author is None else {self._author}
-        authors = {call if call.is_open else self.scheduler.background for call in self._unscheduled.union(earlier)}
-        return authors if self._author is None else authors | {self._author}
+        authors: set[ActorCall] = set()
+        if earlier or self._unscheduled:
+            for call in self._unscheduled.union(earlier):
+                authors.add(call if call.is_open else self.scheduler.background)
+        if self._author is not None:
+            authors.add(self._author)
+        return authors
 
     def _note_change(self, author: ActorCall) -> None:
         """Notes that the next checkpoint holds a change by `author`. A call's first change also adds its partial
@@ -424,7 +437,8 @@ class LiveObject:
     def require_commit(self) -> list[ActorCall]:
         """Makes the calls of the running code wait for their commit, even with write-behind. Returns these
         calls."""
-        calls = [x for x in (self.scheduler.call, *self._possible_callers.get(threading.get_ident(), ())) if x.is_open]
+        possible_callers = self._possible_callers.get(threading.get_ident(), ())
+        calls = [call for call in (self.scheduler.call, *possible_callers) if call.is_open]
         for call in calls:
             call.needs_commit = True
         return calls
@@ -443,7 +457,8 @@ class LiveObject:
 
     def find(self, call_id: str) -> tuple[RecordedEnding | None, bool]:
         """Returns the latest ending with this id, or None, and whether it is committed."""
-        if (unsent := self.unsent.endings.get(call_id)) is not None or self.constructor.is_open:
+        unsent = self.unsent.endings.get(call_id)
+        if unsent is not None or self.constructor.is_open:  # during the start, there is no committer yet
             return unsent, False
         return self.committer.find(call_id)
 
@@ -547,7 +562,8 @@ class LiveObject:
             self._author = None
             has_work = self.scheduler.background in self.unsent.authors
             checkpoint = self.checkpoint(timer) if has_work else None
-            fetched = [each for each in self.codec.references.unsaved() if each.outcome is not None]
+            # The state's `ObjectRef`s whose value or error has arrived, and is not known to be committed.
+            fetched = [reference for reference in self.codec.references.unsaved() if reference.outcome is not None]
         finally:
             self.scheduler.mutex.release()
         if checkpoint is not None:
@@ -556,7 +572,9 @@ class LiveObject:
             await self.committer.drain(waiter)  # a call's earlier checkpoint may hold these outcomes
             for reference in fetched:
                 reference.is_unsaved = False
-        self._is_autosave_scheduled, timer.failure = False, None
+        self._is_autosave_scheduled = False
+        timer.failure = None
         may_change_again = self._unscheduled or self.codec.references.unsaved()
-        if may_change_again or self.scheduler.background in (self._author, *self.unsent.authors.copy()):
+        recent_authors = (self._author, *self.unsent.authors.copy())  # other code may have run during the waits
+        if may_change_again or self.scheduler.background in recent_authors:
             self._schedule_autosave()

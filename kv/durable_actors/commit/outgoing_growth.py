@@ -17,13 +17,13 @@ from raft_actors.kv.protocol.conditions import MISSING
 
 def outgoing_growth_bytes(store: Client, outgoing: Sequence[Outgoing]) -> int:
     """Returns the growth of the stored values, which is negative if they shrink. Raises the errors of a read."""
-    replaced_keys = {each.key for each in outgoing if isinstance(each, KeyChange) and each.may_replace}
+    replaced_keys = {write.key for write in outgoing if isinstance(write, KeyChange) and write.may_replace}
     new_bytes_by_key: dict[str, int] = {}
     other_bytes = 0
-    for each in outgoing:
-        if isinstance(each, KeyChange) and each.key in replaced_keys:
+    for write in outgoing:
+        if isinstance(write, KeyChange) and write.key in replaced_keys:
             # Only the last change of a key takes effect.
-            new_bytes_by_key[each.key] = 0 if each.value is MISSING else each.size_bytes
+            new_bytes_by_key[write.key] = 0 if write.value is MISSING else write.size_bytes
         else:
-            other_bytes += each.size_bytes
+            other_bytes += write.size_bytes
     return other_bytes + sum(new_bytes_by_key.values()) - stored_value_bytes(store, list(replaced_keys))

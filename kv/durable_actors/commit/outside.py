@@ -51,7 +51,10 @@ class HeadReader:
 
     def __init__(self, store: Client, key: str, abandoned_s: float = ABANDONED_S) -> None:
         self._abandoned_s = abandoned_s
-        self._store, self._key, self._keys, self._timing = store, key, ActorKeys(key), timing_of(store, key)
+        self._store = store
+        self._key = key
+        self._keys = ActorKeys(key)
+        self._timing = timing_of(store, key)
         self._mark: Versioned[Any] | None = None
         """The last mark that was found."""
         self._abandoned_at_s = 0.0
@@ -65,9 +68,12 @@ class HeadReader:
             # This opens no pickle, because a state with damaged keys has to be deleted too.
             head, manifest = read_together(self._store, [self._keys.head, self._keys.manifest])
             now_s = self._timing.now_s()
-            if is_marked(head) and head != self._mark:
-                self._mark, self._abandoned_at_s = head, now_s + self._abandoned_s
-            if not is_marked(head) or now_s >= self._abandoned_at_s:
+            if not is_marked(head):
+                return head, manifest
+            if head != self._mark:
+                self._mark = head
+                self._abandoned_at_s = now_s + self._abandoned_s
+            if now_s >= self._abandoned_at_s:
                 return head, manifest
             if now_s >= until_s:
                 raise Timeout(
@@ -86,7 +92,8 @@ class OutsideWriter:
     def __init__(self, store: Client, key: str, *, waits_for_mark: bool = True) -> None:
         """Changes nothing. `waits_for_mark`: False if this writer may overwrite another writer's mark at once."""
         self.keys: Final = ActorKeys(key)
-        self._store, self._timing = store, timing_of(store, key)
+        self._store = store
+        self._timing = timing_of(store, key)
         # Suppose that a dead writer has left a mark, and the client's timeout is below `ABANDONED_S`. Each new attempt
         # watches the mark afresh, so every attempt would time out. So a mark counts as abandoned after at most half of
         # the timeout.
@@ -96,10 +103,10 @@ class OutsideWriter:
         self.versions = {self.keys.manifest: 0 if self.manifest is None else self.manifest.version}
         """The version that each of these keys must have at the next commit; 0: the key must be missing."""
         # A busy instance changes the head with each commit, so the head is not compared. Each start and each mark
-        # rewrites the manifest, so while that is unchanged, the head names the same instance. The exception is a state
-        # without a manifest: its first start writes only the head, so the head has to be compared. An entity may take
-        # the head without the manifest too. It has no lease, so it only matters that this writer's head differs from
-        # all that an instance writes, and not which instance it names.
+        # rewrites the manifest, so while that is unchanged, the head names the same instance. There are two exceptions:
+        # - The first start of a state without a manifest writes only the head. So there the head has to be compared.
+        # - An entity may take the head without rewriting the manifest. An entity has no lease, so it only matters that
+        #   this writer's head differs from all that an instance writes, and not which instance the head names.
         if self.manifest is None:
             self.versions[self.keys.head] = 0 if self.head is None else self.head.version
         self.mark_change: dict[str, Any] = {}
@@ -115,10 +122,11 @@ class OutsideWriter:
         mark = {self.keys.head: head_from_outside(self.head, MARKED, time_of_day_s(self._store))}
         with self.transaction() as transaction:
             allow_overdraft(transaction)  # a head of release 1.0.0, or a damaged one, is shorter than its mark
-            add_changes(
-                transaction, mark if self.manifest is None else {**mark, self.keys.manifest: self.manifest.value}
-            )
-        self.versions[self.keys.head], self.mark_change = transaction.versions[self.keys.head], mark
+            add_changes(transaction, mark)
+            if self.manifest is not None:  # a new version makes a concurrent start or writer fail
+                add_changes(transaction, {self.keys.manifest: self.manifest.value})
+        self.versions[self.keys.head] = transaction.versions[self.keys.head]
+        self.mark_change = mark
         self._lease_end_s = self._timing.now_s() + self._timing.wait_s
 
     def commit(self, changes: Mapping[str, Any]) -> dict[str, int]:
@@ -134,4 +142,4 @@ class OutsideWriter:
         with self._store.transaction() as transaction:
             add_conditions(transaction, self.versions)
             yield transaction
-        self.versions |= {key: x for key, x in transaction.versions.items() if key in self.versions}
+        self.versions |= {key: version for key, version in transaction.versions.items() if key in self.versions}

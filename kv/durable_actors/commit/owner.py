@@ -124,6 +124,10 @@ class OutageWait:
         time.sleep(self._backoff.next_pause())
 
 
+def _has_no_unsaved_answers() -> bool:
+    return False
+
+
 class CurrentInstance:
     """This process's connection to the store, and what the process has last written to the head."""
 
@@ -167,9 +171,9 @@ class CurrentInstance:
         self.has_gone_back = False
         """Whether `require_latest` has found that a restore or a deletion has undone this instance's last applied
         write. Only a warning depends on this (calls/lifecycle.py)."""
-        self.has_unsaved_answers: Callable[[], object] = bool
+        self.has_unsaved_answers: Callable[[], object] = _has_no_unsaved_answers
         """Returns a true value if giving up in an outage would lose calls that have been answered, as with
-        write-behind. The default, `bool`, returns False."""
+        write-behind."""
         self.may_lack_records = False
         """Whether a deletion or a copy may have replaced the state since this actor first loaded it. The records of the
         actor's earlier calls are then gone, so a retry without a record may have run before (calls/instance.py)."""
@@ -215,15 +219,18 @@ class CurrentInstance:
         it is the head's present version, or 0 if the head is missing."""
         if self._replaced_message is not None:
             raise ActorReplaced(self._replaced_message)
-        if not (own_began := self._last_sent.began or self._first_attempt_version):
+        own_began = self._last_sent.began or self._first_attempt_version
+        if own_began == 0:
             return None  # a new instance counts as the latest, whatever the head says
         head = None if found is None else ActorHead.decode(found)
         if head is not None and head.instance != self._last_sent.instance and head.began >= own_began:
             self.yield_to(head)
         # The head is missing, or names this instance or an earlier one. So this instance may take the head.
-        if self.has_begun and not self._holds_last_write(head):
+        if not self.has_begun:
+            return None
+        if not self._holds_last_write(head):
             self.has_gone_back = True
-        return _version(found) if self.has_begun else None
+        return _version(found)
 
     def _holds_last_write(self, head: ActorHead | None) -> bool:
         """Whether the stored `head` is this instance's last applied write, or a later write of this instance."""
@@ -248,11 +255,13 @@ class CurrentInstance:
             B tries again             C's 20 is not below 11, so B ends
 
         Only the first failure is noted. A `take` that gets no answer is such a failure too."""
-        self._first_attempt_version = self._first_attempt_version or version
+        if self._first_attempt_version == 0:
+            self._first_attempt_version = version
 
     def yield_to(self, successor: ActorHead) -> NoReturn:
         """Ends this instance, because `successor` has taken the state. Raises `ActorReplaced`, if the process lives."""
-        self._replaced_message = str(error := self._step_down(self.key, successor))
+        error = self._step_down(self.key, successor)
+        self._replaced_message = str(error)
         raise error
 
     def take(self, head_version: int | None, manifest: Versioned[Any] | None) -> None:
@@ -357,7 +366,9 @@ class CurrentInstance:
             finally:
                 del failure  # its traceback holds this frame, and such a cycle would keep the discarded object
         self.require_store()
-        (outage := outage or OutageWait(self._settings.store)).pause(failure)
+        if outage is None:
+            outage = OutageWait(self._settings.store)
+        outage.pause(failure)
         return outage
 
     def write(
@@ -369,9 +380,10 @@ class CurrentInstance:
         Once the commit may have been sent, this method waits through any outage to learn the outcome. Raises
         `HeadChanged`, or an `OperationError` after which the commit is known not to be applied."""
         self.outwait_earlier_leases()
-        items = [each for each in outgoing if isinstance(each, OutgoingItem)]
-        changes, outage = {**changes, **_last_changes(outgoing)}, None
+        items = [item for item in outgoing if isinstance(item, OutgoingItem)]
+        changes = {**changes, **_last_changes(outgoing)}
         conditions = _conditions(outgoing)
+        outage = None
         while True:
             head = self._next_head()
             try:
@@ -382,6 +394,7 @@ class CurrentInstance:
                     commit = partial(self._commit_if, versions, head, changes)
                 self.connection.making_space(partial(commit, may_overdraw=may_overdraw))
                 self.last_op_id = LAST_OP_ID.get()
+                return
             except HeadChanged:
                 if not conditions:
                     raise
@@ -391,17 +404,17 @@ class CurrentInstance:
                 self.last_op_id = LAST_OP_ID.get()
                 if failure.outcome == "not_done":
                     outage = self._pause_or_raise(failure, outage)
-                    continue
-                if not self.settle_unknown_commit(head):
-                    continue
-            return
+                elif self.settle_unknown_commit(head):
+                    return
+                # The commit was not applied, and never will be. So send it again.
 
     def prepare(self, changes: Mapping[str, Any], outgoing: Sequence[Outgoing]) -> tuple[str | None, EncodedCommit]:
         """Returns what `write` would send, or without any changes what `compare` would, for a caller that sends it
         itself. The first element is the head's value in that commit, if any. `outgoing` has no queue items."""
         if not (changes or outgoing) and self.has_begun:
             return None, EncodedCommit(list(self._if_head_unchanged().items()))
-        versions, head = self._if_head_unchanged() | _conditions(outgoing), self._next_head()
+        versions = self._if_head_unchanged() | _conditions(outgoing)
+        head = self._next_head()
         changes = {self.keys.head: head, **changes, **_last_changes(outgoing)}
         return head, EncodedCommit.of(self.store, versions, changes)
 
@@ -446,7 +459,8 @@ class CurrentInstance:
         the two writes applies. If the barrier succeeds, the commit can never apply, and the caller may send it again.
         If the barrier fails, the head shows which write applied: the commit, or an earlier try of the barrier. If the
         head shows neither, the outcome stays unknown, and this method raises `HeadChanged`."""
-        barrier, outage = self._next_head(), OutageWait(self._settings.store)
+        barrier = self._next_head()
+        outage = OutageWait(self._settings.store)
         while True:
             try:
                 try:
@@ -458,7 +472,8 @@ class CurrentInstance:
             except Superseded:  # this store will never answer, and its successor may have the commit
                 raise HeadChanged(is_in_doubt=True) from None
             except (OperationError, UnknownStore) as failure:
-                if (scope := scope_of(self.store)) is not None and scope.has_ended:  # a test's store never comes back
+                scope = scope_of(self.store)
+                if scope is not None and scope.has_ended:  # a test's store never comes back
                     raise HeadChanged(is_in_doubt=True) from None
                 outage.pause(failure)
         if found is None or found.value not in (sent, barrier):
@@ -468,17 +483,22 @@ class CurrentInstance:
 
 
 def _conditions(outgoing: Sequence[Outgoing]) -> dict[str, int]:
-    return {x.key: x.if_version for x in outgoing if type(x) is KeyChange and x.if_version is not None}
+    """Returns the versions that keys outside the state must have at the commit."""
+    versions = {}
+    for change in outgoing:
+        if type(change) is KeyChange and change.if_version is not None:
+            versions[change.key] = change.if_version
+    return versions
 
 
 def _last_changes(outgoing: Sequence[Outgoing]) -> dict[str, Any]:
     """Returns the last change of each key. The keys are in the order of those changes, because the store assigns
     versions in that order."""
     last: dict[str, Any] = {}
-    for each in outgoing:
-        if isinstance(each, KeyChange):
-            last.pop(each.key, None)
-            last[each.key] = each.value
+    for change in outgoing:
+        if isinstance(change, KeyChange):
+            last.pop(change.key, None)
+            last[change.key] = change.value
     return last
 
 

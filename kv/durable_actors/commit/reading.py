@@ -39,7 +39,8 @@ def read_generation(
     with its generation, as in "5f0c1d2e3a4b/a/count"."""
     prefix = keys.data if with_records else keys.prefix(manifest.fields_generation)
     with read_at_one_moment(store, prefix) as read:
-        stored, write_number = read.values(), read.write_number
+        stored = read.values()
+        write_number = read.write_number
     if read_manifest(store, keys) != manifest:
         return None
     return StateAtWrite(manifest, committed_paths(keys, manifest, stored, prefix), write_number)

@@ -53,7 +53,8 @@ RESERVE_CALLS: Final = 1024
 def inline_result_bytes() -> int:
     """A result up to this size is surely not in Ray's object store. This is only half of Ray's limit, because Ray's
     encoding of a result may be larger than the one that is measured here."""
-    return inline_limits()[0] // 2
+    result_bytes_max, _ = inline_limits()
+    return result_bytes_max // 2
 
 
 @dataclass(slots=True)
@@ -145,13 +146,20 @@ class RememberedCalls:
         """`stored`: the records' generation, by path. `now_s`, here and in the other methods: the time by a monotonic
         clock. `committed_s`: when the state was last committed, in seconds since 1970; None for a new state.
         `loaded_s`: the present time, in seconds since 1970. Raises `ValueUnreadable`."""
-        inactive_s = max(0, loaded_s - committed_s) if self._AGES_WHILE_INACTIVE and committed_s is not None else 0
+        inactive_s = 0
+        if self._AGES_WHILE_INACTIVE and committed_s is not None:
+            inactive_s = max(0, loaded_s - committed_s)
         names = sorted(path for path in stored if path != RESERVE and not path.startswith(RESULTS))
         found = [self._decode(name, stored) for name in names]
         self._settings = settings
-        self._last_number = found[-1].number if found else 0
-        self._start_ms = found[-1].age_ms + 1 + int(1000 * inactive_s) if found else 0
+        self._last_number = 0
+        self._start_ms = 0
         """The actor's age when this instance loaded."""
+        if found:
+            newest = found[-1]
+            self._last_number = newest.number
+            # The added 1 gives each instance a `start_ms` of its own, by which `_queue_of` recognises its records.
+            self._start_ms = newest.age_ms + 1 + int(1000 * inactive_s)
         self._loaded_s = now_s
         self._endings: dict[str, RecordedEnding] = {}
         """The latest ending in the records, by the call's id."""
@@ -160,7 +168,7 @@ class RememberedCalls:
         self._separate_bytes = 0
         self._open_endings: dict[str, RecordedEnding] = {}
         """The partial endings of this instance's calls, by id. These calls are still open, and are never forgotten."""
-        self._reserve = {each: RecordedEnding("returned") for each in hashes_in(stored.get(RESERVE, b""))}
+        self._reserve = {call_hash: RecordedEnding("returned") for call_hash in hashes_in(stored.get(RESERVE, b""))}
         """The calls for which a full store took no record, by the hash of their id, oldest first."""
         self._large_calls = LargeCalls(stored, settings.keep_large_calls)
         self._inline_bytes = inline_result_bytes()
@@ -168,27 +176,39 @@ class RememberedCalls:
         """The hashes of the calls that may have large results, and that a full store has kept out of `_large_calls`.
         The next commit with a record adds them. A loaded reserve does not say which results were large, so all its
         hashes count."""
-        self._series = [Series(calls_max=self._KEEP_FACTOR * settings.keep_calls) for _ in range(2)]
-        """Index 0 has the calls that are identified by Ray's task id, and index 1 has the `once` calls. The former can
-        be very many: a generator's call has a record even if it only reads, and with write-behind every read has one.
-        In a single series, those records would push out the records of the `once` calls."""
+        calls_max = self._KEEP_FACTOR * settings.keep_calls
+        self._once_series = Series(calls_max=calls_max)
+        self._task_series = Series(calls_max=calls_max)
+        """The calls that are identified by Ray's task id. They can be very many: a generator's call has a record even
+        if it only reads, and with write-behind every read has one. In a single series, those records would push out the
+        records of the `once` calls."""
+        self._remember_loaded(found)
+        self.repairs: Final = self._find_repairs(stored)
+        """What the start has to write, by path: it removes results that no record uses, and a reserve's padding."""
+
+    def _remember_loaded(self, found: list[CallsRecord]) -> None:
         # Suppose that instances have loaded at the ages 0 and 50, and this one at 90. `keep_after_start_s` then counts
         # from 50 for the first instance's records, and from 90 for the second's: `next_start_ms` is {0: 50, 50: 90}.
         # If it always counted from the latest load, frequent restarts would keep a record for ever.
         starts_ms = [*dict.fromkeys(record.start_ms for record in found), self._start_ms]
         next_start_ms = dict(pairwise(starts_ms))
         for record in found:
-            self._keep(record, next_start_ms[record.start_ms] + 1000 * settings.keep_after_start_s)
+            self._keep(record, next_start_ms[record.start_ms] + 1000 * self._settings.keep_after_start_s)
             self._remember(record)
-        used = {path for ending in self._separate_results for path in ending.paths}
-        self.repairs: Final[Changes] = {
-            path: MISSING
-            for path in stored
-            if path.startswith(RESULTS) and not path.startswith(LARGE_CALLS) and path not in used
-        }
-        """What the start has to write, by path: it removes results that no record uses, and a reserve's padding."""
-        if stored.get(RESERVE, b"") != (hashes := b"".join(self._reserve)):
-            self.repairs[RESERVE] = hashes or MISSING
+
+    def _find_repairs(self, stored: Mapping[str, Any]) -> Changes:
+        used_paths: set[str] = set()
+        for ending in self._separate_results:
+            used_paths.update(ending.paths)
+        repairs: Changes = {}
+        for path in stored:
+            is_result = path.startswith(RESULTS) and not path.startswith(LARGE_CALLS)
+            if is_result and path not in used_paths:
+                repairs[path] = MISSING
+        unpadded_reserve = b"".join(self._reserve)
+        if stored.get(RESERVE, b"") != unpadded_reserve:
+            repairs[RESERVE] = unpadded_reserve or MISSING
+        return repairs
 
     def _decode(self, name: str, stored: Mapping[str, Any]) -> CallsRecord:
         return CallsRecord.decode(name, stored)
@@ -209,27 +229,30 @@ class RememberedCalls:
         """Returns the ending of the call with this id, or None. If only a hash is known, the ending has no result."""
         # The reserve comes first. A resumable call may have a partial record, and then have ended in a full store. That
         # older record would let the call run again.
-        found = (self._reserve and self._reserve.get(hash_of(call_id))) or self._endings.get(call_id)
-        return RecordedEnding("returned") if found is None and call_id in self._large_calls else found
+        if self._reserve:
+            found = self._reserve.get(hash_of(call_id))
+            if found is not None:
+                return found
+        found = self._endings.get(call_id)
+        if found is None and call_id in self._large_calls:
+            return RecordedEnding("returned")
+        return found
 
     # -- preparing a commit, which may still be rejected --------------------------------------------------------------
 
     def prepare(self, endings: Mapping[str, RecordedEnding], now_s: float) -> RecordsUpdate:
         """Returns the update that records these endings, and keeps the records within their bounds."""
-        age_ms, keep_calls = self._age_ms(now_s), self._settings.keep_calls
-        surplus = chain(*[series.surplus(age_ms, keep_calls) for series in reversed(self._series)])
-        expired = list(islice(surplus, FORGOTTEN_AT_ONCE * (1 + len(endings) // RECORD_CALLS_MAX)))
-        # A call that is still open must stay remembered, so its partial ending moves into a new record.
-        still_open = {
-            each: replace(self._open_endings[each])
-            for record in expired
-            for each in record.endings
-            if each in self._open_endings
-        }
-        update = RecordsUpdate(endings=endings, expired=expired)
-        for record in expired:
+        age_ms = self._age_ms(now_s)
+        update = RecordsUpdate(endings=endings, expired=self._expired_records(age_ms, len(endings)))
+        # A call that is still open must stay remembered, so a copy of its partial ending moves into a new record.
+        still_open = {}
+        for record in update.expired:
             update.changes[record.name] = MISSING
-            update.dropped += [ending for ending in record.endings.values() if ending.paths]
+            for call_id, ending in record.endings.items():
+                if ending.paths:
+                    update.dropped.append(ending)
+                if call_id in self._open_endings:
+                    still_open[call_id] = replace(self._open_endings[call_id])
         free_bytes = self._settings.keep_bytes
         for batch in self._batches({**still_open, **endings}):
             record = CallsRecord(self._last_number + 1 + len(update.added), age_ms, self._start_ms, batch)
@@ -237,15 +260,28 @@ class RememberedCalls:
             update.changes[record.name] = record.encode()
             update.added.append(record)
         self._drop_results(update, free_bytes)
-        if endings and (hashes := [*self._pending_large_hashes, *self._hashes_of_large(endings)]):
-            update.large_calls = self._large_calls.prepare(hashes)
-            update.changes |= update.large_calls
+        if endings:
+            hashes = [*self._pending_large_hashes, *self._hashes_of_large(endings)]
+            if hashes:
+                update.large_calls = self._large_calls.prepare(hashes)
+                update.changes |= update.large_calls
         return update
 
+    def _expired_records(self, age_ms: int, new_call_count: int) -> list[CallsRecord]:
+        """Returns the old records that a commit of so many calls removes."""
+        keep_calls = self._settings.keep_calls
+        surplus = chain(self._once_series.surplus(age_ms, keep_calls), self._task_series.surplus(age_ms, keep_calls))
+        new_record_count = 1 + new_call_count // RECORD_CALLS_MAX
+        return list(islice(surplus, FORGOTTEN_AT_ONCE * new_record_count))
+
     def _batches(self, endings: dict[str, RecordedEnding]) -> Iterator[dict[str, RecordedEnding]]:
-        """Yields the endings of each new record. A record belongs to one series."""
-        once_ids = [each for each, x in endings.items() if x.arguments is not None]
-        groups = ({each: endings.pop(each) for each in once_ids}, endings) if once_ids else (endings,)
+        """Yields the endings of each new record. A record belongs to one series, so the `once` calls are taken out of
+        `endings`, and come first."""
+        groups = [endings]
+        once_ids = [call_id for call_id, ending in endings.items() if ending.arguments is not None]
+        if once_ids:
+            once_endings = {call_id: endings.pop(call_id) for call_id in once_ids}
+            groups = [once_endings, endings]
         for group in groups:
             pending = iter(group.items())
             while batch := dict(islice(pending, RECORD_CALLS_MAX)):
@@ -253,19 +289,19 @@ class RememberedCalls:
 
     def _queue_of(self, record: CallsRecord) -> _Records:
         """Returns the list in which this record is kept. A record of release 2.0.0 may mix both kinds of call."""
-        is_in_once_series = any(x.arguments is not None for x in record.endings.values())
-        series = self._series[is_in_once_series]  # as an index, True is the second series
+        has_once_call = any(ending.arguments is not None for ending in record.endings.values())
+        series = self._once_series if has_once_call else self._task_series
         return series.own if record.start_ms == self._start_ms else series.found
 
     def _hashes_of_large(self, endings: Mapping[str, RecordedEnding]) -> list[bytes]:
         """Returns the hashes of the calls whose results may be in Ray's object store. That includes generators, and
         results that could not be encoded, because their sizes are unknown."""
-        return [
-            hash_of(call_id)
-            for call_id, ending in endings.items()
-            if ending.is_stream
-            or (ending.kind != "partial" and (ending.data is None or len(ending.data) > self._inline_bytes))
-        ]
+        hashes = []
+        for call_id, ending in endings.items():
+            may_be_large = ending.data is None or len(ending.data) > self._inline_bytes
+            if ending.is_stream or (may_be_large and ending.kind != "partial"):
+                hashes.append(hash_of(call_id))
+        return hashes
 
     def _store_results_separately(self, record: CallsRecord, free_bytes: int, changes: Changes) -> int:
         """Gives each result above `SMALL_RESULT_BYTES` separate keys, which are added to `changes`. A result that does
@@ -279,17 +315,19 @@ class RememberedCalls:
                 continue
             free_bytes -= len(ending.data)
             stem = self._result_stem(record, position, call_id)
-            pieces = {f"{stem}{n}": x for n, x in enumerate(split(ending.data))}
+            pieces = {f"{stem}{number}": piece for number, piece in enumerate(split(ending.data))}
             record.endings[call_id] = replace(ending, paths=tuple(pieces))
             # The result of a `once` call does not expire, because any later actor may be asked for it.
             is_once = ending.arguments is not None
-            changes.update({path: piece if is_once else Expiring(piece, ttl_s) for path, piece in pieces.items()})
+            for path, piece in pieces.items():
+                changes[path] = piece if is_once else Expiring(piece, ttl_s)
         return free_bytes
 
     def _drop_results(self, update: RecordsUpdate, free_bytes: int) -> None:
         """Drops the oldest results until the others fit into `free_bytes`."""
         size_bytes = self._separate_bytes - sum(self._separate_results[ending] for ending in update.dropped)
-        already_dropped, candidates = set(update.dropped), iter(self._separate_results)
+        already_dropped = set(update.dropped)
+        candidates = iter(self._separate_results)
         if size_bytes > free_bytes and self._DROPS_ONCE_RESULTS_LAST:
             candidates = iter(sorted(candidates, key=lambda ending: ending.arguments is not None))
         for ending in candidates:
@@ -298,23 +336,28 @@ class RememberedCalls:
             if ending not in already_dropped:
                 update.dropped.append(ending)
                 size_bytes -= self._separate_results[ending]
-        update.changes.update({path: MISSING for ending in update.dropped for path in ending.paths})
+        for ending in update.dropped:
+            for path in ending.paths:
+                update.changes[path] = MISSING
 
     def prepare_for_full_store(self, endings: Mapping[str, RecordedEnding], now_s: float) -> RecordsUpdate:
         """Returns an update that takes little space: it only writes the ids' hashes into the reserve. If the calls are
         too many, the update has records without results instead, because the reserve would soon push their hashes
         out."""
-        bare = {each: replace(ending, data=None) for each, ending in endings.items()}
+        without_results = {call_id: replace(ending, data=None) for call_id, ending in endings.items()}
+        newest: dict[bytes, RecordedEnding] = {}
         # Open calls that are in the reserve become its newest entries, so they are not pushed out. The other open calls
         # are not added: after a restart, their partial records say more than a hash does.
-        newest = {
-            hash_of(each): ending for each, ending in self._open_endings.items() if hash_of(each) in self._reserve
-        }
+        for call_id, ending in self._open_endings.items():
+            if hash_of(call_id) in self._reserve:
+                newest[hash_of(call_id)] = ending
         # An open resumable call is left out. After a restart, a hash means a finished call, which would not be resumed.
-        newest |= {hash_of(each): ending for each, ending in bare.items() if not ending.is_resumable}
+        for call_id, ending in without_results.items():
+            if not ending.is_resumable:
+                newest[hash_of(call_id)] = ending
         if len(newest) > RESERVE_CALLS // 2:
-            return replace(self.prepare(bare, now_s), is_for_full_store=True)
-        older = [(each, ending) for each, ending in self._reserve.items() if each not in newest]
+            return replace(self.prepare(without_results, now_s), is_for_full_store=True)
+        older = [(call_hash, ending) for call_hash, ending in self._reserve.items() if call_hash not in newest]
         reserve = dict([*older, *newest.items()][-RESERVE_CALLS:])
         return RecordsUpdate({RESERVE: b"".join(reserve) or MISSING}, endings, reserve=reserve, is_for_full_store=True)
 
@@ -324,7 +367,8 @@ class RememberedCalls:
         """Updates the memory, after the result of `prepare` or `prepare_for_full_store` has been committed."""
         for ending in update.dropped:
             self._separate_bytes -= self._separate_results.pop(ending)
-            ending.data, ending.paths = None, ()
+            ending.data = None
+            ending.paths = ()
         for record in update.expired:
             self._queue_of(record).drop_oldest()
             for call_id, ending in record.endings.items():

@@ -22,7 +22,6 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import islice
 from typing import Any, Final
 
 from raft_actors.errors import OperationError, RaftActorsError
@@ -74,16 +73,18 @@ class StagingArea:
         """Yields the commits of step 3 if the marker is among the `stored` keys. Otherwise yields the commits that
         remove what an interrupted step 1 has left."""
         staged = {key: value for key, value in stored.items() if key.startswith(self._prefix)}
-        if self.marker in staged:
-            for step in in_steps((key, value) for key, value in staged.items() if key.startswith(self._values)):
-                moved = {self._data + key.removeprefix(self._values): value for key, value in step.items()}
-                yield moved | dict.fromkeys(step, MISSING)
-            lists = [key for key in staged if key.startswith(self._lists)]
-            for key in lists:
-                yield from in_steps((self._data + name, MISSING) for name in json.loads(zlib.decompress(staged[key])))
-            yield dict.fromkeys([self.marker, *lists], MISSING)
-        else:
+        if self.marker not in staged:
             yield from in_steps((key, MISSING) for key in staged)
+            return
+        values = [(key, value) for key, value in staged.items() if key.startswith(self._values)]
+        for step in in_steps(values):
+            moved = {self._data + key.removeprefix(self._values): value for key, value in step.items()}
+            yield moved | dict.fromkeys(step, MISSING)
+        list_keys = [key for key in staged if key.startswith(self._lists)]
+        for key in list_keys:
+            removals = json.loads(zlib.decompress(staged[key]))
+            yield from in_steps((self._data + name, MISSING) for name in removals)
+        yield dict.fromkeys([self.marker, *list_keys], MISSING)
 
 
 def apply_changes(stored: dict[str, Any], changes: Changes) -> None:
@@ -104,12 +105,13 @@ def in_steps(changes: Iterable[tuple[str, Any]]) -> Iterator[Changes]:
         size_bytes += len(key) + _size_bytes(value)
         if len(step) >= KEYS_AT_ONCE or size_bytes >= STEP_BYTES:
             yield step
-            step, size_bytes = {}, 0
+            step = {}
+            size_bytes = 0
     if step:
         yield step
 
 
-def _size_bytes(value: Any) -> int:
+def _size_bytes(value: object) -> int:
     """An estimate, which is enough because `STEP_BYTES` is only a quarter of what a commit may hold."""
     if isinstance(value, dict):
         return _size_bytes([*value, *value.values()])
@@ -153,24 +155,32 @@ def _commit_staged(
 ) -> Changes:
     """Steps 1 and 2. Returns the staged keys."""
     removals = [key for key, value in changes.items() if value is MISSING]
-    # The results of calls need no staging: nobody reads a result until the record of its call is committed.
-    results = {key: x for key, x in changes.items() if type(x) is Expiring and _is_result(current.keys, key)}
-    # The manifest is not staged either, and neither are an entity's records, which expire. They are written in the same
-    # commit as the marker. If a record were written before the marker, and the process crashed in between, the record
-    # would answer the retry of a call whose changes are lost.
-    direct = {key: x for key, x in changes.items() if key == current.keys.manifest or type(x) is Expiring}
-    values = {key: x for key, x in changes.items() if x is not MISSING and key not in direct}
-    with_marker = {key: x for key, x in direct.items() if key not in results}
-    staged = area.stage(values, removals)
+    results: Changes = {}
+    with_marker: Changes = {}
+    to_stage: Changes = {}
+    for key, value in changes.items():
+        if type(value) is Expiring and _is_result(current.keys, key):
+            # The results of calls need no staging: nobody reads a result until the record of its call is committed.
+            results[key] = value
+        elif type(value) is Expiring or key == current.keys.manifest:
+            # The manifest is not staged either, and neither are an entity's records, which expire. They are written in
+            # the same commit as the marker. If a record were written before the marker, and the process crashed in
+            # between, the record would answer the retry of a call whose changes are lost.
+            with_marker[key] = value
+        elif value is not MISSING:
+            to_stage[key] = value
+    staged = area.stage(to_stage, removals)
+    steps = list(in_steps((results | staged).items()))
     # The last part of step 1 shares its commit with the marker.
-    *steps, last = list(in_steps({**results, **staged}.items())) or [{}]
+    last = steps.pop() if steps else {}
     # The marker's commit also removes as many keys as fit. In a full store, that frees space for the lists of removals.
-    early_removals = dict.fromkeys(islice(removals, max(0, COMMIT_KEYS_MAX - len(last) - len(items))), MISSING)
+    spare_key_count = max(0, COMMIT_KEYS_MAX - len(last) - len(items))
+    early_removals = dict.fromkeys(removals[:spare_key_count], MISSING)
     written: list[str] = []
     try:
         for step in steps:
             current.write(step, may_overdraw=may_overdraw)
-            written += step
+            written.extend(step.keys())
         current.write({**last, **early_removals, **with_marker, area.marker: True}, items, may_overdraw=may_overdraw)
     except OUTAGES:  # nothing more is written before the next load, which removes the staged keys
         raise
