@@ -44,20 +44,31 @@ def delete_abandoned(store: Client, process: Process) -> None:
     If 1,000 actors start together, each should not ask Ray about all the others. So one pass asks only about the
     `ASKED_MAX` actors whose ids follow this actor's id. Ids are random, so different actors ask about different ones.
     Another pass follows only if this pass has deleted a state."""
-    prefix, has_deleted = MANIFESTS + UNNAMED, True
+    has_deleted = True
     with contextlib.suppress(RaftActorsError):  # the next unnamed actor tries again
         while has_deleted:
-            after = store.scan_iter(prefix, start_after=prefix + process.actor_id, limit=ASKED_MAX)
-            every = chain(after, store.scan_iter(prefix, limit=ASKED_MAX))  # wraps around to the first ids
-            # The key of an unnamed object outside Ray has the same prefix, but is no actor id.
-            of_actors = (each for each in every if re.fullmatch("[0-9a-f]{32}", each[0].removeprefix(prefix)))
             abandoned = {}
-            for name, value in dict(islice(of_actors, ASKED_MAX)).items():
-                actor_id = name.removeprefix(prefix)
-                is_of_other_cluster = ActorManifest.decode(value).cluster != process.cluster
+            for actor_id, manifest in _manifests_after(store, process.actor_id).items():
+                is_of_other_cluster = ActorManifest.decode(manifest).cluster != process.cluster
                 if process.is_dead(actor_id) or (is_of_other_cluster and process.is_unknown(actor_id)):
                     abandoned[UNNAMED + actor_id] = store
             has_deleted = _delete_all(abandoned)
+
+
+def _manifests_after(store: Client, own_id: str) -> dict[str, object]:
+    """Returns the stored manifests of up to `ASKED_MAX` unnamed actors whose ids follow `own_id`, by actor id."""
+    prefix = MANIFESTS + UNNAMED
+    following = store.scan_iter(prefix, start_after=prefix + own_id, limit=ASKED_MAX)
+    wrapped_around = store.scan_iter(prefix, limit=ASKED_MAX)
+    found = []
+    for key, manifest in chain(following, wrapped_around):
+        actor_id = key.removeprefix(prefix)
+        # The key of an unnamed object outside Ray has the same prefix, but is no actor id.
+        if re.fullmatch("[0-9a-f]{32}", actor_id):
+            found.append((actor_id, manifest))
+        if len(found) == ASKED_MAX:
+            break
+    return dict(found)
 
 
 def delete_with(owner: object, store: Client, key: str) -> None:
@@ -87,7 +98,12 @@ def _delete_at_exit() -> None:
 
 
 def _delete_objects(keys: list[str]) -> None:
-    _delete_all({key: store for key in keys if (store := _to_delete_at_exit.pop(key, None)) is not None})
+    stores = {}
+    for key in keys:
+        store = _to_delete_at_exit.pop(key, None)
+        if store is not None:  # otherwise another thread deletes this state
+            stores[key] = store
+    _delete_all(stores)
 
 
 def _delete_all(stores: dict[str, Client]) -> bool:
@@ -98,14 +114,16 @@ def _delete_all(stores: dict[str, Client]) -> bool:
 
     A state is skipped if another process takes its head, or if its store fails: a test's store may end before the
     test's objects do."""
-    marked, has_deleted = [], False
+    marked = []
     for key, store in stores.items():
         with contextlib.suppress(RaftActorsError):
             # A clean-up runs inside an actor, which may end at any time, and so leave its marks behind. If the next
             # clean-up waited seconds for each such mark, its actor might end first too. So it overwrites them at once.
-            if (writer := OutsideWriter(store, key, waits_for_mark=False)).manifest is not None:
+            writer = OutsideWriter(store, key, waits_for_mark=False)
+            if writer.manifest is not None:
                 writer.mark()
                 marked.append((store, writer))
+    has_deleted = False
     for store, writer in marked:
         with contextlib.suppress(RaftActorsError):
             _delete(store, writer)
@@ -119,7 +137,12 @@ def _delete(store: Client, writer: OutsideWriter) -> None:
     so that an actor which was only thought dead does not load half a state."""
     keys = writer.keys
     for prefix in (keys.own_messages, keys.data):
-        while page := [each for each, _ in islice(store.scan_iter(prefix, limit=KEYS_AT_ONCE), KEYS_AT_ONCE)]:
+        while page := _first_keys(store, prefix):
             # The page may hold keys of an unfinished copy. Without the guard key, that copy cannot take effect.
             writer.commit(dict.fromkeys([*page, keys.guard], MISSING) | writer.mark_change)
     writer.commit({keys.head: MISSING, keys.manifest: MISSING})
+
+
+def _first_keys(store: Client, prefix: str) -> list[str]:
+    scan = store.scan_iter(prefix, limit=KEYS_AT_ONCE)
+    return [key for key, _ in islice(scan, KEYS_AT_ONCE)]

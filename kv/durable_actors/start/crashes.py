@@ -36,7 +36,7 @@ import json
 import logging
 import threading
 import time
-from typing import Final
+from typing import Final, NamedTuple
 
 from raft_actors.cluster.start_reports import TIMES_MAX
 from raft_actors.kv.durable_actors.errors import DurableActorError, Interrupted
@@ -61,6 +61,12 @@ STABLE_AFTER_S: Final = 60.0
 """A process that runs for this many seconds after its start resets the count of consecutive restarts."""
 
 
+class _Suspect(NamedTuple):
+    task_id: str
+    deaths: int
+    """The deaths that were counted against the call before this process."""
+
+
 class CrashHistory:
     """The history as one process knows it. Thread-safe."""
 
@@ -73,7 +79,8 @@ class CrashHistory:
         head node."""
         self._lock = threading.Lock()
         self.is_restarted: Final = process.has_own_process and process.is_restarted()
-        found = json.loads((self.is_restarted and process.read_history()) or "{}")
+        stored = process.read_history() if self.is_restarted else None
+        found = json.loads(stored) if stored else {}
         self.was_planned: bool = found.get("is_planned", False)
         """Whether the previous process has exited on purpose."""
         self._is_planned = False
@@ -84,12 +91,14 @@ class CrashHistory:
         """Why answered calls could not be committed. None: there were none, or a caller has been told."""
         self.groups: list[str] = found.get("groups", [])
         """The ids of the placement groups that the latest `__init__` has made."""
-        self._restarts_in_series: int = found.get("restarts", 0) + self.is_restarted  # True adds 1
+        self._restarts_in_series: int = 0
         """The number of consecutive restarts, this one included."""
-        self.restarts_s: Final = (
-            [*found.get("restarts_s", ()), int(time.time())][-TIMES_MAX:] if self.is_restarted else []
-        )
+        self.restarts_s: list[int] = []
         """When the actor has restarted, consecutively or not, for `raft-kv doctor`."""
+        if self.is_restarted:
+            self._restarts_in_series = found.get("restarts", 0) + 1
+            restarts_s = [*found.get("restarts_s", ()), int(time.time())]
+            self.restarts_s = restarts_s[-TIMES_MAX:]
         # Count the previous process's death against each of its suspects, unless it has exited on purpose.
         suspects = {} if self.was_planned else found.get("suspects", {})
         deaths = found.get("deaths", {}) | {task_id: count + 1 for task_id, count in suspects.items()}
@@ -99,16 +108,18 @@ class CrashHistory:
         self._unexplained_deaths = 0 if suspects or self.was_planned else 1
         """The deaths to assume for a retried call that is not in `_deaths`. A call's first attempt is never noted as a
         suspect. So if the previous process has died without a suspect, that death counts against each retried call."""
-        self._suspects: dict[ActorCall, tuple[str, int]] = {}
-        """The task id and the deaths so far of each call that a death now would count against. A call stays here until
-        the next one begins, because committing the call or sending its result may still kill the process."""
+        self._suspects: dict[ActorCall, _Suspect] = {}
+        """The calls that a death now would count against. A call stays here until the next one begins, because
+        committing the call or sending its result may still kill the process."""
 
     # -- the process --------------------------------------------------------------------------------------------------
 
     @property
     def pause_s(self) -> float:
-        doublings = min(self._restarts_in_series - QUICK_RESTARTS - 1, 32)
-        return 0.0 if doublings < 0 else min(PAUSE_S_MIN * 2.0**doublings, PAUSE_S_MAX)
+        if self._restarts_in_series <= QUICK_RESTARTS:
+            return 0.0
+        doublings = min(self._restarts_in_series - QUICK_RESTARTS - 1, 32)  # bounded, or the power would overflow
+        return min(PAUSE_S_MIN * 2.0**doublings, PAUSE_S_MAX)
 
     async def before_start(self, waiter: CallWaiter) -> None:
         """Counts this restart, and pauses after many consecutive restarts."""
@@ -139,7 +150,9 @@ class CrashHistory:
 
     def _end_series(self) -> None:
         with self._lock:
-            self._restarts_in_series, self._unexplained_deaths, self._calls_to_note = 0, 0, 0
+            self._restarts_in_series = 0
+            self._unexplained_deaths = 0
+            self._calls_to_note = 0
             self._clear_ended_suspects()
             self._save()
 
@@ -162,8 +175,7 @@ class CrashHistory:
         retry. Returns an error instead if the call has killed too many processes, and must not run again.
         `has_progress`: whether a part of the call is committed."""
         self._calls_to_note -= 1
-        may_be_retry = self._calls_to_note >= 0 if self._is_async else self._process.is_retry()
-        task_id = self._process.call_id(method) if may_be_retry else None  # None: the call is no suspect
+        task_id = self._process.call_id(method) if self._may_be_retry() else None  # None: the call is no suspect
         if task_id is None and not self._suspects:
             return None
         with self._lock:
@@ -172,19 +184,27 @@ class CrashHistory:
             may_run = deaths < (ASYNC_DEATHS_MAX if self._is_async else DEATHS_MAX)
             if task_id is not None and may_run:
                 call.on_progress = self._note_progress
-                self._suspects[call], must_save = (task_id, deaths), True
+                self._suspects[call] = _Suspect(task_id, deaths)
+                must_save = True
             if must_save:
                 self._save()
-        return None if may_run else _poison_call_error(call.name, deaths, has_progress=has_progress)
+        if may_run:
+            return None
+        return _poison_call_error(call.name, deaths, has_progress=has_progress)
+
+    def _may_be_retry(self) -> bool:
+        if self._is_async:  # Ray does not say, but the retries are among the first calls
+            return self._calls_to_note >= 0
+        return self._process.is_retry()
 
     def _note_progress(self, call: ActorCall) -> None:
         """Resets the deaths of an open call, because a change of that call was committed. A long training loop may lose
         its node many times, and is no poison call as long as it makes progress."""
         with self._lock:
-            task_id, deaths = self._suspects.get(call, ("", 0))
-            if deaths:
-                self._suspects[call] = task_id, 0
-                self._deaths.pop(task_id, None)
+            suspect = self._suspects.get(call)
+            if suspect is not None and suspect.deaths > 0:
+                self._suspects[call] = _Suspect(suspect.task_id, deaths=0)
+                self._deaths.pop(suspect.task_id, None)
                 self._save()
         self.note_answer(call)
 
@@ -215,15 +235,16 @@ class CrashHistory:
 
     def _clear_ended_suspects(self) -> bool:
         """Removes the suspects whose calls have ended, and returns whether there were any."""
-        earlier, self._suspects = self._suspects, {call: x for call, x in self._suspects.items() if call.is_open}
-        return len(self._suspects) < len(earlier)
+        count_before = len(self._suspects)
+        self._suspects = {call: suspect for call, suspect in self._suspects.items() if call.is_open}
+        return len(self._suspects) < count_before
 
     def _save(self) -> None:
         history = {
             "restarts": self._restarts_in_series,
             "restarts_s": self.restarts_s,
             "is_planned": self._is_planned,
-            "suspects": dict(self._suspects.values()),
+            "suspects": {suspect.task_id: suspect.deaths for suspect in self._suspects.values()},
             "deaths": self._deaths,
             "loss": self.loss,
             "has_loaded": self.has_loaded,

@@ -65,14 +65,15 @@ class HolderSearch:
         attributes. Only the other attributes can be holders. `staying`: the ids of the objects that the load fills in
         place instead of replacing them. `state`: the attributes' present values. A part that is also in `state` is
         still in use, so holding it is harmless."""
-        actor, found = self._live.actor, list(self.find(replaced, saved, staying))
+        actor = self._live.actor
+        found = list(self.find(replaced, saved, staying))
         current = parts_of(state, actor) if found else {}
         reported = set[str]()
         for holder, part in found:
             if holder in reported or id(part) in current or self._live.codec.is_saved_by_name(part):
                 continue
             reported.add(holder)
-            name = next((name for name, x in replaced.items() if id(part) in parts_of([x], actor)), "the state")
+            name = _attribute_with(part, replaced, actor)
             problem = (
                 f"{type(actor).__name__}.__init__ lets {holder} share a {type(part).__name__} with the saved attribute "
                 f"{name}, but a restart replaces {name} by its saved value, and {holder} would keep the old object: "
@@ -93,23 +94,40 @@ class HolderSearch:
         parts = parts_of(replaced.values(), actor)
         if not any(map(can_be_replaced, parts.values())):
             return
+        # This compares reference counts, so it comes before anything that adds references to the parts.
         in_callbacks = _callbacks(actor, replaced, parts, self._arguments)
-        # The possible holders, each as a description and the objects to walk from. `made_again` has the attributes that
-        # are not saved because they hold only resources, such as an executor.
-        roots = [
-            (f"{_RESOURCE if name in self._live.made_again.names else 'the attribute'} {name}", [value])
-            for name, value in all_attributes(actor).items()
-            if name not in saved
-        ]
-        roots += [(f"the task {getattr(x, '__qualname__', '')}", [x]) for x in self._live.scheduler.coroutines()]
-        roots += [(f"{_THREAD} {x.name!r}", [x, *cpython.variables_of_thread(x)]) for x in self._threads]
-        for holder, objects in (*roots, (_CALLBACK, in_callbacks)):
+        for holder, objects in [*self._known_holders(saved), (_CALLBACK, in_callbacks)]:
             for part in reachable(objects, actor, skipped=staying):
                 if id(part) in parts and can_be_replaced(part):
                     yield holder, part
 
+    def _known_holders(self, saved: Container[str]) -> list[tuple[str, list[object]]]:
+        """Returns the unsaved attributes, the tasks and the threads: for each, a description and the objects to walk
+        from."""
+        holders: list[tuple[str, list[object]]] = []
+        for name, value in all_attributes(self._live.actor).items():
+            if name in saved:
+                continue
+            if name in self._live.made_again.names:  # the attribute holds only resources, such as an executor
+                holders.append((f"{_RESOURCE} {name}", [value]))
+            else:
+                holders.append((f"the attribute {name}", [value]))
+        for coroutine in self._live.scheduler.coroutines():
+            holders.append((f"the task {getattr(coroutine, '__qualname__', '')}", [coroutine]))
+        for thread in self._threads:
+            holders.append((f"{_THREAD} {thread.name!r}", [thread, *cpython.variables_of_thread(thread)]))
+        return holders
 
-def can_be_replaced(part: Any) -> bool:
+
+def _attribute_with(part: object, attributes: dict[str, Any], actor: object) -> str:
+    """Returns the name of the first attribute that has this part, for a message."""
+    for name, value in attributes.items():
+        if id(part) in parts_of([value], actor):
+            return name
+    return "the state"
+
+
+def can_be_replaced(part: object) -> bool:
     """Whether it would matter if a holder kept this object while the state got a copy of it. The objects inside this
     one are not considered."""
     return kind_of(part) not in _HARMLESS and type(part) is not CellType
@@ -120,14 +138,20 @@ def parts_of(values: Iterable[Any], actor: object) -> dict[int, Any]:
     which a holder may have a view."""
     parts = saved_parts(list(values), skipped=[actor])
     frames = [part.__getstate__() for part in parts.values() if kind_of(part) is TypeKind.DATA_FRAME]
-    return parts | saved_parts(frames, skipped=[actor]) if frames else parts
+    if not frames:
+        return parts
+    return parts | saved_parts(frames, skipped=[actor])
 
 
 def _enclosed(cls: type) -> list[Any]:
     """Returns the values in the closures of the class's `__init__` methods. Like the arguments, those values existed
     before `__init__`, so references to them from outside the state are expected."""
-    constructors = [inspect.unwrap(vars(base)["__init__"]) for base in cls.__mro__ if "__init__" in vars(base)]
-    return cpython.referents(*(cell for each in constructors for cell in getattr(each, "__closure__", None) or ()))
+    cells: list[CellType] = []
+    for base in cls.__mro__:
+        if "__init__" in vars(base):
+            constructor = inspect.unwrap(vars(base)["__init__"])
+            cells.extend(getattr(constructor, "__closure__", None) or ())
+    return cpython.referents(*cells)
 
 
 def _callbacks(actor: object, created: dict[str, Any], parts: Mapping[int, Any], arguments: list[Any]) -> list[Any]:
@@ -137,50 +161,76 @@ def _callbacks(actor: object, created: dict[str, Any], parts: Mapping[int, Any],
     2. Search the whole process for callbacks that hold such a part. That takes some milliseconds.
     3. Drop the callbacks that belong to the attributes themselves, and so are replaced with them. The rule for that
        depends on whether the held part is an attribute's value, such as `self.items`, or is deeper inside the value."""
-    attributes = set(map(id, created.values()))
-    referenced = _unexplained(actor, created, parts) - set(map(id, arguments))
+    attribute_ids = set(map(id, created.values()))
+    argument_ids = set(map(id, arguments))
+    referenced_ids = _unexplained(actor, created, parts) - argument_ids
     # An object inside an argument has references from outside anyway, so it counts only if it is itself an attribute.
-    if referenced - attributes:
-        referenced -= set(map(id, reachable(arguments, leaves=_CALLBACKS))) - attributes
-    if not referenced or not _find_callbacks(referenced, parts):
+    if referenced_ids - attribute_ids:
+        ids_in_arguments = set(map(id, reachable(arguments, leaves=_CALLBACKS)))
+        referenced_ids -= ids_in_arguments - attribute_ids
+    if not referenced_ids or not _find_callbacks(referenced_ids, parts):
         return []
     gc.collect()  # a function that `__init__` has only used may be waiting in a cycle
     # The rule for a deeper part: a callback is harmless if the attributes reach it, like a callback that a library
     # keeps inside its own object. If the part is a module's global, such as a random generator, every callback is
     # harmless.
-    reached = set(map(id, reachable(created.values(), actor)))
-    modules = [module for module in sys.modules.copy().values() if type(module) is ModuleType]
-    global_ids = {id(value) for module in modules for value in vars(module).copy().values()}
+    reached_ids = set(map(id, reachable(created.values(), actor)))
+    global_ids = _ids_of_globals()
     # The rule for an attribute's value is stricter: the attributes must reach the callback without passing through an
     # argument of `__init__` or a global. Those existed before `__init__`, and would keep the callback after the load.
-    owned = set(map(id, reachable(created.values(), actor, skipped=global_ids.union(map(id, arguments)))))
-    return [
-        parts[part]
-        for callback, part in _find_callbacks(referenced, parts)
-        if (callback not in owned if part in attributes else callback not in reached and part not in global_ids)
-    ]
+    owned_ids = set(map(id, reachable(created.values(), actor, skipped=global_ids | argument_ids)))
+    held_parts = []
+    for callback_id, part_id in _find_callbacks(referenced_ids, parts):
+        if part_id in attribute_ids:
+            is_harmless = callback_id in owned_ids
+        else:
+            is_harmless = callback_id in reached_ids or part_id in global_ids
+        if not is_harmless:
+            held_parts.append(parts[part_id])
+    return held_parts
+
+
+def _ids_of_globals() -> set[int]:
+    ids: set[int] = set()
+    for module in sys.modules.copy().values():
+        if type(module) is ModuleType:
+            ids.update(map(id, vars(module).copy().values()))
+    return ids
 
 
 def _unexplained(actor: object, created: dict[str, Any], parts: Mapping[int, Any]) -> set[int]:
     """Returns the ids of the mutable parts to which something outside the state refers: the parts whose reference count
-    is higher than the number of references that the state explains."""
+    is higher than the number of references that the state explains.
+
+    A local variable that held a part would count as such a reference. So this function has no `for` statement."""
     # References also come from dicts that are inside the state without being parts. For example, if an object's
     # `__getstate__` returns a copy of its `__dict__`, the real `__dict__` is no part.
-    inner_dicts = {id(x): x for x in cpython.referents(*parts.values()) if type(x) is dict and id(x) not in parts}
+    inner_dicts = {
+        id(inner): inner
+        for inner in cpython.referents(*parts.values())
+        if type(inner) is dict and id(inner) not in parts
+    }
     explained = Counter(map(id, cpython.referents(created, *parts.values(), *inner_dicts.values())))
     # Two more places refer to each attribute's value: `CreatedState.attributes` (versions.py), from which the dict
     # `created` was selected, and the actor itself.
     explained.update(map(id, created.values()))
     explained.update(id(value) for name, value in all_attributes(actor).items() if name in created)
     return {
-        key for key in parts if cpython.outside_references(parts, key) > explained[key] and can_be_replaced(parts[key])
+        part_id
+        for part_id in parts
+        if cpython.outside_references(parts, part_id) > explained[part_id] and can_be_replaced(parts[part_id])
     }
 
 
 def _find_callbacks(shared: Container[int], parts: Container[int]) -> list[tuple[int, int]]:
     """Returns a pair of ids, (callback, part), for each unsaved callback that holds one of the `shared` parts."""
-    callbacks = [each for each in cpython.all_objects() if type(each) in _CALLBACKS and id(each) not in parts]
-    return [(id(each), id(held)) for each in callbacks for held in _held_by(each) if id(held) in shared]
+    callbacks = [obj for obj in cpython.all_objects() if type(obj) in _CALLBACKS and id(obj) not in parts]
+    pairs = []
+    for callback in callbacks:
+        for held in _held_by(callback):
+            if id(held) in shared:
+                pairs.append((id(callback), id(held)))
+    return pairs
 
 
 def _held_by(callback: Any) -> Iterable[Any]:
@@ -192,4 +242,6 @@ def _held_by(callback: Any) -> Iterable[Any]:
         return cpython.referents(callback)
     if "__init__.<locals>" not in callback.__qualname__:  # not defined in `__init__`, so its defaults are older
         return ()
-    return *(callback.__defaults__ or ()), *(callback.__kwdefaults__ or {}).values()
+    defaults = callback.__defaults__ or ()
+    keyword_defaults = callback.__kwdefaults__ or {}
+    return *defaults, *keyword_defaults.values()

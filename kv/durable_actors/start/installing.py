@@ -53,7 +53,8 @@ class StateInstaller:
         # again.
         live.made_again = ResourceAttributes(self._class_name, live.attributes())
         # Pickle the attributes once, only to raise now if one of them cannot be saved.
-        (trial := ChangeTracker(self._class_name, live.codec, {})).take(live.attributes(), is_trial=True)
+        trial = ChangeTracker(self._class_name, live.codec, {})
+        trial.take(live.attributes(), is_trial=True)
         self.created: Final = CreatedState.of(live.attributes(), live.made_again, trial.places, live.codec.own_store)
         self._holders = HolderSearch(live, threads, arguments)
         if live.has_neighbours:
@@ -77,8 +78,9 @@ class StateInstaller:
     def keep_created(self) -> None:
         """Keeps the attributes of `__init__`, and checks that a restart could replace them. Calls `__setstate__` if the
         class has one. Raises `DurableActorError` if a restart would fail, and whatever `__setstate__` raises."""
-        # `staying`: the ids of the objects that a restart would fill in place. A holder may keep those.
-        created, staying = dict(self.created.attributes), _with_insides(self.in_place.originals.values())
+        created = dict(self.created.attributes)
+        # The ids of the objects that a restart would fill in place. A holder may keep those.
+        staying = _with_insides(self.in_place.originals.values())
         if not self._has_setstate:
             self._holders.require_none(created, created, staying, is_restart=False)
             return
@@ -86,9 +88,11 @@ class StateInstaller:
         # attributes that have holders, as a restart would, and check that the old objects are released.
         held = {id(part) for _, part in self._holders.find(created, created, staying)}
         replaced = self._attributes_around(held, staying) if held else {}
-        self._set(self._live.attributes() | (self._copy(replaced) if replaced else {}))
-        if replaced:
-            self._require_released(replaced, self._live.attributes(), is_restart=False)
+        if not replaced:
+            self._set(dict(self._live.attributes()))
+            return
+        self._set(self._live.attributes() | self._copy(replaced))
+        self._require_released(replaced, self._live.attributes(), is_restart=False)
 
     def detached(self, arguments: Iterable[Any]) -> list[Any]:
         """Returns the arguments of `__init__`, with a copy in place of each one that shares a mutable part with the
@@ -96,33 +100,45 @@ class StateInstaller:
 
         After `self.items = items`, calls change the argument itself. If a commit fails, `__init__` runs again in this
         process, and must get the argument as it was at first."""
-        actor, arguments = self._live.actor, list(arguments)
+        actor = self._live.actor
+        arguments = list(arguments)
         if is_constant(tuple(arguments)):
             return arguments
         parts = parts_of(self.created.attributes.values(), actor)
-        changing = {key for key, part in parts.items() if can_be_replaced(part) and not is_read_only(part)}
-        return [x if changing.isdisjoint(map(id, reachable([x], actor))) else pickled_copy(x) for x in arguments]
+        mutable_ids = {id(part) for part in parts.values() if can_be_replaced(part) and not is_read_only(part)}
+        detached = []
+        for argument in arguments:
+            if mutable_ids.isdisjoint(map(id, reachable([argument], actor))):
+                detached.append(argument)
+            else:
+                detached.append(pickled_copy(argument))
+        return detached
 
     def _attributes_around(self, ids: set[int], staying: set[int]) -> dict[str, Any]:
         """Returns the attributes that have a part with one of these `ids`, and all attributes that share a mutable part
         with those, directly or through others. These attributes must be copied together, to keep what they share."""
-        # `others` has the ids of the mutable parts of each attribute that is not selected yet. The loop selects each
-        # attribute that has a part in `ids`: it removes the attribute from `others`, and adds its parts to `ids`.
-        others = {
-            name: {key for key, part in parts_of([value], self._live.actor).items() if can_be_replaced(part)} - staying
-            for name, value in self.created.attributes.items()
-        }
-        while names := [name for name, parts in others.items() if parts & ids]:
-            ids = ids.union(*map(others.pop, names))
-        return {name: value for name, value in self.created.attributes.items() if name not in others}
+        # The ids of the mutable parts of each attribute that is not selected yet.
+        unselected = {name: self._mutable_ids(value) - staying for name, value in self.created.attributes.items()}
+        selected_ids = set(ids)
+        while True:
+            sharing = [name for name, part_ids in unselected.items() if part_ids & selected_ids]
+            if not sharing:
+                return _without(self.created.attributes, unselected)
+            for name in sharing:
+                selected_ids |= unselected.pop(name)
+
+    def _mutable_ids(self, value: object) -> set[int]:
+        parts = parts_of([value], self._live.actor)
+        return {part_id for part_id, part in parts.items() if can_be_replaced(part)}
 
     def _copy(self, attributes: dict[str, Any]) -> dict[str, Any]:
         """Copies the attributes by pickling and loading them, as a restart would. Parts whose copies would not work,
         such as threads and actor handles, are passed through uncopied."""
-        codec, copies = self._live.codec, dict[str, Any]()
+        codec = self._live.codec
+        copies: dict[str, Any] = {}
         parts = parts_of(attributes.values(), self._live.actor).values()
         shared = [part for part in parts if kind_of(part) in _NEVER_COPIED or releases_something(part)]
-        shared += [each for each in self.in_place.originals.values() if not _has_mutable_items(each)]
+        shared += [original for original in self.in_place.originals.values() if not _has_mutable_items(original)]
         with codec.sharing(shared):
             stored = ChangeTracker(self._class_name, codec, {}).take(attributes, is_trial=True)
             tracker = ChangeTracker(self._class_name, codec, stored)
@@ -152,7 +168,8 @@ class StateInstaller:
     def install_saved(self, attributes: dict[str, Any], tracker: ChangeTracker) -> None:
         """Gives the object the saved attributes, which `tracker` has loaded. Raises `DurableActorError`, and whatever
         `__setstate__` raises."""
-        live, created = self._live, self.created.attributes
+        live = self._live
+        created = self.created.attributes
         live.made_again.tasks.restore_cancellations(attributes, tracker.cancelled)
         # Freeing these replaced objects could kill a child actor or delete a temporary folder.
         live.kept_alive = [
@@ -186,18 +203,19 @@ class StateInstaller:
         Usually the load has done that already. But a migration, or a pickle of release 1.0.0, gives a new queue where
         `__init__`'s queue should stay. `__init__`'s queue can then stay only if no other attribute refers to the new
         one."""
-        attributes, tables = dict(attributes), {id(entries.table) for entries in tracker.tables()}
+        attributes = dict(attributes)
+        actor = self._live.actor
+        table_ids = {id(entries.table) for entries in tracker.tables()}
         originals = self.in_place.originals
         for name in originals.keys() & attributes.keys():
-            value, others = attributes[name], list(_without(attributes, [name]).values())
-            is_new = type(value) is type(originals[name]) and id(value) not in map(id, originals.values())
+            value = attributes[name]
+            is_original = id(value) in map(id, originals.values())
+            if is_original or type(value) is not type(originals[name]):
+                continue
             # Another attribute may share a condition's lock, so for a condition all its parts are looked for.
-            if is_new and not saved_among(
-                set(parts_of([value], self._live.actor)) if type(value) is threading.Condition else {id(value)},
-                others,
-                skipped=[self._live.actor],
-                separate_tables=tables,
-            ):
+            ids = set(parts_of([value], actor)) if type(value) is threading.Condition else {id(value)}
+            other_values = list(_without(attributes, [name]).values())
+            if not saved_among(ids, other_values, skipped=[actor], separate_tables=table_ids):
                 attributes[name] = self.in_place.resolve(name, value)
         return attributes
 
@@ -214,7 +232,8 @@ class StateInstaller:
         actor = self._live.actor
         if self._has_setstate:  # the method may read a queue, and may replace the whole `__dict__`
             self.in_place.fill()
-            resources = {name: x for name, x in all_attributes(actor).items() if name in self._live.made_again.names}
+            resource_names = self._live.made_again.names
+            resources = {name: value for name, value in all_attributes(actor).items() if name in resource_names}
             set_attributes(actor, resources | attributes, self.created.attributes)
         else:  # a thread that polls a queue must find the other attributes loaded
             set_attributes(actor, attributes, self.created.attributes)
@@ -224,23 +243,30 @@ class StateInstaller:
         """Raises `DurableActorError` if a holder still has a part of the `replaced` attributes. `state`: the new
         ones."""
         in_state = {id(value) for value in state.values()}
-        staying = _with_insides(each for each in self.in_place.originals.values() if id(each) in in_state)
+        staying = _with_insides(original for original in self.in_place.originals.values() if id(original) in in_state)
         self._holders.require_none(replaced, {*replaced, *state}, staying, state.values(), is_restart=is_restart)
 
 
 def _with_insides(primitives: Iterable[Any]) -> set[int]:
     """Returns the ids of the primitives, and of the objects inside them: their locks, their conditions, and a queue's
     container. A thread that waits on a primitive refers to those too, and must not count as a holder."""
-    ids, pending = set[int](), list(primitives)
+    ids: set[int] = set()
+    pending = list(primitives)
     while pending:
-        ids.add(id(each := pending.pop()))
-        if (members := getattr(each, "__dict__", None)) is not None:
-            ids |= {id(members), id(members.get("queue"))}
-            pending += [x for x in members.values() if kind_of(x) is TypeKind.PRIMITIVE and id(x) not in ids]
+        primitive = pending.pop()
+        ids.add(id(primitive))
+        members = getattr(primitive, "__dict__", None)
+        if members is None:
+            continue
+        ids.add(id(members))
+        ids.add(id(members.get("queue")))
+        for member in members.values():
+            if kind_of(member) is TypeKind.PRIMITIVE and id(member) not in ids:
+                pending.append(member)
     return ids
 
 
-def _has_mutable_items(primitive: Any) -> bool:
+def _has_mutable_items(primitive: object) -> bool:
     return isinstance(primitive, queue.Queue) and not is_constant(tuple(getattr(primitive, "queue", ())))
 
 

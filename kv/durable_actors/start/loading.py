@@ -79,8 +79,9 @@ class _Admission:
     """The version that the head must still have when it is taken; None: any version."""
     predecessor: str | None
     """The id of the Ray actor that the head names; None: there is no head, or it names this actor."""
-    times_s: tuple[int, int]
-    """The head's `committed_s` and `changed_s`. The start writes the same times back into the head."""
+    committed_s: int
+    changed_s: int
+    """The two times of `ActorHead`. The start writes the same times back into the head."""
     is_replaced: bool
     """The value for `StoredState.is_replaced`."""
 
@@ -105,11 +106,14 @@ class Loader:
             # (entities/host/expiring_calls.py). That time is read here, so `take` must fail if another commit follows.
             head_version = 0 if head is None else head.version
         owner = None if head is None else ActorHead.decode(head)
-        now_s = time_of_day_s(self.current.store)
-        times_s = (now_s, now_s) if owner is None or manifest is None else (owner.committed_s, owner.changed_s)
+        if owner is None or manifest is None:
+            committed_s = changed_s = time_of_day_s(self.current.store)
+        else:
+            committed_s = owner.committed_s
+            changed_s = owner.changed_s
         predecessor = self.succession.admit(self.current, owner, manifest)
         is_replaced = manifest is None or (head is not None and is_from_outside(head))
-        admission = _Admission(found, manifest, head_version, predecessor, times_s, is_replaced)
+        admission = _Admission(found, manifest, head_version, predecessor, committed_s, changed_s, is_replaced)
         if manifest is not None:
             is_in_use = partial(self.succession.is_running, predecessor)
             self._check_and_record_attempt(
@@ -144,31 +148,39 @@ class Loader:
                 continue
 
     def load_at_once(self) -> StoredState | None:
-        """Returns the state without taking the head, which the first commit then does. None: `load` is needed, because
-        the connection offers no such read, or the state needs more than reading: it is missing or has another version,
-        or a deletion, a copy or a staged change has left its traces. Raises what `admit` does."""
+        """Returns the state without taking the head, which the first commit then does. Raises what `admit` does.
+
+        Returns None if `load` is needed: the connection offers no such read, or the state needs more than reading."""
         keys = self.current.keys
         found = self.current.connection.read_at_once(keys)
         if found is None or keys.head not in found or keys.manifest not in found:
             return None
-        stored = {key: decode_listed(each.value, False) for key, each in found.items()}
+        stored = {key: decode_listed(encoded.value, allow_pickle=False) for key, encoded in found.items()}
         head = Versioned(stored.pop(keys.head), found[keys.head].version)
-        manifest, owner = ActorManifest.decode(stored.pop(keys.manifest)), ActorHead.decode(head)
-        state = StoredState(manifest, True, False, {}, {}, False)
-        is_plain = not (is_from_outside(head) or self._sort(stored, state) or any(map(is_staged, state.attributes)))
-        if not is_plain or (manifest.class_name, manifest.version) != (self.class_name, self.settings.version):
+        manifest = ActorManifest.decode(stored.pop(keys.manifest))
+        owner = ActorHead.decode(head)
+        if is_from_outside(head):  # a deletion or a copy was the last to write
             return None
-        require_compatible(manifest, self.settings, self.class_name, self.current.key, bool)
-        self.current.committed_s, self.current.changed_s = owner.committed_s, owner.changed_s
+        state = StoredState(manifest, exists=True, is_inherited=False, attributes={}, records={}, is_replaced=False)
+        leftovers = self._fill(state, stored)
+        if leftovers or any(map(is_staged, state.attributes)):  # `_read` has to remove or complete something
+            return None
+        if manifest.class_name != self.class_name or manifest.version != self.settings.version:
+            return None
+        require_compatible(manifest, self.settings, self.class_name, self.current.key, is_in_use=lambda: False)
+        self.current.committed_s = owner.committed_s
+        self.current.changed_s = owner.changed_s
         self.current.assume(head)
         return state
 
     def _take(self, trial: Callable[[ActorManifest, dict[str, Any]], object]) -> StoredState:
         """Steps 1 to 3. Returns the state without its keys, which `_read` fills in."""
         admission = self.admit()
-        found, old = admission.found, admission.manifest
+        found = admission.found
+        old = admission.manifest
         if old is not None and (admission.predecessor is not None or old.version != self.settings.version):
-            if (state := read_generation(self.current.store, self.current.keys, old)) is None:
+            state = read_generation(self.current.store, self.current.keys, old)
+            if state is None:
                 raise HeadChanged  # the manifest has changed during the read, so `load` begins again
             # The running instance may still change these attributes, so `_read` reads them again.
             self._check_and_record_attempt(admission, lambda: trial(old, open_bundles(state.stored)))
@@ -185,26 +197,37 @@ class Loader:
         # succeeded, so that the earlier class can still load the state if the start fails.
         if found is not None and manifest != old:
             found = replace(found, value=found.value | {"replaced": manifest.replaced, "job": manifest.job})
-        self.current.committed_s, self.current.changed_s = admission.times_s
+        self.current.committed_s = admission.committed_s
+        self.current.changed_s = admission.changed_s
         self.current.take(admission.head_version, found)
-        return StoredState(manifest, old is not None, admission.predecessor is not None, {}, {}, admission.is_replaced)
+        return StoredState(
+            manifest,
+            exists=old is not None,
+            is_inherited=admission.predecessor is not None,
+            attributes={},
+            records={},
+            is_replaced=admission.is_replaced,
+        )
 
     def _read(self, state: StoredState) -> StoredState:
         """Reads the current generations. Completes a staged change, and removes what an interrupted one has left."""
-        keys, manifest = self.current.keys, state.manifest
+        keys = self.current.keys
         stored = dict(self.current.store.scan_iter(keys.data, limit=KEYS_AT_ONCE))
-        for step in StagingArea(keys, manifest.fields_generation).remaining_steps(stored):
+        for step in StagingArea(keys, state.manifest.fields_generation).remaining_steps(stored):
             self.current.write(step)
             apply_changes(stored, step)
+        leftovers = self._fill(state, stored)
         # The leftovers may belong to a copy that is still being written. Removing the copier's guard key with them
         # makes that copy fail, instead of completing with keys missing (admin/copying.py).
-        for step in in_steps((key, MISSING) for key in self._sort(stored, state)):
+        for step in in_steps((key, MISSING) for key in leftovers):
             self.current.write(step | {keys.guard: MISSING})
         return state
 
-    def _sort(self, stored: dict[str, Any], state: StoredState) -> list[str]:
-        """Puts the keys of the state's data into its attributes and its records. Returns the leftover keys."""
-        keys, manifest, leftovers = self.current.keys, state.manifest, []
+    def _fill(self, state: StoredState, stored: dict[str, Any]) -> list[str]:
+        """Puts the `stored` keys into the state's attributes and records. Returns the leftover keys, to be removed."""
+        keys = self.current.keys
+        manifest = state.manifest
+        leftovers = []
         for key, value in stored.items():
             generation, _, path = key.removeprefix(keys.data).partition("/")
             if generation == manifest.fields_generation:
@@ -213,7 +236,10 @@ class Loader:
                 state.records[path] = value
             elif key.startswith(keys.deleted):
                 state.records[DELETED + path] = value
-            # Any other key is removed, except for notes that this Ray actor has written and that are not empty.
-            elif key != keys.notes or not any(ActorNotes.of_actor(self.current.actor_id, value)):
+            elif key == keys.notes:
+                notes = ActorNotes.of_actor(self.current.actor_id, value)  # empty if another Ray actor has written them
+                if not notes.unsaved and not notes.warnings:
+                    leftovers.append(key)
+            else:
                 leftovers.append(key)
         return leftovers

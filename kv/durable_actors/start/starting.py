@@ -105,7 +105,8 @@ class ObjectBuilder:
         self._construction = construction
         self._class_name = construction.cls.__name__
         self._settings = settings
-        self._process, history = dependencies.process, dependencies.history
+        self._process = dependencies.process
+        history = dependencies.history
         self._groups = InitGroups(self._process, history.groups, history.note_groups)
         self._scope = stand_ins.scope_of(settings.store)
         """The test in which the object was created; None outside a test. If the first connection fails, a later attempt
@@ -173,26 +174,29 @@ class ObjectBuilder:
 
         During such a block, the actor's mutex admits only the tasks that were started inside the block. So a task that
         `__init__` or `__setstate__` has started does not run during the later steps."""
-        began_s, is_first = time.monotonic(), not self._has_reported
-        threads = set(threading.enumerate())
+        began_s = time.monotonic()
+        is_first = not self._has_reported
+        old_threads = set(threading.enumerate())
+
         with self._groups.replacing(), live.scheduler.hold(), _blaming_the_class():  # step 1
             await self._construct(live)
-            new_threads = [thread for thread in outside_pools(threading.enumerate()) if thread not in threads]
+            new_threads = [thread for thread in outside_pools(threading.enumerate()) if thread not in old_threads]
             arguments = (*self._construction.args, *self._construction.kwargs.values())
             installer = StateInstaller(live, self._settings.transient, new_threads, arguments)
-        # `sent`: the writes of `kv.send` and `kv.enqueue` that `__init__` has made.
-        created, sent = installer.created, tuple(live.unsent.items)
+        created = installer.created
+        sent_by_init = tuple(live.unsent.items)  # the writes of `kv.send` and `kv.enqueue`
+
         with live.scheduler.hold():  # steps 2 to 4
             trial = partial(self._try_state, live, installer)
             stored, bundles = await self._in_store(waiter, partial(self._load, trial), waits=waits)
             # If this actor may have run calls before, a deletion or a copy has removed their records with the old
             # state.
-            live.current.may_lack_records |= stored.is_replaced and (self._process.is_restarted() or not is_first)
+            if stored.is_replaced and (self._process.is_restarted() or not is_first):
+                live.current.may_lack_records = True
             if stored.exists:
                 tracker, attributes = self._load_attributes(live.codec, installer, stored.manifest, stored.attributes)
-                # A new actor, as opposed to a restart, replaces saved handles of dead actors by those of its
-                # `__init__`.
-                if stored.is_inherited or (is_first and not self._process.is_restarted()):
+                is_new_actor = stored.is_inherited or (is_first and not self._process.is_restarted())
+                if is_new_actor:  # replace saved handles of dead actors by those of `__init__`
                     attributes = installer.revived(attributes)
             with _blaming_the_class(has_state=stored.exists, is_inherited=stored.is_inherited):
                 if stored.exists:
@@ -201,7 +205,8 @@ class ObjectBuilder:
                     tracker = ChangeTracker(self._class_name, live.codec, {})
                     self._detach_arguments(installer)
                     installer.keep_created()
-                changes = live.take_measured(tracker, set())
+                changes = live.take_measured(tracker, authors=set())
+
         with live.scheduler.hold():  # step 5
             remembered = self._remembered_calls(stored)
 
@@ -209,18 +214,22 @@ class ObjectBuilder:
                 # `__init__` runs at every start, but its queue items and records must be committed only once: by the
                 # start that creates the state.
                 if stored.exists:
-                    live.unsent.items, live.unsent.endings = [], {}
+                    live.unsent.items = []
+                    live.unsent.endings = {}
                 manifest = self._next_manifest(created, stored.manifest)
-                manifest = self._dependencies.before_start_commit(live, stored, sent, manifest)
-                return manifest, self._write_start(
+                manifest = self._dependencies.before_start_commit(live, stored, sent_by_init, manifest)
+                deferred = self._write_start(
                     live, stored, bundles, manifest, changes, remembered, tracker.has_new_fields
                 )
+                return manifest, deferred
 
             manifest, deferred = await self._in_store(waiter, commit_start, waits=waits)
             await self._in_store(waiter, partial(self._report, created, stored), waits=waits)
             await self._in_store(waiter, partial(self.meter.loaded, time.monotonic() - began_s, is_first), waits=waits)
+
         assert self.current is not None
-        live.open(tracker, Committer(self.current, manifest, bundles, remembered, self._thread, on_close), deferred)
+        committer = Committer(self.current, manifest, bundles, remembered, self._thread, on_close)
+        live.open(tracker, committer, deferred)
         installer.in_place.wake(has_threads=bool(new_threads) or live.has_threads())
 
     # -- the object ---------------------------------------------------------------------------------------------------
@@ -232,7 +241,8 @@ class ObjectBuilder:
                 object.__setattr__(live.actor, name, value)
             else:
                 vars(live.actor)[name] = value
-        if inspect.iscoroutine(result := construction.init(live.actor, *construction.args, **construction.kwargs)):
+        result = construction.init(live.actor, *construction.args, **construction.kwargs)
+        if inspect.iscoroutine(result):
             await result
 
     def _detach_arguments(self, installer: StateInstaller) -> None:
@@ -258,18 +268,19 @@ class ObjectBuilder:
         self, codec: StateCodec, installer: StateInstaller, manifest: ActorManifest, stored: dict[str, Any]
     ) -> tuple[ChangeTracker, dict[str, Any]]:
         """Returns a tracker of the stored bytes, and the attributes, adapted to the class. Raises `MigrationFailed`."""
-        allow_pickle, migrates = self._settings.allow_pickle, has_to_migrate(manifest, self._settings)
+        migrates = has_to_migrate(manifest, self._settings)
         tracker = ChangeTracker(self._class_name, codec, stored)
         saved: dict[str, Any] = {}
         installer.in_place.begin()
         try:
             if migrates:
-                saved = readable_attributes(tracker, allow_pickle=allow_pickle)
+                saved = readable_attributes(tracker, allow_pickle=self._settings.allow_pickle)
             else:
                 tracker.load(saved, in_place=installer.in_place)
             attributes = fit(saved, installer.created, manifest, self._settings, codec.actor)
             if migrates:
-                codec.dump(attributes.values(), lambda _: 0)  # only to raise if the result cannot be saved
+                # Pickle only to raise if the result cannot be saved. So any number will do for a table.
+                codec.dump(attributes.values(), lambda _table: 0)
         except OUTAGES:
             raise
         except Exception as failure:  # `migrate` and the pickles run the user's code, which may raise anything
@@ -277,6 +288,7 @@ class ObjectBuilder:
         return tracker, attributes
 
     def _unfit(self, manifest: ActorManifest, failure: Exception) -> MigrationFailed:
+        """Returns the error for a stored state that `failure` has kept from loading."""
         assert self.current is not None
         cause = failure if isinstance(failure, MigrationFailed) else f"{type(failure).__name__}: {failure!s:.200}"
         if has_to_migrate(manifest, self._settings):
@@ -297,7 +309,8 @@ class ObjectBuilder:
         event loop, the job runs in the background thread. `waits`: whether to retry the job through any outage."""
         if waiter.may_call_store:
             return self._retrying(job, waits=waits)
-        future, ended = self._thread.submit(partial(self._retrying, job, waits=waits)), Latch()
+        future = self._thread.submit(partial(self._retrying, job, waits=waits))
+        ended = Latch()
         future.add_done_callback(lambda _: ended.open())
         await waiter.wait(ended)
         try:
@@ -326,25 +339,28 @@ class ObjectBuilder:
 
         The load makes the same check again. So the first build of an entity, which is loaded often, skips this first
         check and its read."""
-        if (loader := self._loader()).succession.belongs_to_an_actor or self._has_loaded:
+        loader = self._loader()
+        if loader.succession.belongs_to_an_actor or self._has_loaded:
             loader.admit()
 
     def _load(self, trial: Callable[[ActorManifest, dict[str, Any]], object]) -> tuple[StoredState, Bundles]:
         """Returns the state with its bundles opened, and those bundles.
 
-        Only the first load may leave the head to its first commit. Otherwise a busy rival could change the head
-        during every run of a call."""
+        Only the first load may skip taking the head, and leave that to the first commit. If every load did so, another
+        busy instance could change the head before each commit, and a call would run again for ever."""
         loader = self._loader()
         stored = None if self._has_loaded else loader.load_at_once()
         self._has_loaded = True
-        stored = stored or loader.load(trial)
+        if stored is None:
+            stored = loader.load(trial)
         may_convert = self._dependencies.uses_bundles and value_bytes_max(loader.current.store) >= VALUE_LIMIT_BYTES_MIN
         bundles = Bundles()
         values = bundles.load(stored.manifest, stored.attributes, may_convert=may_convert)
         return replace(stored, attributes=values), bundles
 
     def _loader(self) -> Loader:
-        self.current = self.current or self._connect()
+        if self.current is None:
+            self.current = self._connect()
         return Loader(self.current, self._settings, self._dependencies.succession, self._class_name)
 
     def _connect(self) -> CurrentInstance:
@@ -353,16 +369,19 @@ class ObjectBuilder:
         with stand_ins.connecting_in(self._scope):
             key = succession.choose_key(self._construction.key)
             connection = self._dependencies.connect(self._settings)
-        if (scope := scope_of(connection.store)) is not None:
+        scope = scope_of(connection.store)
+        if scope is not None:  # the store is a test's
             scope.at_end(self.timers, Timers.close)
             scope.at_end(self._thread, BackgroundThread.stop_lingering)
-        if (recorder := recorder_of(connection.store)).enabled:
+        recorder = recorder_of(connection.store)
+        if recorder.enabled:
             self.meter.record_with(self._dependencies.recording(recorder, self._process, key, self._class_name))
         return CurrentInstance(self._settings, connection, key, self.meter, succession.actor_id, succession.step_down)
 
     def _remembered_calls(self, stored: StoredState) -> RememberedCalls:
         assert self.current is not None
-        committed_s, loaded_s = self.current.committed_s if stored.exists else None, time_of_day_s(self.current.store)
+        committed_s = self.current.committed_s if stored.exists else None
+        loaded_s = time_of_day_s(self.current.store)
         return self._dependencies.records(self._settings, stored.records, time.monotonic(), committed_s, loaded_s)
 
     def _next_manifest(self, created: CreatedState, old: ActorManifest) -> ActorManifest:
@@ -385,31 +404,30 @@ class ObjectBuilder:
         # Wait even if this start writes nothing. Every write waits by itself, but with write-behind a call answers
         # before its write, and so could show a change while the previous process still has its lease.
         self.current.outwait_earlier_leases()
-        keys, old = self.current.keys, stored.manifest
+        keys = self.current.keys
+        old = stored.manifest
+        records_prefix = keys.prefix(manifest.records_generation)
         attributes = bundles.prepare(changes)
         writes = attributes.writes(keys, manifest)
-        writes |= {keys.prefix(manifest.records_generation) + path: value for path, value in calls.repairs.items()}
-        # A manifest that differs only in `format` or `sent_by_init` is written too, but does not fail the start in a
-        # full store (see below).
-        must_write_manifest = (
-            manifest != replace(old, format=manifest.format, sent_by_init=manifest.sent_by_init) or not stored.exists
-        )
+        writes |= {records_prefix + path: value for path, value in calls.repairs.items()}
+        must_write_manifest = not stored.exists or _differs_essentially(manifest, old)
         if must_write_manifest or manifest != old:
             writes.setdefault(keys.manifest, manifest.encode())  # a conversion has added it, with a higher format
         if manifest.version != old.version:  # a migration is a commit, but no use of the state, so `changed_s` stays
             self.current.committed_s = time_of_day_s(self.current.store)
         unsent = live.unsent
-        update = calls.prepare(unsent.endings, time.monotonic()) if unsent.endings else None
-        if update is not None:
-            writes |= {keys.prefix(manifest.records_generation) + path: x for path, x in update.changes.items()}
+        update = None
+        if unsent.endings:
+            update = calls.prepare(unsent.endings, time.monotonic())
+            writes |= {records_prefix + path: value for path, value in update.changes.items()}
+
         try:
             if writes:
                 area = StagingArea(keys, manifest.fields_generation)
-                began_s, costs = time.monotonic(), [] if unsent.cost is None else [unsent.cost]
+                began_s = time.monotonic()
                 may_overdraw = stored.exists and bundles.growth_bytes(attributes, unsent.growth_bytes) <= 0
                 write_atomically(self.current, area, writes, unsent.items, may_overdraw=may_overdraw)
-                took_s, size_bytes = time.monotonic() - began_s, stored_bytes(changes.values())
-                self.meter.committed(CommitMeasurement(took_s, size_bytes, 0, None, costs, self.current.last_op_id))
+                self._measure_commit(live, changes, began_s)
         except StoreFull:
             # A large conversion is staged, and so needs space. It must not keep a call from shrinking the state.
             if attributes.converts and stored.exists:
@@ -429,24 +447,42 @@ class ObjectBuilder:
             calls.apply(update)
         return {}
 
+    def _measure_commit(self, live: LiveObject, changes: Changes, began_s: float) -> None:
+        measurement = CommitMeasurement(
+            took_s=time.monotonic() - began_s,
+            state_bytes=stored_bytes(changes.values()),
+            result_bytes=0,
+            checkpoints=None,
+            costs=[] if live.unsent.cost is None else [live.unsent.cost],
+            op_id=live.current.last_op_id,
+        )
+        self.meter.committed(measurement)
+
     def _report(self, created: CreatedState, stored: StoredState) -> None:
         """Logs what may surprise the user of a new actor."""
         if self._has_reported:
             return
         assert self.current is not None
-        self._has_reported, key = True, self.current.key
+        self._has_reported = True
         if stored.exists and stored.is_inherited:
-            ignored = ", ".join(created.differences(stored.manifest))
-            (warn_of_event if ignored else LOG.warning)(
-                "the new %s continues from the saved state %r of an earlier actor%s. To start over: "
-                + DELETE_IF_UNUSED,
-                self._class_name,
-                key,
-                ignored and f", and ignores the new values that __init__ gave to {ignored} (see transient=)",
+            message = (
+                "the new %s continues from the saved state %r of an earlier actor%s. To start over: " + DELETE_IF_UNUSED
             )
+            ignored = ", ".join(created.differences(stored.manifest))
+            if ignored:
+                detail = f", and ignores the new values that __init__ gave to {ignored} (see transient=)"
+                warn_of_event(message, self._class_name, self.current.key, detail)
+            else:
+                LOG.warning(message, self._class_name, self.current.key, "")
         if not has_to_migrate(stored.manifest, self._settings):
             self._dependencies.succession.note_ignored(stored.manifest, created.differences(stored.manifest))
         self._dependencies.succession.note_start(self.current, has_state=stored.exists)
+
+
+def _differs_essentially(new: ActorManifest, old: ActorManifest) -> bool:
+    """Whether the manifests differ in more than `format` and `sent_by_init`. A change of only those two is written too,
+    but does not fail a start in a full store."""
+    return new != replace(old, format=new.format, sent_by_init=new.sent_by_init)
 
 
 @contextlib.contextmanager

@@ -124,9 +124,12 @@ class ActorSuccession(StateSuccession):
 
     def __init__(self, process: Process, settings: DurableSettings, class_name: str, history: CrashHistory) -> None:
         super().__init__(process)
-        self.actor_id, self.cluster = process.actor_id, process.cluster
-        self._settings, self._class_name, self._history = settings, class_name, history
-        self._asks = False
+        self.actor_id = process.actor_id
+        self.cluster = process.cluster
+        self._settings = settings
+        self._class_name = class_name
+        self._history = history
+        self._rejects_other_jobs = False
         """Whether this actor, on finding another job's state, ends with the error that asks its user for
         `across_jobs=`. That applies to a named actor that has never loaded a state, and has neither `across_jobs=` nor
         `key=`. An actor that is detached in a namespace of its user's choice is exempt. `choose_key` sets this."""
@@ -140,23 +143,29 @@ class ActorSuccession(StateSuccession):
                     f"is not empty, and does not begin with {UNNAMED!r} or {ENTITIES!r}"
                 )
             return chosen
-        key, is_undecided = chosen or self._process.default_key(), self._settings.across_jobs is None
-        if is_undecided and not self._history.has_loaded and not key.startswith(UNNAMED):
-            self._asks = not self._process.is_detached_in_namespace()
+        key = chosen or self._process.default_key()
+        is_named = not key.startswith(UNNAMED)
+        if is_named and self._settings.across_jobs is None and not self._history.has_loaded:
+            self._rejects_other_jobs = not self._process.is_detached_in_namespace()
         return key
 
     def admit(self, current: CurrentInstance, head: ActorHead | None, manifest: ActorManifest | None) -> str | None:
         """Raises `ActorReplaced`, `DurableActorError`, and the store's errors."""
-        # `owner`: the head, if it names another Ray actor. `is_own`: whether this Ray actor has held the state before.
-        owner = head if head is not None and head.actor != self.actor_id else None
-        is_own = current.has_begun or (head is not None and owner is None)
-        if self._asks and not is_own and manifest is not None and manifest.job != self._process.job():
-            raise _question(self._class_name, current.key, is_in_use=self.is_running(owner and owner.actor))
-        if owner is not None and not current.has_begun:
-            self._require_successor(current, owner, manifest)
+        has_held_state = current.has_begun
+        predecessor = None
+        if head is not None:
+            if head.actor == self.actor_id:
+                has_held_state = True
+            else:
+                predecessor = head.actor
+        must_check_job = self._rejects_other_jobs and not has_held_state
+        if must_check_job and manifest is not None and manifest.job != self._process.job():
+            raise _other_job_error(self._class_name, current.key, is_in_use=self.is_running(predecessor))
+        if head is not None and not has_held_state:
+            self._require_successor(current, head, manifest)
         if manifest is None and self._process.former_key is not None:
             self._require_no_former_state(current, self._process.former_key)
-        return owner and owner.actor
+        return predecessor
 
     def _require_no_former_state(self, current: CurrentInstance, key: str) -> None:
         """Raises if a release before 1.0.0 has left a state under `key`, the key that such a release gave this actor.
@@ -176,12 +185,12 @@ class ActorSuccession(StateSuccession):
         """Checks that this actor may take the state from `owner`, which is another Ray actor. The manifest
         lists the last `REPLACED_MAX` replaced actors, and an actor that finds itself there ends."""
         if manifest is not None:
+            if self._process.actor_id in manifest.replaced:
+                current.yield_to(owner)
             # Once the list is full, this actor may have been pushed out of it. A restarted actor then ends too, unless
             # the owner is dead.
             may_be_unlisted = len(manifest.replaced) >= REPLACED_MAX and self._process.is_restarted()
-            if self._process.actor_id in manifest.replaced or (
-                may_be_unlisted and not self._process.is_dead(owner.actor)
-            ):
+            if may_be_unlisted and not self._process.is_dead(owner.actor):
                 current.yield_to(owner)
         # Two jobs without a namespace may each run an actor "counter" at once. The two actors are unrelated, but have
         # the same default key, so the second must not take the state from the first.
@@ -193,15 +202,16 @@ class ActorSuccession(StateSuccession):
 
     def taken_over(self, manifest: ActorManifest, predecessor: str | None) -> ActorManifest:
         """Puts the predecessor at the front of the replaced actors, and takes this actor out."""
-        replaced = [each for each in (predecessor, *manifest.replaced) if each and each != self.actor_id]
+        replaced = [actor for actor in (predecessor, *manifest.replaced) if actor and actor != self.actor_id]
         return replace(manifest, replaced=tuple(replaced[:REPLACED_MAX]), job=self._process.job())
 
     def note_start(self, current: CurrentInstance, *, has_state: bool) -> None:
         """Logs what may surprise the user of a new actor, and lets an unnamed actor delete the states of dead unnamed
         actors (cleanup.py)."""
-        if self._asks:
+        if self._rejects_other_jobs:
             self._history.note_load()
-        if self._asks and not stand_ins.is_replaced(self._settings.store):  # a test's store has no next job
+        # A test's store has no next job.
+        if self._rejects_other_jobs and not stand_ins.is_replaced(self._settings.store):
             warn_once(  # warn in this job already, because the next one may be a retry that nobody watches
                 "%s keeps its state under the name %r, so in a later job it will not start unless you choose: "
                 + CHOICES,
@@ -234,11 +244,12 @@ class ActorSuccession(StateSuccession):
                 key,
             )
             self._process.restart()
-        LOG.error("%s", error := super().step_down(key, successor))
+        error = super().step_down(key, successor)
+        LOG.error("%s", error)
         return error
 
 
-def _question(class_name: str, key: str, *, is_in_use: bool) -> StateRejected:
+def _other_job_error(class_name: str, key: str, *, is_in_use: bool) -> StateRejected:
     """Returns the error for an actor that has found another job's state. `is_in_use`: whether that job's actor is still
     alive. If so, the error must not advise deleting the state or taking it over."""
     if is_in_use:

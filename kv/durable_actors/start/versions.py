@@ -93,13 +93,16 @@ class CreatedState:
 
     def differences(self, manifest: ActorManifest) -> list[str]:
         """Returns the attributes to which an earlier `__init__` gave other values."""
-        earlier, created = manifest.initial, self.fingerprints.items()
-        return [name for name, x in created if differ(x, earlier.get(name)) and not self.converts(name, manifest)]
+        return [
+            name
+            for name, new_fingerprint in self.fingerprints.items()
+            if differ(new_fingerprint, manifest.initial.get(name)) and not self.converts(name, manifest)
+        ]
 
     def converts(self, name: str, manifest: ActorManifest) -> bool:
         """Whether `__init__` now creates a `Table` or a `List` for this attribute, and the earlier `__init__` did
         not."""
-        kind = self.fingerprints[name].partition(" ")[0]
+        kind, _, _maxlen = self.fingerprints[name].partition(" ")
         return kind in (A_TABLE, A_LIST) and not manifest.initial.get(name, "").startswith(kind)
 
     def initial(self, manifest: ActorManifest, settings: DurableSettings) -> dict[str, str]:
@@ -108,12 +111,14 @@ class CreatedState:
         if has_to_migrate(manifest, settings):
             return self.fingerprints
         unsaved = settings.transient | self.made_again.names
-        earlier = {name: each for name, each in manifest.initial.items() if name not in unsaved}
-        new = [name for name in self.fingerprints if not earlier.get(name) or self.converts(name, manifest)]
-        return earlier | {name: self.fingerprints[name] for name in new}
+        initial = {name: old_fingerprint for name, old_fingerprint in manifest.initial.items() if name not in unsaved}
+        for name, new_fingerprint in self.fingerprints.items():
+            if not initial.get(name) or self.converts(name, manifest):
+                initial[name] = new_fingerprint
+        return initial
 
 
-def _fingerprint(value: Any, own_store: OwnStore | None) -> str:
+def _fingerprint(value: object, own_store: OwnStore | None) -> str:
     # Each `__init__` makes a different placement group. With a fingerprint, a start would wrongly warn that it ignores
     # the new value of `__init__`.
     if kind_of(value) is TypeKind.PLACEMENT_GROUP:
@@ -139,14 +144,17 @@ def fit(
     for name, value in created.attributes.items():
         if created.converts(name, manifest) and isinstance(saved.get(name), PLAIN[type(value)]):
             saved[name] = _converted(name, saved, value, actor)
+    # A nested container is not converted, and only causes a warning. Each place begins with its attribute's name.
     places = classes_by_place({name: saved.get(name) for name, *_ in created.places})
     warn_of_plain(type(actor).__name__, created.places, places, "raise version=, and convert it in a migrate= function")
-    return saved | {name: x for name, x in created.attributes.items() if name not in saved and name not in deleted}
+    new = {name: value for name, value in created.attributes.items() if name not in saved and name not in deleted}
+    return saved | new
 
 
 def _migrated(
     saved: dict[str, Any], created: CreatedState, manifest: ActorManifest, settings: DurableSettings
 ) -> dict[str, Any]:
+    """Runs the user's `migrate` function, and checks its result."""
     assert settings.migrate is not None
     # `migrate` must return every saved attribute, except those that `__init__` has stopped creating.
     retired = manifest.initial.keys() - created.attributes.keys()
@@ -156,12 +164,15 @@ def _migrated(
     migrated: Any = settings.migrate(saved, manifest.version)
     if not isinstance(migrated, Mapping) or not all(isinstance(name, str) for name in migrated):
         raise MigrationFailed(f"migrate has returned a {type(migrated).__name__}, not a dict of attributes")
-    if missing := sorted(needed - migrated.keys()):
+    missing = sorted(needed - migrated.keys())
+    if missing:
         raise MigrationFailed(
             f"migrate has left out {', '.join(missing)}, and must return every attribute, with the value kv.MISSING "
             "for one that is to be reset or removed"
         )
-    if names := [name for name, value in migrated.items() if any(value is each for each in unreadable)]:
+    unreadable_ids = set(map(id, unreadable))
+    names = [name for name, value in migrated.items() if id(value) in unreadable_ids]
+    if names:
         raise MigrationFailed(
             f"the classes of {', '.join(names)} are gone, and migrate has not replaced the value; "
             "name a class that has moved in types=[kv.TypeRule(cls, old_names=[...])]"
@@ -175,16 +186,21 @@ def _converted(name: str, saved: dict[str, Any], created: Table[Any, Any] | List
     reference would keep the plain container, and miss all later changes."""
     old = saved[name]
     # Search every attribute for `old`. In `old`'s own attribute, search only its values, or `old` would find itself.
-    for holder, value in (saved | {name: list(old.values() if isinstance(old, dict) else old)}).items():
+    searched = dict(saved)
+    searched[name] = list(old.values() if isinstance(old, dict) else old)
+    for holder, value in searched.items():
         if saved_among({id(old)}, [value], skipped=[actor], separate_tables=()):
-            plain, new = "dict" if isinstance(old, dict) else type(old).__name__, type(created).__name__
+            plain = "dict" if isinstance(old, dict) else type(old).__name__
+            new = type(created).__name__
             raise MigrationFailed(
                 f"the {plain} {name} cannot become a kv.{new} by itself, because something in {holder} refers to that "
                 f"{plain} too; let a migrate= function create the kv.{new}, and replace or remove the other reference"
             )
     if isinstance(created, Table):
         return Table(old)
-    if (maxlen := created.maxlen) is not None and len(old) > maxlen:
+    maxlen = created.maxlen
+    if maxlen is not None and len(old) > maxlen:
+        maxlen = len(old)
         message = "the maxlen of %s is %d, to keep all saved items: to drop some, assign kv.List(items, %d) in a method"
-        warn_once(message, f"{type(actor).__name__}.{name}", maxlen := len(old), created.maxlen)
+        warn_once(message, f"{type(actor).__name__}.{name}", maxlen, created.maxlen)
     return List(old, maxlen)
