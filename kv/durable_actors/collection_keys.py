@@ -80,7 +80,9 @@ class CollectionPlan:
     @property
     def generations(self) -> tuple[tuple[str, int], ...]:
         """`earlier`, followed by this plan's own generation unless the collection is stopped."""
-        return (*self.earlier, (self.generation, self.hosts)) if self.hosts else self.earlier
+        if self.hosts == 0:
+            return self.earlier
+        return (*self.earlier, (self.generation, self.hosts))
 
     def hosts_of(self, entity_id: str) -> list[HostId]:
         """Returns the entity's host in each of the `generations`."""
@@ -107,6 +109,7 @@ def _hash(entity_id: str) -> int:
 
 
 def hosts_in(*generations: tuple[str, int]) -> list[HostId]:
+    """Returns all hosts of these generations. Each argument is a generation and its number of hosts."""
     return [HostId(generation, index) for generation, count in generations for index in range(count)]
 
 
@@ -137,7 +140,17 @@ class HostStatus(NamedTuple):
     """Why the host loads no entity, as the rest of a sentence about the host. None: its class is the deployed one."""
 
     def encode(self) -> list[Any]:
-        return [*self[:5], self.notes.encode(self.actor), *self[6:]]
+        return [
+            self.generation,
+            self.actor,
+            self.live,
+            self.overdue,
+            self.failing,
+            self.notes.encode(self.actor),
+            self.hanging,
+            self.overloaded,
+            self.class_mismatch,
+        ]
 
     @staticmethod
     def decode(value: Any) -> HostStatus | None:

@@ -153,6 +153,7 @@ def durable(
 
         tickets = Tickets.options(name="tickets").remote()
     """
+    # Written without parentheses, `@kv.durable` gets the class in place of `store`.
     is_bare = isinstance(store, type) or is_actor_factory(type(store))
     settings = DurableSettings(
         store="default" if is_bare else store,
@@ -206,8 +207,10 @@ def once(*, by: str) -> Callable[[F], F]:
     def mark(method: F) -> F:
         _require_unmarked(method)
         _require_no_generator(method, "once")
-        parameters = list(inspect.signature(method).parameters.values())[1:]
-        if not any(each.name == by and each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in parameters):
+        parameters = list(inspect.signature(method).parameters.values())[1:]  # without `self`
+        starred = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+        names = [parameter.name for parameter in parameters if parameter.kind not in starred]
+        if by not in names:
             raise ConfigError(
                 f"{method.__name__} has no argument {by!r:.80}: pass the name of one of its arguments to "
                 "kv.once(by=...)"
@@ -280,7 +283,9 @@ def resumable(method: F) -> F:
                     self.model.update()
                     self.step += 1
     """
-    return _mark(method, repeats_items=True) if is_generator(method) else _mark(method, is_resumable=True)
+    if is_generator(method):
+        return _mark(method, repeats_items=True)
+    return _mark(method, is_resumable=True)
 
 
 def _require_no_generator(method: Callable[..., Any], mark: str) -> None:
@@ -387,7 +392,8 @@ def cancel_timer(name: str) -> None:
 
 
 def _sender(function: str, owner: object = None) -> LiveObject:
-    """Returns the object whose code is running. A thread does not know that, but may have named a method of `owner`."""
+    """Returns the durable object whose code is running. A user's thread has no running object. But if the thread calls
+    `kv.send(self.remind)`, the method's `owner` is the sender. `function`: the public function, for the error."""
     require_no_trial()
     live = live_object_of(running_object()) or live_object_of(owner)
     if live is None:
@@ -406,6 +412,7 @@ def _missing_object_error(message: str) -> DurableActorError:
 
 
 async def _live_object(actor: object, waiter: CallWaiter) -> LiveObject:
+    """Returns the `LiveObject` behind a user's object, and waits for its load if necessary."""
     target = target_of(actor)
     if isinstance(target, DurableInstance):
         return await target.ready(waiter, ActorCall("kv.atomic"))
@@ -455,7 +462,8 @@ class atomic:
             return
         if live.is_async and is_on_event_loop():
             raise UseAio("`with kv.atomic(...)` would block the event loop, so nothing was done: write `async with`")
-        live.has_blocks_in_threads |= self._actor is live.actor
+        if self._actor is live.actor:
+            live.has_blocks_in_threads = True
         self._block = nested.AtomicBlock(live, Blocking(), self._function)
         run(self._block.begin())
 
@@ -476,6 +484,7 @@ class atomic:
             if self._block is not None:
                 await self._block.end(failure)
         except Conflict:
-            if isinstance(instance := target_of(self._actor), DurableInstance):
+            instance = target_of(self._actor)
+            if isinstance(instance, DurableInstance):
                 await instance.ready(waiter, ActorCall("kv.atomic"))  # raises `ActorReplaced` if that is the cause
             raise

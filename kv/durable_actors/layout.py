@@ -68,8 +68,10 @@ REPLACED_MAX: Final = 32
 """The number of replaced actors that a manifest lists."""
 NO_RAY_ACTOR: Final = "e" * 32
 """The actor id in the head of a state that belongs to no Ray actor, such as an entity's."""
-_BEFORE_TIME: Final = NO_RAY_ACTOR[:-8]
-"""In place of that id, a head may have this text and `ActorHead.changed_s`. So the time takes no further space."""
+_TIME_DIGITS: Final = 8
+_BEFORE_TIME: Final = NO_RAY_ACTOR[:-_TIME_DIGITS]
+"""In a head, `ActorHead.changed_s` may replace the last digits of `NO_RAY_ACTOR`, so that the time takes no further
+space. This is the part of the id that stays."""
 _NO_ACTOR: Final = "-" * 32
 """Releases 1.x padded the manifest's list of replaced actors with this."""
 MARKED: Final = " h"
@@ -159,7 +161,8 @@ def state_of_key(store_key: str) -> str | None:
             return store_key.removeprefix(prefix)
     for prefix in (DATA, MESSAGES):
         if store_key.startswith(prefix):
-            return unquote(store_key.removeprefix(prefix).partition("/")[0])
+            quoted_key, _, _ = store_key.removeprefix(prefix).partition("/")
+            return unquote(quoted_key)
     return None
 
 
@@ -167,7 +170,10 @@ def attribute_of(path: str, holders: Mapping[str, str]) -> str:
     """Returns the name of the attribute to which a path under `ATTRIBUTES` or `CONTAINERS` belongs.
 
     `holders` comes from the index, and gives the attribute for each container, as in {"d/0": "items"}."""
-    return holders["/".join(path.split("/")[:2])] if path.startswith(CONTAINERS) else path.removeprefix(ATTRIBUTES)
+    if path.startswith(CONTAINERS):
+        container = "/".join(path.split("/")[:2])
+        return holders[container]
+    return path.removeprefix(ATTRIBUTES)
 
 
 def new_generation() -> str:
@@ -204,8 +210,10 @@ class ActorHead(NamedTuple):
         return self.instance.startswith(RELEASE_TAG)
 
     def encode(self) -> str:
-        has_two_times = self.actor == NO_RAY_ACTOR and self.changed_s != self.committed_s
-        actor = f"{_BEFORE_TIME}{self.changed_s % SERIALS:08x}" if has_two_times else self.actor
+        """Returns four words. The last word holds both `committed_s` and `serial`."""
+        actor = self.actor
+        if actor == NO_RAY_ACTOR and self.changed_s != self.committed_s:
+            actor = f"{_BEFORE_TIME}{self.changed_s % SERIALS:08x}"
         return f"{self.instance} {actor} {self.began:016x} {self.committed_s % SERIALS:08x}{self.serial:08x}"
 
     @staticmethod
@@ -216,7 +224,8 @@ class ActorHead(NamedTuple):
             committed_s, serial = divmod(int(last_word, 16), SERIALS)
             changed_s = committed_s
             if actor != NO_RAY_ACTOR and actor.startswith(_BEFORE_TIME):
-                actor, changed_s = NO_RAY_ACTOR, int(actor[-8:], 16)
+                changed_s = int(actor[-_TIME_DIGITS:], 16)
+                actor = NO_RAY_ACTOR
             return ActorHead(instance, actor, int(began, 16) or found.version, serial, committed_s, changed_s)
         except (AttributeError, TypeError, ValueError):
             raise damaged("head") from None
@@ -229,10 +238,10 @@ def head_from_outside(found: Versioned[Any], ending: str, now_s: int) -> str:
     `began` loses its leading zeros to make space for the suffix, so that even a full store accepts the value. If
     `found` is damaged, the state must still be deletable, so the new value names no instance."""
     try:
-        instance, actor, began, serial, *_ = ActorHead.decode(found)
+        head = ActorHead.decode(found)
     except ValueUnreadable:
-        instance, actor, began, serial = "-", _NO_ACTOR, 1, 0
-    return f"{instance} {actor} {began:x} {now_s % SERIALS:08x}{serial:08x}{ending}"
+        head = ActorHead(instance="-", actor=_NO_ACTOR, began=1, serial=0)
+    return f"{head.instance} {head.actor} {head.began:x} {now_s % SERIALS:08x}{head.serial:08x}{ending}"
 
 
 def is_from_outside(head: Versioned[Any]) -> bool:
@@ -272,7 +281,7 @@ class ActorManifest:
     format: int = FORMAT
 
     def encode(self) -> dict[str, Any]:
-        return {
+        value: dict[str, object] = {
             "class": self.class_name,
             "version": self.version,
             "fields_generation": self.fields_generation,
@@ -280,11 +289,16 @@ class ActorManifest:
             "replaced": self.replaced,
             "format": self.format,
             "initial": self.initial,
-            **({} if self.cluster is None else {"cluster": self.cluster}),
-            **({} if self.deployment is None else {"deployment": self.deployment}),
-            **({} if self.job is None else {"job": self.job}),
-            **({"sent_by_init": self.sent_by_init} if self.sent_by_init else {}),
         }
+        if self.cluster is not None:
+            value["cluster"] = self.cluster
+        if self.deployment is not None:
+            value["deployment"] = self.deployment
+        if self.job is not None:
+            value["job"] = self.job
+        if self.sent_by_init:
+            value["sent_by_init"] = self.sent_by_init
+        return value
 
     @staticmethod
     def decode(value: Any) -> ActorManifest:
@@ -314,7 +328,7 @@ class ActorManifest:
                     fields_generation=fields_generation,
                     records_generation=records_generation,
                     initial=initial,
-                    replaced=tuple(each for each in value.get("replaced", ()) if each != _NO_ACTOR),
+                    replaced=tuple(actor_id for actor_id in value.get("replaced", ()) if actor_id != _NO_ACTOR),
                     cluster=value.get("cluster"),
                     deployment=value.get("deployment"),
                     job=value.get("job"),
@@ -346,7 +360,7 @@ class RecordedEnding:
     is_resumable: bool = False
     """Whether this is the partial ending of a call of a `kv.resumable` method. This is not stored."""
 
-    def encode(self) -> Any:
+    def encode(self) -> bytes | list[object]:
         """Returns one of two shapes:
 
         - the usual call, with a small result and without `kv.once`: only the result's bytes
@@ -355,7 +369,10 @@ class RecordedEnding:
         """
         if self.kind == "returned" and self.data is not None and self.arguments is None and not self.paths:
             return self.data
-        return [self.kind, self.paths or self.data, self.arguments, *filter(None, [self.task_id])]
+        fields: list[object] = [self.kind, self.paths or self.data, self.arguments]
+        if self.task_id:
+            fields.append(self.task_id)
+        return fields
 
     @staticmethod
     def decode(value: Any, pieces: Mapping[str, Any]) -> RecordedEnding:
@@ -363,11 +380,16 @@ class RecordedEnding:
         match value:
             case bytes():
                 return RecordedEnding("returned", value)
-            case [kind, data, arguments, *rest]:
-                task_id = rest[0] if rest and isinstance(rest[0], str) else None
-                if isinstance(data, tuple) and all(path in pieces for path in data):
-                    return RecordedEnding(kind, b"".join(pieces[path] for path in data), arguments, data, task_id)
-                return RecordedEnding(kind, data if isinstance(data, bytes) else None, arguments, (), task_id)
+            case [kind, data_or_paths, arguments, *rest]:
+                ending = RecordedEnding(kind, arguments=arguments)
+                if rest and isinstance(rest[0], str):
+                    ending.task_id = rest[0]
+                if isinstance(data_or_paths, bytes):
+                    ending.data = data_or_paths
+                elif isinstance(data_or_paths, tuple) and all(path in pieces for path in data_or_paths):
+                    ending.paths = data_or_paths
+                    ending.data = b"".join(pieces[path] for path in ending.paths)
+                return ending
             case _:
                 raise damaged("records")
 
@@ -396,7 +418,7 @@ class CallsRecord(NamedTuple):
         with contextlib.suppress(ValueError):
             match values[name]:
                 case [int(age_ms), int(start_ms), dict(stored), *_]:
-                    endings = {call_id: RecordedEnding.decode(each, values) for call_id, each in stored.items()}
+                    endings = {call_id: RecordedEnding.decode(ending, values) for call_id, ending in stored.items()}
                     return CallsRecord(int(name, 16), age_ms, start_ms, endings)
                 case _:
                     pass

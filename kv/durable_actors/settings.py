@@ -69,14 +69,22 @@ class DurableSettings:
                 f'kv.durable: consistency={self.consistency!r:.80} must be "linearizable" or "lease"; mark a method '
                 "with @kv.stale if it may answer from old state"
             )
+        self._check_numbers()
+
+    def _check_numbers(self) -> None:
         for name in ("version", "keep_calls", "keep_large_calls", "keep_bytes"):
-            if type(value := getattr(self, name)) is not int or not 1 <= value < 2**63:
+            value = getattr(self, name)
+            if type(value) is not int or not 1 <= value < 2**63:
                 raise ConfigError(f"kv.durable: {name}={value!r:.80} must be a whole number above 0")
-        if type(value := self.keep_after_start_s) not in (int, float) or not 0 <= value < math.inf:
-            raise ConfigError(f"kv.durable: keep_after_start_s={value!r:.80} must be seconds, finite and at least 0")
-        if (value := self.write_behind_s) is not None and (type(value) not in (int, float) or not 0 < value <= 86_400):
+        keep_s = self.keep_after_start_s
+        if type(keep_s) not in (int, float) or not 0 <= keep_s < math.inf:
+            raise ConfigError(f"kv.durable: keep_after_start_s={keep_s!r:.80} must be seconds, finite and at least 0")
+        delay_s = self.write_behind_s
+        if delay_s is None:
+            return
+        if type(delay_s) not in (int, float) or not 0 < delay_s <= 86_400:
             raise ConfigError(
-                f"kv.durable: write_behind_s={value!r:.80} must be seconds, above 0 and at most a day, or None to "
+                f"kv.durable: write_behind_s={delay_s!r:.80} must be seconds, above 0 and at most a day, or None to "
                 "commit each call before its answer"
             )
 
@@ -84,7 +92,8 @@ class DurableSettings:
 def checked_names(transient: Any) -> frozenset[str]:
     """Returns the attribute names of `transient=` as a set. Raises `ConfigError` if they are no collection of
     strings."""
-    if not isinstance(transient, tuple | list | set | frozenset) or not all(isinstance(x, str) for x in transient):
+    is_collection = isinstance(transient, tuple | list | set | frozenset)
+    if not is_collection or not all(isinstance(name, str) for name in transient):
         raise ConfigError(
             f'kv.durable: transient={transient!r:.80} must be a tuple of attribute names, as in transient=("model",)'
         )

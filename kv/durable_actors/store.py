@@ -77,13 +77,13 @@ unpickle_client = _rebuild
 
 def options_of(store: Client) -> dict[str, Any]:
     """Returns the options that the caller of `kv.connect` has chosen. A client's other options describe its store."""
-    _, (_, options, _) = Client.__reduce__(store)
+    _unpickle, (_name, options, _is_recorded) = Client.__reduce__(store)
     return {name: options[name] for name in ("timeout_s", "connect_timeout_s", "allow_pickle", "consistency", "label")}
 
 
 def client_like(store: Client, options: dict[str, Any]) -> Client:
     """Returns a new client of the same store, with these results of `options_of`. Makes no request to the store."""
-    _, (name, own_options, is_recorded) = Client.__reduce__(store)
+    _unpickle, (name, own_options, is_recorded) = Client.__reduce__(store)
     return unpickle_client(name, own_options | options, is_recorded)
 
 
@@ -102,7 +102,10 @@ def stand_in_of(store: Client) -> StandIn | None:
 
 def time_of_day_ms(store: Client) -> int:
     """Returns the milliseconds since 1970: real time, or the test's clock if the store is in memory."""
-    return time.time_ns() // 1_000_000 if (stand_in := stand_in_of(store)) is None else stand_in.time_of_day_ms()
+    stand_in = stand_in_of(store)
+    if stand_in is not None:
+        return stand_in.time_of_day_ms()
+    return time.time_ns() // 1_000_000
 
 
 def time_of_day_s(store: Client) -> int:
@@ -150,9 +153,15 @@ class EncodedCommit:
         for key, change in changes.items():
             value = change
             if type(change) is Expiring:
-                value, commit.ttls_ms[key] = change.value, key_ttl_ms(change.ttl_s)
-            encoded = commit.changes[key] = None if value is MISSING else store._requests.encode(value)
-            commit.size_bytes += len(key) + (0 if encoded is None else len(encoded.data))
+                value = change.value
+                commit.ttls_ms[key] = key_ttl_ms(change.ttl_s)
+            if value is MISSING:
+                commit.changes[key] = None
+                commit.size_bytes += len(key)
+            else:
+                encoded = store._requests.encode(value)
+                commit.changes[key] = encoded
+                commit.size_bytes += len(key) + len(encoded.data)
         return commit
 
     def add(self, other: EncodedCommit) -> None:
@@ -187,7 +196,10 @@ def allow_overdraft(transaction: Transaction) -> None:
 def read_together(store: Client, keys: list[str]) -> list[Versioned[Any] | None]:
     """Reads the keys at one moment, and unpickles no value. None: the key is missing."""
     found = store._calls.wait(store._requests.get_encoded(keys))
-    return [each and Versioned(decode_listed(each.value, False), each.version) for each in found.values()]
+    return [
+        None if stored is None else Versioned(decode_listed(stored.value, allow_pickle=False), stored.version)
+        for stored in found.values()
+    ]
 
 
 def stored_value_bytes(store: Client, keys: Sequence[str]) -> int:
@@ -197,7 +209,7 @@ def stored_value_bytes(store: Client, keys: Sequence[str]) -> int:
     if len(keys) <= CALL_KEYS_MAX:
         try:
             found = store._calls.wait(store._requests.get_encoded(keys))
-            return sum(len(each.value.data) for each in found.values() if each is not None)
+            return sum(len(stored.value.data) for stored in found.values() if stored is not None)
         except SizeLimitExceeded:
             if len(keys) == 1:
                 raise
@@ -215,8 +227,10 @@ def read_page(
 
 
 def read_ranges(store: Client, ranges: Iterable[Sequence[str]]) -> list[dict[str, Versioned[Encoded]] | None]:
-    """Reads all ranges at one moment. Each is a prefix, followed by further keys. None: the range is too large."""
-    return [None if page.more else page.items for page in store._calls.wait(store._requests.scan_many(ranges))]
+    """Reads all ranges at one moment. A range is a prefix, followed by any single keys to read with it. Returns the
+    keys of each range, or None for a range that is too large for one page."""
+    pages = store._calls.wait(store._requests.scan_many(ranges))
+    return [None if page.more else page.items for page in pages]
 
 
 def read_expiries_ms(store: Client, prefix: str, after: str) -> dict[str, int]:
@@ -226,7 +240,9 @@ def read_expiries_ms(store: Client, prefix: str, after: str) -> dict[str, int]:
 
 def measure(store: Client, prefixes: list[str]) -> tuple[dict[str, int], dict[str, int]]:
     """Returns, by prefix, the bytes of the values, and what the quota counts for them. Downloads no value."""
-    value_bytes, quota_bytes, after = dict.fromkeys(prefixes, 0), dict.fromkeys(prefixes, 0), None
+    value_bytes = dict.fromkeys(prefixes, 0)
+    quota_bytes = dict.fromkeys(prefixes, 0)
+    after = None
     while True:
         page = store._calls.wait(store._requests.measure_page(prefixes, after))
         for prefix, (of_values, of_quota) in zip(prefixes, page.sizes, strict=False):
@@ -235,7 +251,8 @@ def measure(store: Client, prefixes: list[str]) -> tuple[dict[str, int], dict[st
         if page.last is None:
             return value_bytes, quota_bytes
         # The page has ended inside the last prefix that it has measured, so continue with that prefix.
-        prefixes, after = prefixes[len(page.sizes) - 1 :], page.last.decode()
+        prefixes = prefixes[len(page.sizes) - 1 :]
+        after = page.last.decode()
 
 
 def read_at_one_moment(store: Client, prefix: str) -> PointInTimeRead:
@@ -251,9 +268,13 @@ def follow_writes(store: Client, prefix: str, until_s: float) -> ReadSubscriptio
 def writes_so_far(store: Client, subscription: ReadSubscription) -> dict[str, Encoded] | None:
     """Returns the last value of each key that was written since the previous call of this function, and still exists.
     None: the subscription has missed writes."""
-    if (news := store._calls.run(subscription.until_fresh())) is None:
+    batches = store._calls.run(subscription.until_fresh())
+    if batches is None:
         return None
-    last_values = {key: value for each in news for _, key, _, _, value in each.changes}
+    last_values = {}
+    for batch in batches:
+        for _, key, _, _, value in batch.changes:
+            last_values[key] = value
     return {key.decode(): Encoded(value) for key, value in last_values.items() if value is not None}
 
 

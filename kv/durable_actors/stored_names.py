@@ -85,17 +85,24 @@ def load_in_place(name: str, loaded: Any) -> Any:
     """Returns the event, lock or queue for the attribute `name`. A start keeps the object that `__init__` has made,
     because a thread may already wait on it (state/objects/in_place.py). Any other load gets the copy, `loaded`."""
     context = LOAD_CONTEXT.get(None)
-    return loaded if context is None or context.resolve is None else context.resolve(name, loaded)
+    if context is None or context.resolve is None:
+        return loaded
+    return context.resolve(name, loaded)
 
 
 def load_unnamed_handle(cluster: str, actor_id: str, data: bytes) -> object:
     """Returns the handle of an actor without a name. `data`: the handle as Ray has serialized it, which is decoded only
     on the cluster that has saved it. Where no handle results, returns a `DeadHandle`: a stand-in whose calls fail, and
     which is pickled as this same call again."""
-    if (context := LOAD_CONTEXT.get(None)) and context.is_trial:
+    context = LOAD_CONTEXT.get(None)
+    if context is not None and context.is_trial:
         return None
-    handle = ray_objects.decode_handle(actor_id, data) if cluster == ray_objects.cluster_name() else None
-    return DeadHandle(actor_id, None, (load_unnamed_handle, (cluster, actor_id, data))) if handle is None else handle
+    if cluster == ray_objects.cluster_name():
+        handle = ray_objects.decode_handle(actor_id, data)
+        if handle is not None:
+            return handle
+    this_call = (load_unnamed_handle, (cluster, actor_id, data))
+    return DeadHandle(actor_id, None, this_call)
 
 
 def load_handle(name: str, namespace: str | None) -> object:
@@ -110,19 +117,23 @@ def load_named_handle(name: str, namespace: str | None, actor_id: str | None, cl
     If no actor has the name, or another actor has taken the name on the same cluster, the result is a `DeadHandle`.
     That stand-in passes calls on to the actor with the name, if there is one. For `==` and `ray.kill`, it still means
     the saved actor."""
-    if (context := LOAD_CONTEXT.get(None)) and context.is_trial:
+    context = LOAD_CONTEXT.get(None)
+    if context is not None and context.is_trial:
         return None
     found = None
     with contextlib.suppress(ValueError):
         found = ray_process.find_actor(name, namespace)
     if found is not None:
-        if actor_id is None or cluster != ray_objects.cluster_name() or ray_internals.actor_id_of(found) == actor_id:
+        can_compare_ids = actor_id is not None and cluster == ray_objects.cluster_name()
+        if not can_compare_ids or ray_internals.actor_id_of(found) == actor_id:
             return found
-        # Another actor has the name. If this is a start (`resolve` is set) and that actor is a child of this one
-        # (`is_owned`), then `__init__` has just created the child in place of the saved one. So use the real handle.
-        if context and context.resolve is not None and ray_objects.identify(found).is_owned:
+        # Another actor has the name. If this is a start and that actor is a child of this one (`is_owned`), then
+        # `__init__` has just created the child in place of the saved one. So use the real handle.
+        is_start = context is not None and context.resolve is not None
+        if is_start and ray_objects.identify(found).is_owned:
             return found
-    return DeadHandle(actor_id, (name, namespace), (load_named_handle, (name, namespace, actor_id, cluster)), found)
+    this_call = (load_named_handle, (name, namespace, actor_id, cluster))
+    return DeadHandle(actor_id, (name, namespace), this_call, found)
 
 
 def load_group(position: int, group_id: str) -> object:
@@ -130,8 +141,11 @@ def load_group(position: int, group_id: str) -> object:
 
     `position`: the saved group's index among the groups that the earlier `__init__` made. If this `__init__` has made
     fewer groups, or a reader outside the actor loads the state, the result is the saved group."""
-    made = placement_groups.MADE if (context := LOAD_CONTEXT.get(None)) and context.actor is not None else []
-    return ray_internals.placement_group_with(made[position] if position < len(made) else group_id)
+    context = LOAD_CONTEXT.get(None)
+    is_in_actor = context is not None and context.actor is not None
+    if is_in_actor and position < len(placement_groups.MADE):
+        group_id = placement_groups.MADE[position]
+    return ray_internals.placement_group_with(group_id)
 
 
 def load_own_client(options: dict[str, Any]) -> Client:
@@ -193,14 +207,18 @@ def cancelled_future() -> concurrent.futures.Future[Any]:
     return future
 
 
+def _is_never_debugging() -> bool:
+    return False
+
+
 class EndedTask(asyncio.Future[Any]):
     """Stands for an asyncio task of an earlier process. It is done: it has the task's saved result or exception, or is
     cancelled. A load may run outside the actor's event loop, so this future is bound to no loop, and uses the loop of
     whichever code awaits it."""
 
     def __init__(self, name: str) -> None:
-        # A future's constructor needs a loop, but only calls its `get_debug()`. `bool()` returns False.
-        no_loop: Any = SimpleNamespace(get_debug=bool)
+        # A future's constructor needs a loop, but only calls its `get_debug()`.
+        no_loop: Any = SimpleNamespace(get_debug=_is_never_debugging)
         super().__init__(loop=no_loop)
         self._name = name
 
@@ -208,10 +226,12 @@ class EndedTask(asyncio.Future[Any]):
         """`ending`: the result and the exception; empty if none was saved."""
         if not ending:
             self.cancel(f"{self._name} has ended with an earlier process of its durable actor")
-        elif ending[1] is None:
-            self.set_result(ending[0])
+            return
+        result, exception, *_ = ending
+        if exception is None:
+            self.set_result(result)
         else:
-            self.set_exception(ending[1])
+            self.set_exception(exception)
             self.exception()  # so that asyncio does not log it after every load
 
     def get_name(self) -> str:

@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from time import perf_counter
-from typing import Any, Final, Literal, Protocol, TypeAlias
+from typing import Final, Literal, Protocol, TypeAlias
 
 from raft_actors.kv.durable_actors.errors import Interrupted
 from raft_actors.kv.durable_actors.process.advice import warn_once
@@ -101,7 +101,8 @@ class CallMeasurement(CallEvents):
         self._since_s = perf_counter()
 
     def identified(self, call_id: str | None, *, is_once: bool) -> None:
-        self.call_id, self.is_once = call_id, is_once
+        self.call_id = call_id
+        self.is_once = is_once
         self._meter.call_began(self)
 
     def replayed(self) -> None:
@@ -116,13 +117,15 @@ class CallMeasurement(CallEvents):
 
     def body_ended(self) -> None:
         self.enter(PICKLE)
-        self.outcome, self.checkpoint = "returned", self._meter.next_checkpoint
+        self.outcome = "returned"
+        self.checkpoint = self._meter.next_checkpoint
 
     def note_dirty_check(self, took_s: float, written: Mapping[str, int], author_count: int) -> None:
         """Moves the dirty check's time out of the present phase, and adds this call's share of the bytes."""
         self.seconds[PICKLE] += took_s
         self._since_s += took_s
-        own = self.written = dict(self.written or ())  # a copy, because the call may be ending in another thread
+        own = dict(self.written or {})  # a copy, because the call may be ending in another thread
+        self.written = own
         for name, size_bytes in written.items():
             own[name] = own.get(name, 0) + size_bytes // author_count
 
@@ -137,7 +140,8 @@ class CallMeasurement(CallEvents):
 
     def runs_again(self) -> None:
         self.enter(WAIT)
-        self.outcome, self.checkpoint = "failed", None
+        self.outcome = "failed"
+        self.checkpoint = None
 
     def answered(self, failure: BaseException | None) -> None:
         self.enter(WAIT)  # only to add the time of the last phase
@@ -186,7 +190,7 @@ class CommitMeasurement:
     """The id of the commit's row in a recorded run's table `ops`, which lists the operations of the store's clients."""
 
 
-def stored_bytes(values: Iterable[Any]) -> int:
+def stored_bytes(values: Iterable[object]) -> int:
     """Returns the total length of the bytes and strings in the values that a commit writes, also inside lists and
     dicts. Anything else, such as the removal of a key, counts as 0."""
     size_bytes = 0
@@ -235,7 +239,8 @@ class ActorMeter:
         self._recording: RecordingObserver | None = None
 
     def record_with(self, recording: RecordingObserver) -> None:
-        self._recording, self.is_recording = recording, True
+        self._recording = recording
+        self.is_recording = True
         self.observers.append(recording)
 
     def flush(self) -> None:
@@ -247,7 +252,9 @@ class ActorMeter:
     def call_arrived(self, method: str, *, is_starting: bool) -> CallEvents:
         """Returns the object to which a new call reports its events. `is_starting`: the user's object has not been
         built yet. Building it may add observers, so such a call is measured even though there is no observer so far."""
-        return CallMeasurement(method or "<function>", self) if self.observers or is_starting else UNMEASURED
+        if self.observers or is_starting:
+            return CallMeasurement(method or "<function>", self)
+        return UNMEASURED
 
     def call_began(self, call: CallMeasurement) -> None:
         if self._recording is not None:

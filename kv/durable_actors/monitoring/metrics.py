@@ -71,9 +71,11 @@ class ActorMetrics:
         self._exported: dict[str, Counter | Gauge] = {}
 
     def call_ended(self, call: CallMeasurement) -> None:
-        key, seconds = (call.method, call.outcome), call.seconds
+        key = (call.method, call.outcome)
+        seconds = call.seconds
         with self._lock:
-            if (sums := self._calls.get(key)) is None:
+            sums = self._calls.get(key)
+            if sums is None:
                 self._calls[key] = [*seconds, 1]
                 return
             for phase in _PHASES:
@@ -90,12 +92,16 @@ class ActorMetrics:
 
     def export(self, unsaved_age_s: float) -> None:
         """Hands the numbers to Ray. Only one thread calls this."""
-        for name, label_values, value in (*self._take_growth(), (UNSAVED_AGE, (), unsaved_age_s)):
+        samples = list(self._take_growth())
+        samples.append((UNSAVED_AGE, (), unsaved_age_s))
+        for name, label_values, value in samples:
             description, label_names = ACTOR_METRICS[name]
             tags = self._labels | dict(zip(label_names, label_values, strict=True))
             if name not in self._exported:
-                self._exported[name] = (Gauge if name == UNSAVED_AGE else Counter)(name, description, tuple(tags))
-            if isinstance(metric := self._exported[name], Gauge):
+                metric_class = Gauge if name == UNSAVED_AGE else Counter
+                self._exported[name] = metric_class(name, description, tuple(tags))
+            metric = self._exported[name]
+            if isinstance(metric, Gauge):
                 metric.set(value, tags)
             elif value > 0:
                 metric.inc(value, tags)
@@ -106,14 +112,16 @@ class ActorMetrics:
         tags = {"group": self._labels["group"], "collection": collection}
         for name, count in counts.items():
             if name not in self._exported:
-                self._exported[name] = Gauge(*COLLECTION_METRICS[name], tuple(tags))
+                metric_name, description = COLLECTION_METRICS[name]
+                self._exported[name] = Gauge(metric_name, description, tuple(tags))
             cast("Gauge", self._exported[name]).set(count, tags)
 
     def _take_growth(self) -> Iterator[tuple[str, tuple[str, ...], float]]:
         """Resets the sums, and yields each counter's name, label values, and increase since the last export."""
         with self._lock:
-            calls, commits, written_bytes = self._calls, self._commits, self._written_bytes
-            self._calls, self._commits, self._written_bytes = {}, RequestTimes(), 0
+            calls, self._calls = self._calls, {}
+            commits, self._commits = self._commits, RequestTimes()
+            written_bytes, self._written_bytes = self._written_bytes, 0
         for (method, outcome), sums in calls.items():
             yield "raft_durable_calls_total", (method, outcome), sums[_CALL_COUNT]
             for phase, phase_name in _PHASES.items():
@@ -121,5 +129,6 @@ class ActorMetrics:
         yield "raft_durable_commits_total", (), commits.operations
         yield "raft_durable_commit_seconds_total", (), commits.seconds
         yield "raft_durable_written_bytes_total", (), written_bytes
-        for bound, count in zip((*map(str, BOUNDS_S), "+Inf"), accumulate(commits.counts), strict=True):
+        upper_bounds = [*map(str, BOUNDS_S), "+Inf"]
+        for bound, count in zip(upper_bounds, accumulate(commits.counts), strict=True):
             yield "raft_durable_commit_seconds_bucket_total", (bound,), count

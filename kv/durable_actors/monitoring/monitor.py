@@ -88,7 +88,8 @@ class ActorMonitor:
         """Makes the notes and the metrics describe this object. Called whenever the user's object has been built and
         loaded: at the start, and again after a failed commit."""
         if self._is_on:
-            earlier, self._live = self._live, live
+            earlier = self._live
+            self._live = live
             advice.HAS_NEWS.set()
             if self._report is not None and self._report.failure is not None:  # that failure is over
                 self._report = self._report._replace(failure=None)

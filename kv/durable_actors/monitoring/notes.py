@@ -35,7 +35,8 @@ class NotesWriter:
     def update(self, live: LiveObject) -> bool:
         """Writes the notes if they have changed, and returns whether they had. Raises the store's errors, and the next
         call tries again."""
-        unsaved, logged = self._unsaved(live), advice.LOGGED.copy()
+        unsaved = self._unsaved(live)
+        logged = advice.LOGGED.copy()
         # A rebuilt object (another `live`) counts as a change. The object may have been rebuilt because the state was
         # deleted or restored, and the stored notes are then gone or out of date.
         present = weakref.ref(live), unsaved, logged
@@ -48,11 +49,13 @@ class NotesWriter:
 
     def _unsaved(self, live: LiveObject) -> dict[str, str]:
         """Returns the reason why each unsaved attribute is not saved, by the attribute's name."""
-        saved, reasons = set(live.saved_names), {}
+        saved = set(live.saved_names)
+        if WHOLE in saved:  # `__getstate__` returns no dict of attributes, so it is unknown which attributes are saved
+            return {}
         cls: type[object] = type(live.actor)
         has_getstate = cls.__getstate__ is not object.__getstate__
-        # `WHOLE`: `__getstate__` returns no dict of attributes, so it is unknown which attributes are saved.
-        for name in () if WHOLE in saved else sorted(all_attributes(live.actor).keys() - saved):
+        reasons = {}
+        for name in sorted(all_attributes(live.actor).keys() - saved):
             if name in self._transient:
                 reasons[name] = "listed in transient="
             elif name in live.made_again.names:
@@ -64,8 +67,15 @@ class NotesWriter:
 
 def latest_warnings() -> dict[str, LoggedWarning]:
     """Returns this process's last `WARNINGS_KEPT` warnings, in the form in which they are stored."""
-    latest = sorted(advice.LOGGED.copy().items(), key=lambda item: item[1][0])[-WARNINGS_KEPT:]
-    return {name: LoggedWarning(time_s, _storable(text), is_event) for name, (time_s, text, is_event) in latest}
+    warnings = {}
+    for name, (time_s, text, is_event) in advice.LOGGED.copy().items():
+        warnings[name] = LoggedWarning(time_s, _storable(text), is_event)
+    return _latest(warnings)
+
+
+def _latest(warnings: dict[str, LoggedWarning]) -> dict[str, LoggedWarning]:
+    oldest_first = sorted(warnings, key=lambda name: warnings[name].time_s)
+    return {name: warnings[name] for name in oldest_first[-WARNINGS_KEPT:]}
 
 
 def _storable(text: str) -> str:
@@ -79,12 +89,17 @@ def _write(current: CurrentInstance, unsaved: dict[str, str], warnings: dict[str
     its version would keep failing in a busy actor. The write has two other conditions instead. The manifest must be
     unchanged, which excludes a later start, since each start rewrites the manifest. And the head key must exist, which
     excludes a deletion."""
-    store, keys = current.store, current.keys
-    manifest, found = store.get_versioned(keys.manifest), store.get_versioned(keys.head)
-    if manifest is None or found is None or (head := ActorHead.decode(found)).instance != current.instance_id:
+    store = current.store
+    keys = current.keys
+    manifest = store.get_versioned(keys.manifest)
+    stored_head = store.get_versioned(keys.head)
+    if manifest is None or stored_head is None:
+        return
+    head = ActorHead.decode(stored_head)
+    if head.instance != current.instance_id:
         return
     stored = ActorNotes.of_actor(head.actor, store.get(keys.notes, None))
-    latest = sorted((stored.warnings | warnings).items(), key=lambda item: item[1].time_s)[-WARNINGS_KEPT:]
-    if (notes := ActorNotes(unsaved, dict(latest))) != stored:
+    notes = ActorNotes(unsaved, _latest(stored.warnings | warnings))
+    if notes != stored:
         conditions = [version_of(keys.manifest) == manifest.version, version_of(keys.head) > 0]
         store.commit(compare=conditions, then={keys.notes: notes.encode(head.actor)})

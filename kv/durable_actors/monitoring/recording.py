@@ -72,7 +72,11 @@ class ActorRecording:
         if not isinstance(self._recorder, RemoteRecorder):
             self._recorder.flush()
         elif self._waits_left > 0:
-            self._waits_left = self._waits_left - 1 if self._recorder.send_now(WAIT_S_MAX) else 0
+            is_confirmed = self._recorder.send_now(WAIT_S_MAX)
+            if is_confirmed:
+                self._waits_left -= 1
+            else:
+                self._waits_left = 0
 
     def call_began(self, call: CallMeasurement) -> None:
         """Notes that the call is open. In a restarted process, a retried call may be the one that killed the previous
@@ -96,7 +100,8 @@ class ActorRecording:
                 self._record_unfinished(call)
 
     def _record_unfinished(self, call: CallMeasurement) -> None:
-        if (began_ns := self._open.pop(call, None)) is not None:
+        began_ns = self._open.pop(call, None)
+        if began_ns is not None:
             row = {"method": call.method, "t_start": began_ns, "call_id": _id_of(call), "number": call.number}
             self._recorder.record("calls", {**self._actor, **row, "outcome": "unfinished"})
 
@@ -124,8 +129,8 @@ class ActorRecording:
 
     def committed(self, commit: CommitMeasurement) -> None:
         cost = DirtyCheckCost(0.0, {})
-        for each in commit.costs:
-            cost.add(each)
+        for checkpoint_cost in commit.costs:
+            cost.add(checkpoint_cost)
         row: dict[str, Any] = {
             **self._actor,
             "t_start": self._recorder.now_ns() - int(1e9 * commit.took_s),
@@ -138,7 +143,8 @@ class ActorRecording:
         row["bytes"], row["attribute"] = _total_and_largest(cost.written)
         row["first_checkpoint"], row["last_checkpoint"] = commit.checkpoints or (None, None)
         if len(cost.written) > ATTRIBUTES_MAX:
-            row["attributes"] = dict(heapq.nlargest(ATTRIBUTES_MAX, cost.written.items(), key=lambda item: item[1]))
+            largest = heapq.nlargest(ATTRIBUTES_MAX, cost.written, key=cost.written.__getitem__)
+            row["attributes"] = {name: cost.written[name] for name in largest}
         self._recorder.record("commits", row)
 
 
@@ -148,6 +154,7 @@ def _in_ms(seconds: float) -> float:
 
 
 def _total_and_largest(written: dict[str, int]) -> tuple[int, str | None]:
+    """Returns the bytes of all attributes together, and the name of the attribute with the most bytes."""
     return sum(written.values()), max(written, key=written.__getitem__, default=None)
 
 

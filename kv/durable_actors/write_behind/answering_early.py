@@ -93,7 +93,8 @@ class WriteBehindInstance(DurableInstance):
     def _raise_loss(self, rejected: str, *, is_in_doubt: bool = False) -> None:
         """Raises `ChangesLost` if there is a loss of which no caller has been told. `rejected`: names the call or block
         that is therefore not run. `is_in_doubt`: whether an earlier run of that call may be partly committed."""
-        if (cause := self._crashes.take_loss()) is not None:
+        cause = self._crashes.take_loss()
+        if cause is not None:
             raise ChangesLost(
                 f"{self._class_name} could not commit calls that it had already answered, and is back at its saved "
                 f"state, so {rejected} was not run: remove the cause, read the actor's state, and repeat what is "
@@ -105,20 +106,33 @@ class WriteBehindInstance(DurableInstance):
         self, waiter: CallWaiter, live: LiveObject, call: ActorCall, checkpoint: StateCheckpoint, hooks: CallHooks
     ) -> bool:
         """Waits for the call's commit, unless `end_call` (deferring.py) has decided that the call answers at once."""
-        return checkpoint is ANSWER_NOW or await super()._commit(waiter, live, call, checkpoint, hooks)
+        if checkpoint is ANSWER_NOW:
+            return True
+        return await super()._commit(waiter, live, call, checkpoint, hooks)
 
     async def ready(self, waiter: CallWaiter, call: ActorCall, hooks: CallHooks = ACTOR_HOOKS) -> LiveObject:
         """Returns the object on which a call runs, like the base class. But first waits while an answered call has been
         uncommitted for longer than `age_s_max`, which limits what a crash can lose. Raises `Timeout`."""
-        if (live := self.live) is not None and live.committer.is_busy and live.unsaved_age_s > live.age_s_max:
-            await self._wait_for_store(waiter, live, call)
-        return live if live is not None and not live.is_discarded else await super().ready(waiter, call, hooks)
+        live = self.live
+        if live is not None:
+            if live.committer.is_busy and live.unsaved_age_s > live.age_s_max:
+                await self._wait_for_store(waiter, live, call)
+            if not live.is_discarded:
+                return live
+        return await super().ready(waiter, call, hooks)
 
     async def _wait_for_store(self, waiter: CallWaiter, live: WriteBehindObject, call: ActorCall) -> None:
         until_s = time.monotonic() + self._settings.timeout_s
-        while live.unsaved_age_s > live.age_s_max and (drained := live.committer.drained()) is not None:
-            if (left_s := until_s - time.monotonic()) <= 0:
-                has_record = call.id is not None and live.find(call.id)[0] is not None
+        while live.unsaved_age_s > live.age_s_max:
+            drained = live.committer.drained()
+            if drained is None:
+                return
+            left_s = until_s - time.monotonic()
+            if left_s <= 0:
+                has_record = False
+                if call.id is not None:
+                    ending, _is_committed = live.find(call.id)
+                    has_record = ending is not None
                 raise Timeout(
                     f"{call.name} was not run, because the store {self._settings.store!r} has not committed the "
                     f"actor's earlier calls for {live.unsaved_age_s:.0f} s. The actor keeps trying to commit them: "
@@ -137,10 +151,13 @@ class WriteBehindInstance(DurableInstance):
             assert isinstance(ready, WriteBehindObject)
             self._raise_loss("the kv.committed block")
             return ready.id
-        if (live := self.live) is None or live.id != object_id or not await live.commit_answered(waiter, compares=True):
-            cause = self._crashes.take_loss() or "the actor has restarted, a commit has failed, or " + STATE_REPLACED
-            raise block_not_committed(cause)
-        return object_id
+        live = self.live
+        if live is not None and live.id == object_id:
+            is_committed = await live.commit_answered(waiter, compares=True)
+            if is_committed:
+                return object_id
+        cause = self._crashes.take_loss() or f"the actor has restarted, a commit has failed, or {STATE_REPLACED}"
+        raise block_not_committed(cause)
 
     async def commit_answered(self, waiter: CallWaiter) -> None:
         """Returns when no answered call awaits its dirty check or its commit."""
@@ -149,7 +166,8 @@ class WriteBehindInstance(DurableInstance):
 
     def before_exit(self) -> None:
         """Commits the answered calls, within `timeout_s`. Later calls wait for their commit."""
-        if (live := self.live) is None:
+        live = self.live
+        if live is None:
             return
         live.pause_until_s = math.inf  # from now on, every call waits for its commit
         # A commit keeps trying through any outage of the store, but the exit must not hang. So another thread commits,

@@ -5,8 +5,7 @@ commit: after a crash Ray would retry the flush in the new process, where nothin
 
 So the block calls the actor twice. On entry, the block fetches the random id of the actor's in-memory object. On exit,
 it asks the object with that id to commit. If a crash or a failed commit has replaced the object in between, the exit
-raises `ChangesLost`. answering_early.py is the
-actor's side.
+raises `ChangesLost`. answering_early.py is the actor's side.
 """
 
 from __future__ import annotations
@@ -34,7 +33,9 @@ from raft_actors.network.actors import head_timeout, result_of
 async def confirm(instance: DurableInstance | None, waiter: CallWaiter, object_id: str | None) -> str | None:
     """Runs in the actor, and answers the entry or the exit of a block (`WriteBehindInstance.confirm`). Returns None for
     an actor without write-behind, whose answered calls are always committed already."""
-    return await instance.confirm(waiter, object_id) if isinstance(instance, WriteBehindInstance) else None
+    if isinstance(instance, WriteBehindInstance):
+        return await instance.confirm(waiter, object_id)
+    return None
 
 
 class committed:
@@ -65,7 +66,8 @@ class committed:
         self._timeout_s = limit_s(timeout_s)
         check_timeout(self._timeout_s)
         self._actor = actor
-        self._local = target if isinstance(target := target_of(actor), DurableInstance) else None
+        target = target_of(actor)
+        self._local = target if isinstance(target, DurableInstance) else None
         """The instance of a durable object outside Ray, which is called directly. None: `actor` is a Ray handle."""
         self._object_id: str | None = None
         """The id that the entry has fetched. None: the block is not open, or the actor has no write-behind."""
@@ -101,9 +103,10 @@ class committed:
     def _ask(self, object_id: str | None) -> Any:
         """Calls `confirm` in the actor, and returns its result. `object_id` is None for the block's entry."""
         with self._explaining_errors(is_exit=object_id is not None):
-            # A commit cannot be interrupted. So it runs in another thread, and this thread can stop waiting at the
-            # timeout.
-            if (local := self._local) is not None:
+            local = self._local
+            if local is not None:
+                # A commit cannot be interrupted. So it runs in another thread, and this thread can stop waiting at the
+                # timeout.
                 answer = submit_once(lambda: run(confirm(local, Blocking(), object_id)))
                 return answer.result(finite_s(self._timeout_s))
             with head_timeout(self._timeout_s):

@@ -124,9 +124,9 @@ class WriteBehindObject(LiveObject):
         give it a partial record. After a crash, its retry would then raise `Interrupted` needlessly."""
         if method.may_commit_midway or (method.may_suspend and not method.is_exclusive):
             return False
-        return not (
-            method.name in self._methods_with_large_results or self._expects_commit(method) or self._must_calls_wait()
-        )
+        if method.name in self._methods_with_large_results:
+            return False
+        return not self._expects_commit(method) and not self._must_calls_wait()
 
     def must_check_owner(self) -> bool:
         """Whether a call has to find out that this instance still holds the head key. That is so if the lease has
@@ -145,7 +145,8 @@ class WriteBehindObject(LiveObject):
         """Whether the method's calls will probably wait for their commit. The first guess looks for the names
         `enqueue`, or `kv` and `send`, in the method's code. `end_call` corrects the guess if a call does need its
         commit."""
-        if (known := self._method_needs_commit.get(method.name)) is None:
+        known = self._method_needs_commit.get(method.name)
+        if known is None:
             uses = partial(cpython.uses_name, method.function)
             guess = method.is_internal or method.once_by is not None or uses("enqueue") or (uses("kv") and uses("send"))
             known = self._method_needs_commit.setdefault(method.name, guess)
@@ -183,54 +184,73 @@ class WriteBehindObject(LiveObject):
         call.close()
         # A call that has shared a dirty check needs a record even if the bytes stay the same: one call may add an item
         # that the next call removes.
-        is_recorded |= call.sharing.has_happened
+        if call.sharing.has_happened:
+            is_recorded = True
+
         checks_owner = not is_stale and self.must_check_owner()
-        has_own_dirty_check = checks_owner or (
-            not call.sharing.is_allowed and (method.is_generator or method.name in self._methods_with_large_results)
-        )
+        has_own_dirty_check = False
         if checks_owner:
+            has_own_dirty_check = True
             began_s = time.monotonic()
             self.find_changes(call)
             self._paced_until_s = _paced_delay_s(began_s) + time.monotonic()
-        elif has_own_dirty_check:
+        elif not call.sharing.is_allowed and (method.is_generator or method.name in self._methods_with_large_results):
+            has_own_dirty_check = True
             self.find_changes(call)
+
         if call.needs_commit:
             self._method_needs_commit[method.name] = True
         if isinstance(ending.failure, ACTOR_EXITS):
             self.pause_until_s = math.inf  # the process is about to exit, so this call and all later ones wait
-        waits = call.needs_commit or method.once_by is not None or (method.is_generator and call.has_changed)
+
         # The third path: the call waits for its commit, or for a comparison of the head key.
-        if waits or (checks_owner and not self.unsent.changes) or not self._admit_answer():
+        must_commit = call.needs_commit or method.once_by is not None or (method.is_generator and call.has_changed)
+        must_compare = checks_owner and not self.unsent.changes
+        if must_commit or must_compare or not self._admit_answer():
             if not has_own_dirty_check:
                 self.find_changes(call)
             return self._queue_ending(call, ending, is_recorded=is_recorded, is_stale=is_stale)
-        # The call answers now. Without a dirty check of its own it gets a record in any case, which the owed dirty
-        # check drops again if the call proves to be a lone read (`_possible_read`).
-        is_recorded |= call.has_changed
+
+        needs_record = is_recorded or call.has_changed
         if not has_own_dirty_check:
+            # The first path: the call gets a record in any case, which the owed dirty check drops again if the call
+            # proves to be a lone read.
             self._owes_dirty_check = True
-            self._possible_read = None if is_recorded else call.id
+            self._possible_read = None if needs_record else call.id
             self._threads.poll(call)
-        if call.id is not None and (is_recorded or not has_own_dirty_check):
-            recorded = self.unsent.endings[call.id] = call.final_record(ending, self.codec)
-            recorded.was_raised = ending.failure is not None
-            self._result_bytes += len(recorded.data or b"")
-            if ending.failure is None and (recorded.data is None or len(recorded.data) > RESULT_BYTES_MAX):
-                self._methods_with_large_results.add(method.name)
+            self._record_answer(call, method, ending)
+        elif needs_record:  # the second path
+            self._record_answer(call, method, ending)
         call.measured.answers_early()
         return ANSWER_NOW
 
+    def _record_answer(self, call: ActorCall, method: Method, ending: BodyEnding) -> None:
+        """Adds the record of a call that answers now to the next checkpoint, and notes the size of its result."""
+        if call.id is None:
+            return
+        recorded = call.final_record(ending, self.codec)
+        self.unsent.endings[call.id] = recorded
+        recorded.was_raised = ending.failure is not None
+        self._result_bytes += len(recorded.data or b"")
+        may_be_large = recorded.data is None or len(recorded.data) > RESULT_BYTES_MAX
+        if may_be_large and ending.failure is None:
+            self._methods_with_large_results.add(method.name)
+
     def may_send_uncommitted(self, stream: ActorCall, *, is_stale: bool) -> bool:
         """Whether a generator's next item may go to the caller without waiting for a commit."""
-        waits = stream.has_changed or stream.needs_commit or (not is_stale and self.must_check_owner())
-        return not waits and self._admit_answer()
+        if stream.has_changed or stream.needs_commit:
+            return False
+        if not is_stale and self.must_check_owner():
+            return False
+        return self._admit_answer()
 
     def _admit_answer(self) -> bool:
         """Returns whether a call may answer before its commit. If so, makes sure that the timer is set for that
         commit."""
         if self.is_discarded or self._must_calls_wait() or self._result_bytes > UNSENT_RESULT_BYTES_MAX:
             return False
-        if not self._is_timer_set or (self._timer_loop is not None and self._timer_loop.is_closed()):
+        is_timer_lost = self._timer_loop is not None and self._timer_loop.is_closed()
+        if not self._is_timer_set or is_timer_lost:
             self._timer_loop = cpython.running_loop() if self.is_async else None
             try:
                 self.timers.run_later(self._timer_loop, max(self._delay_s, self._paced_delay_s), self._commit_on_time)
@@ -246,13 +266,16 @@ class WriteBehindObject(LiveObject):
 
     def _authors(self, earlier: Collection[ActorCall] = ()) -> set[ActorCall]:
         authors = super()._authors(earlier)
-        return authors | {self._answered_calls} if self._owes_dirty_check else authors
+        if self._owes_dirty_check:
+            authors.add(self._answered_calls)
+        return authors
 
     def try_find_changes(self) -> bool:
         has_changes = super().try_find_changes()
         if self._possible_read is not None and not has_changes:
             self.unsent.endings.pop(self._possible_read, None)
-        self._owes_dirty_check, self._possible_read = False, None
+        self._owes_dirty_check = False
+        self._possible_read = None
         return has_changes
 
     def checkpoint(self, waiting: ActorCall, *, is_stale: bool = False) -> StateCheckpoint:
@@ -277,11 +300,13 @@ class WriteBehindObject(LiveObject):
 
     async def _commit_on_time(self, waiter: CallWaiter) -> None:
         """The timer's job. It first waits for the commit in flight, so that checkpoints do not pile up in an outage."""
-        if (left_s := self._paced_until_s - time.monotonic()) > 0:
+        left_s = self._paced_until_s - time.monotonic()
+        if left_s > 0:
             await waiter.wait(Latch(), left_s)  # a sleep: nothing opens this latch
         await self.committer.drain(waiter)
         async with self._between_steps(waiter):
-            self._is_timer_set, began_s = False, time.monotonic()
+            began_s = time.monotonic()
+            self._is_timer_set = False
             self.queue_deferred()
             self._paced_delay_s = _paced_delay_s(began_s)
 
