@@ -25,9 +25,9 @@ docs/internals/design/durable-actors.md has the safety argument.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from raft_actors.errors import NotFound, OperationError
 from raft_actors.kv.client import Client
@@ -101,19 +101,20 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
         raise InvalidArgument(f"the state {source!r:.80} cannot replace itself: give another target, or another store")
     if is_collection(source) or is_collection(target):
         raise InvalidArgument("a whole collection cannot be copied: give the key of one entity, .entities/NAME/ID")
-    manifest, stored, messages = _read_source(origin, source)
+    state = _read_source(origin, source)
     for _ in range(ATTEMPTS):
         with contextlib.suppress(*INTERFERENCE):
-            copy = _Copy(store, target, manifest)
+            copy = _Copy(store, target, state.manifest)
             # Begin before `_with_expiries` asks how long the records have left. A store's clock advances only with its
             # writes, so an idle store would otherwise answer by an outdated time.
             copy.begin()
             try:
-                copy.complete(_with_expiries(origin, source, manifest, stored), messages)
+                copy.complete(_with_expiries(origin, source, state.manifest, state.stored), state.messages)
             except _FINAL_REJECTIONS:
                 copy.clean_up()
                 raise
-            return copy.clean_up()
+            copy.clean_up()
+            return
     raise Conflict(
         f"a start, a deletion, a timer or another copy has interrupted the copy to {target!r:.80} {ATTEMPTS} times, so "
         "nothing was replaced: ray.kill the target's actor if it keeps restarting or setting timers, and copy again",
@@ -121,24 +122,34 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
     )
 
 
-def _read_source(store: Client, key: str) -> tuple[ActorManifest, Changes, Changes]:
-    """Returns the source's manifest, its stored values by "generation/path", and its messages to itself, by path and in
-    the order of their commits.
+class _SourceState(NamedTuple):
+    manifest: ActorManifest
+    stored: Changes
+    """The stored values, by "generation/path"."""
+    messages: Changes
+    """The source's messages to itself, by path and in the order of their commits."""
 
-    All are read as they were at one write of the store. Suppose instead that a timer fired between two reads. The copy
-    could then have both the timer and its effect, or neither."""
-    keys, attempts_left = ActorKeys(key), ATTEMPTS
+
+def _read_source(store: Client, key: str) -> _SourceState:
+    """Reads the source's state and its messages, as they were at one write of the store.
+
+    Suppose instead that a timer fired between two reads. The copy could then have both the timer and its effect, or
+    neither."""
+    keys = ActorKeys(key)
+    attempts_left = ATTEMPTS
     while True:
         try:
             with read_at_one_moment(store, keys.messages) as messages_read:
                 manifest, stored, write_number = read_state(store, key, with_records=True)
                 messages = messages_read.encoded_after(write_number)
         except HistoryGone:
-            if not (attempts_left := attempts_left - 1):
+            attempts_left -= 1
+            if not attempts_left:
                 raise
         else:
             _require_only_own(key, messages)
-            return manifest, stored, {name.removeprefix(keys.own_messages): value for name, value in messages.items()}
+            messages_by_path = {name.removeprefix(keys.own_messages): value for name, value in messages.items()}
+            return _SourceState(manifest, stored, messages_by_path)
 
 
 def _require_only_own(key: str, messages: Iterable[str]) -> None:
@@ -162,25 +173,35 @@ def _with_expiries(store: Client, source: str, manifest: ActorManifest, stored: 
 
     Raises `NotFound` if the source was deleted or replaced meanwhile, because the copy would then lack results that had
     not expired."""
-    keys, records = ActorKeys(source), f"{manifest.records_generation}/"
-    left_ms = _expiries_ms(store, keys.data + records, [keys.data + x for x in stored if x.startswith(records)])
-    # A deletion first removes the manifest, so a missing manifest reveals it. But the automatic clean-up of an unnamed
-    # actor's state first marks or removes the head key, so check that key too.
-    is_cleaned_up = source.startswith(UNNAMED) and (
-        (head := store.get_versioned(keys.head, consistency="linearizable")) is None or is_marked(head)
-    )
-    present = None if is_cleaned_up else read_manifest(store, keys)
-    if present is None or present.records_generation != manifest.records_generation:
+    keys = ActorKeys(source)
+    records = f"{manifest.records_generation}/"
+    record_keys = [keys.data + path for path in stored if path.startswith(records)]
+    left_ms = _expiries_ms(store, keys.data + records, record_keys)
+    if _is_deleted_or_replaced(store, source, manifest):
         raise NotFound(
             f"the state {source!r:.80} is being deleted or replaced, so nothing was copied: copy from a backup"
         )
     kept: Changes = {}
     for path, value in stored.items():
         is_result = path.startswith(records + RESULTS) and not path.startswith(records + LARGE_CALLS)
-        # None leaves a vanished result out, and 0 keeps a key without an expiry.
-        if (ttl_ms := left_ms.get(keys.data + path, None if is_result else 0)) is not None:
-            kept[path] = Expiring(value, ttl_ms / 1000) if ttl_ms else value
+        ttl_ms = left_ms.get(keys.data + path)
+        if is_result and ttl_ms is None:  # the result has vanished
+            continue
+        kept[path] = Expiring(value, ttl_ms / 1000) if ttl_ms else value
     return kept
+
+
+def _is_deleted_or_replaced(store: Client, key: str, manifest: ActorManifest) -> bool:
+    """Whether the state that had this manifest is gone, or is being removed."""
+    keys = ActorKeys(key)
+    # A deletion first removes the manifest, so a missing manifest reveals it. But the automatic clean-up of an unnamed
+    # actor's state first marks or removes the head key, so check that key too.
+    if key.startswith(UNNAMED):
+        head = store.get_versioned(keys.head, consistency="linearizable")
+        if head is None or is_marked(head):
+            return True
+    present = read_manifest(store, keys)
+    return present is None or present.records_generation != manifest.records_generation
 
 
 def _expiries_ms(store: Client, prefix: str, keys: list[str]) -> dict[str, int]:
@@ -192,7 +213,8 @@ def _expiries_ms(store: Client, prefix: str, keys: list[str]) -> dict[str, int]:
     last = ""
     for key in sorted(keys):
         while last < key:
-            if not (page := read_expiries_ms(store, prefix, max(last, key[:-1]))):
+            page = read_expiries_ms(store, prefix, max(last, key[:-1]))
+            if not page:
                 return left_ms
             left_ms |= page
             last = next(reversed(page))
@@ -207,8 +229,10 @@ class _Copy(OutsideWriter):
         """Checks that the target may be replaced, and changes nothing."""
         _require_only_own(key, store.scan(ActorKeys(key).others_messages, limit=1, consistency="linearizable"))
         super().__init__(store, key)
-        self._key, self._source = key, source
-        self._stored = stored = None if self.manifest is None else ActorManifest.decode(self.manifest.value)
+        self._key = key
+        self._source = source
+        stored = None if self.manifest is None else ActorManifest.decode(self.manifest.value)
+        self._stored = stored
         """The manifest that the target has now."""
         holder = None if self.head is None else ActorHead.decode(self.head)
         if stored and source.version < stored.version and holder and ray_process.is_running(holder.actor):
@@ -223,26 +247,39 @@ class _Copy(OutsideWriter):
         """Step 1. If the target has no manifest, its actor's first start may be writing generations that no manifest
         names yet, which `_remove_unused` would remove. So this commit then also rewrites the head key, which makes the
         later commits of that start fail."""
-        written = self.commit({self.keys.guard: True} | (self._released_head() if self._stored is None else {}))
+        changes: Changes = {self.keys.guard: True}
+        if self._stored is None:
+            changes |= self._released_head()
+        written = self.commit(changes)
         self.versions[self.keys.guard] = written[self.keys.guard]
         self._remove_unused()
 
     def complete(self, stored: Changes, messages: Changes) -> None:
         """Steps 2 and 3, with the results of `_read_source`."""
-        source, fields, records = self._source, new_generation(), new_generation()
-        prefixes = {source.fields_generation: fields, source.records_generation: records}
-        parts = ((*name.partition("/"), value) for name, value in stored.items())
-        values = ((self.keys.prefix(prefixes[old]) + path, x) for old, _, path, x in parts if old in prefixes)
-        new = replace(source, fields_generation=fields, records_generation=records, replaced=())
-        if (old := self._stored) is not None:
+        new = replace(
+            self._source, fields_generation=new_generation(), records_generation=new_generation(), replaced=()
+        )
+        old = self._stored
+        if old is not None:
             # The target keeps its list of replaced actors, its cluster and its job, which say who may load it.
             new = replace(new, replaced=old.replaced, cluster=old.cluster, job=old.job)
-        for step in in_steps(values):
+        for step in in_steps(self._under_new_keys(stored, new)):
             self.commit(step)
         if self._timing.wait_s:  # entities and in-memory stores have no leases to wait for
             self.mark()
         self._switch(new, messages)
         self._stored = new
+
+    def _under_new_keys(self, stored: Changes, new: ActorManifest) -> Iterator[tuple[str, object]]:
+        """Yields each of the source's values, with the key that it gets in the target."""
+        new_generations = {
+            self._source.fields_generation: new.fields_generation,
+            self._source.records_generation: new.records_generation,
+        }
+        for name, value in stored.items():
+            generation, _, path = name.partition("/")
+            if generation in new_generations:
+                yield self.keys.prefix(new_generations[generation]) + path, value
 
     def clean_up(self) -> None:
         """Step 4. After a failure of step 2 or 3, it removes the unfinished copy instead."""
@@ -261,8 +298,10 @@ class _Copy(OutsideWriter):
         for attempts_left in reversed(range(SWITCH_ATTEMPTS)):
             try:
                 with self.transaction() as transaction:
-                    _require_only_own(self._key, present := transaction.scan(keys.messages))
-                    add_changes(transaction, changes | {name: MISSING for name in present if name not in changes})
+                    old_messages = transaction.scan(keys.messages)
+                    _require_only_own(self._key, old_messages)
+                    removals = {name: MISSING for name in old_messages if name not in changes}
+                    add_changes(transaction, changes | removals)
                 break
             except Conflict:
                 if not attempts_left:
@@ -281,9 +320,12 @@ class _Copy(OutsideWriter):
 
     def _remove_unused(self) -> None:
         """Removes the generations that the manifest does not name."""
-        keys, manifest = self.keys, self._stored
-        used = () if manifest is None else (manifest.fields_generation, manifest.records_generation)
-        kept = (keys.guard, keys.notes, keys.deleted, *map(keys.prefix, used))
-        every = self._store.scan_iter(keys.data, limit=KEYS_AT_ONCE)
-        for step in in_steps((key, MISSING) for key, _ in every if not key.startswith(kept)):
+        keys = self.keys
+        manifest = self._stored
+        kept: tuple[str, ...] = (keys.guard, keys.notes, keys.deleted)
+        if manifest is not None:
+            kept += (keys.prefix(manifest.fields_generation), keys.prefix(manifest.records_generation))
+        stored = self._store.scan_iter(keys.data, limit=KEYS_AT_ONCE)
+        removals = ((key, MISSING) for key, _ in stored if not key.startswith(kept))
+        for step in in_steps(removals):
             self.commit(step)

@@ -56,9 +56,12 @@ def plain_attributes(
     loaded, tracker = _load(store, manifest, open_bundles(stored), allow_pickle)
     attributes = {name: value for name, value in loaded.items() if names is None or name in names}
     # Replace each `Table` and `List` by its plain contents. A `List` keeps its items in an inner table.
-    held = {id(inner_table(value)) for value in attributes.values()}
-    tables = {id(entries.table): entries.readable() for entries in tracker.tables() if id(entries.table) in held}
-    return {name: tables.get(id(inner_table(value)), value) for name, value in attributes.items()}
+    wanted_ids = {id(inner_table(value)) for value in attributes.values()}
+    contents_by_id = {}
+    for entries in tracker.tables():
+        if id(entries.table) in wanted_ids:
+            contents_by_id[id(entries.table)] = entries.readable()
+    return {name: contents_by_id.get(id(inner_table(value)), value) for name, value in attributes.items()}
 
 
 def read_with_sizes(store: Client, key: str) -> tuple[dict[str, Any], dict[str, int]]:
@@ -84,14 +87,18 @@ def read_state(store: Client, key: str, *, with_records: bool = False) -> StateA
     Raises `NotFound`."""
     keys = ActorKeys(checked_key(key))
     while (manifest := read_manifest(store, keys)) is not None:
-        if (state := read_generation(store, keys, manifest, with_records=with_records)) is not None:
+        state = read_generation(store, keys, manifest, with_records=with_records)
+        if state is not None:
             return state
     raise NotFound(f"the store has no durable actor {key!r:.80}: `raft-kv actors` and kv.list_durable show the keys")
 
 
 def is_collection(key: str) -> bool:
     """Whether the key names a whole collection, like ".entities/wallets", and not one of its entities."""
-    return checked_key(key).startswith(ENTITIES) and not key.removeprefix(ENTITIES).partition("/")[2]
+    if not checked_key(key).startswith(ENTITIES):
+        return False
+    _, _, entity_id = key.removeprefix(ENTITIES).partition("/")
+    return not entity_id
 
 
 def checked_key(key: str) -> str:

@@ -13,8 +13,8 @@ in pages of `ACTORS_AT_ONCE` actors. `running_other_releases` finds the actors t
 `kv.entities(Session, "chat")` creates the collection "chat". The collection's entities run in a few Ray actors, its
 hosts. The listing has one row for each collection, however many entities the collection has.
 
-`listed_collections` reads the collection's plan, which is the key that names
-its hosts, and the status that each host has written (collection_keys.py).
+`listed_collections` reads the collection's plan, which is the key that names its hosts, and the status that each host
+has written (collection_keys.py).
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ HEAD_SILENCE_S: Final = 3.0
 _AFTER_ENTITIES: Final = MANIFESTS + ENTITIES + chr(0x10FFFF)
 """A scan that starts after this key has passed the manifests of all entities."""
 _INDEX_KEYS: Final = (INDEX, ATTRIBUTES_BUNDLE)
-"""The keys that may have a state's index."""
+"""The keys that may have a state's index, which lists the names of its attributes."""
 
 _Status: TypeAlias = Literal["running", "restarting", "dead", "unknown"]
 
@@ -158,7 +158,7 @@ def list_durable(store: Client, prefix: str = "") -> list[DurableState]:
         prefix: Lists only the actors whose key begins with this prefix. A collection of entities is one item, unless
             the prefix asks for its entities, as ".entities/chat/" does.
     """
-    collections = [_describe_collection(store, each) for each in listed_collections(store, prefix)]
+    collections = [_describe_collection(store, collection) for collection in listed_collections(store, prefix)]
     actors = describe_actors(store, list(listed_actors(store, prefix)))
     return sorted([*collections, *actors], key=lambda state: state.key)
 
@@ -167,20 +167,34 @@ def listed_actors(store: Client, prefix: str = "", until_s: float | None = None)
     """Yields the actors in the order of their keys, and entities only if the prefix names their collection. `until_s`:
     a deadline by `time.monotonic`, for all pages."""
     has_entities = checked_key(prefix).startswith(ENTITIES) and "/" in prefix.removeprefix(ENTITIES)
-    prefix, after = MANIFESTS + prefix, None
+    prefix = MANIFESTS + prefix
+    after = None
     while manifests := store.scan(prefix, start_after=after, limit=ACTORS_AT_ONCE, timeout_s=_left_s(until_s)):
         *_, after = manifests  # the next page begins after this page's last key
         # A store may have millions of entities. If the page ends among them, jump past them all.
         if not has_entities and after.startswith(MANIFESTS + ENTITIES):
             after = max(after, _AFTER_ENTITIES)
-        every = (name.removeprefix(MANIFESTS) for name in manifests)
-        page = {key: ActorKeys(key) for key in every if has_entities or not key.startswith(ENTITIES)}
-        names = [name for keys in page.values() for name in (keys.head, keys.notes)]
-        found = store.get_many(names, timeout_s=_left_s(until_s)) if names else {}
-        for key, keys in page.items():
-            head = ActorHead.decode(Versioned(found[keys.head], 0)) if keys.head in found else None
-            notes = ActorNotes.of_actor(head and head.actor, found.get(keys.notes))
-            yield ListedActor(key, keys, manifests[keys.manifest], head, notes)
+        state_keys = [name.removeprefix(MANIFESTS) for name in manifests]
+        if not has_entities:
+            state_keys = [key for key in state_keys if not key.startswith(ENTITIES)]
+        if state_keys:
+            yield from _read_small_keys(store, state_keys, manifests, until_s)
+
+
+def _read_small_keys(
+    store: Client, state_keys: list[str], manifests: Mapping[str, object], until_s: float | None
+) -> Iterator[ListedActor]:
+    """Reads the head keys and the notes of one page of actors, with one call of the store."""
+    page = {key: ActorKeys(key) for key in state_keys}
+    names = []
+    for keys in page.values():
+        names += [keys.head, keys.notes]
+    found = store.get_many(names, timeout_s=_left_s(until_s))
+    for key, keys in page.items():
+        head = ActorHead.decode(Versioned(found[keys.head], 0)) if keys.head in found else None
+        actor_id = None if head is None else head.actor
+        notes = ActorNotes.of_actor(actor_id, found.get(keys.notes))
+        yield ListedActor(key, keys, manifests[keys.manifest], head, notes)
 
 
 def _left_s(until_s: float | None) -> float | UseDefault:
@@ -189,17 +203,19 @@ def _left_s(until_s: float | None) -> float | UseDefault:
 
 def describe_actors(store: Client, actors: list[ListedActor]) -> list[DurableState]:
     """Describes the actors of `listed_actors`, with their sizes from the store and their status from Ray."""
-    rows = _ask_ray(store.group, (each.head.actor for each in actors if each.head))
-    pages = (actors[at : at + ACTORS_AT_ONCE] for at in range(0, len(actors), ACTORS_AT_ONCE))
-    return [state for page in pages for state in _describe(store, page, rows)]
+    rows = _ask_ray(store.group, (listed.head.actor for listed in actors if listed.head))
+    states: list[DurableState] = []
+    for start in range(0, len(actors), ACTORS_AT_ONCE):
+        states += _describe(store, actors[start : start + ACTORS_AT_ONCE], rows)
+    return states
 
 
 def running_other_releases(group: str, actors: list[ListedActor]) -> list[str]:
     """Returns the keys of the actors that still run another release of raft-actors, as after an upgrade. Asks Ray only
     about the actors whose head key was last written by another release."""
-    suspects = {each.key: each.head for each in actors if each.head and not each.head.is_of_this_release}
-    rows = _ask_ray(group, (head.actor for head in suspects.values()))
-    return [key for key, head in suspects.items() if _runs_other_release(head, rows.get(head.actor))]
+    heads = {actor.key: actor.head for actor in actors if actor.head and not actor.head.is_of_this_release}
+    rows = _ask_ray(group, (head.actor for head in heads.values()))
+    return [key for key, head in heads.items() if _runs_other_release(head, rows.get(head.actor))]
 
 
 def _runs_other_release(head: ActorHead, row: ActorTableRow | None) -> bool:
@@ -222,7 +238,8 @@ def _status_of(actor_id: str, rows: Mapping[str, ActorTableRow | None]) -> _Stat
     so long ago that Ray has forgotten it."""
     if actor_id not in rows:
         return "unknown"
-    if (row := rows[actor_id]) is None or row.state == "DEAD":
+    row = rows[actor_id]
+    if row is None or row.state == "DEAD":
         return "dead"
     return "restarting" if row.state == "RESTARTING" else "running"
 
@@ -231,16 +248,19 @@ def _describe(
     store: Client, actors: list[ListedActor], rows: Mapping[str, ActorTableRow | None]
 ) -> Iterator[DurableState]:
     """Describes one page of actors with two calls of the store, and one more for each 10,000 of their keys."""
-    manifests = [ActorManifest.decode(each.stored_manifest) for each in actors]
-    # The prefix of each actor's attributes. The path `INDEX` under that prefix lists the attributes' names.
-    prefixes = [each.keys.prefix(manifest.fields_generation) for each, manifest in zip(actors, manifests, strict=True)]
-    found = store.get_many([prefix + name for prefix in prefixes for name in _INDEX_KEYS])
-    value_bytes, quota_bytes = measure(
-        store, [*prefixes, *(x for each in actors for x in (each.keys.data, each.keys.messages))]
-    )
+    manifests = [ActorManifest.decode(actor.stored_manifest) for actor in actors]
+    prefixes = []  # of each actor's attributes
+    index_keys = []
+    quota_prefixes = []
+    for actor, manifest in zip(actors, manifests, strict=True):
+        prefix = actor.keys.prefix(manifest.fields_generation)
+        prefixes.append(prefix)
+        index_keys += [prefix + name for name in _INDEX_KEYS]
+        quota_prefixes += [actor.keys.data, actor.keys.messages]
+    found = store.get_many(index_keys)
+    value_bytes, quota_bytes = measure(store, prefixes + quota_prefixes)
     for actor, manifest, prefix in zip(actors, manifests, prefixes, strict=True):
         head = actor.head
-        index = open_bundles({name: found[prefix + name] for name in _INDEX_KEYS if prefix + name in found}).get(INDEX)
         row = None if head is None else rows.get(head.actor)
         # A manifest without a cluster may belong to a durable object outside Ray. Ray has no row for such an object
         # even while it runs, so the missing row does not mean "dead".
@@ -249,7 +269,7 @@ def _describe(
             actor.key,
             manifest.class_name,
             manifest.version,
-            tuple(sorted(read_index(index)[0] if isinstance(index, bytes) else manifest.initial)),
+            tuple(sorted(_attribute_names(manifest, prefix, found))),
             status="unknown" if head is None or may_be_object else _status_of(head.actor, rows),
             restarts=None if row is None else row.restarts,
             size_bytes=value_bytes[prefix],
@@ -257,6 +277,16 @@ def _describe(
             last_commit=datetime.fromtimestamp(head.committed_s, UTC) if head and head.committed_s else None,
             runs_other_release=head is not None and _runs_other_release(head, row),
         )
+
+
+def _attribute_names(manifest: ActorManifest, prefix: str, found: Mapping[str, object]) -> Iterable[str]:
+    """Returns the names in the state's index, or else those in its manifest. `found`: the values of `_INDEX_KEYS`."""
+    stored = {name: found[prefix + name] for name in _INDEX_KEYS if prefix + name in found}
+    index = open_bundles(stored).get(INDEX)
+    if not isinstance(index, bytes):
+        return manifest.initial
+    names, _, _ = read_index(index)
+    return names
 
 
 # -- collections of entities ------------------------------------------------------------------------------------------
@@ -269,20 +299,31 @@ def listed_collections(store: Client, prefix: str = "", until_s: float | None = 
             yield _read_collection(store, key.removeprefix(PLANS), CollectionPlan.decode(plan), until_s)
 
 
-def _read_collection(store: Client, name: str, plan: CollectionPlan, until_s: float | None) -> ListedCollection:
+def _read_host_statuses(store: Client, name: str, plan: CollectionPlan, until_s: float | None) -> dict[int, HostStatus]:
+    """Returns what the plan's hosts have reported, by each host's index."""
     stored = store.scan(status_prefix(name), timeout_s=_left_s(until_s))
-    decoded = (HostStatus.decode(stored.get(f"{status_prefix(name)}{index}")) for index in range(plan.hosts))
-    # A status of another generation was written by a host that a deployment has replaced.
-    hosts = {index: x for index, x in enumerate(decoded) if x is not None and x.generation == plan.generation}
+    statuses = {}
+    for index in range(plan.hosts):
+        status = HostStatus.decode(stored.get(f"{status_prefix(name)}{index}"))
+        # A status of another generation was written by a host that a deployment has replaced.
+        if status is not None and status.generation == plan.generation:
+            statuses[index] = status
+    return statuses
+
+
+def _read_collection(store: Client, name: str, plan: CollectionPlan, until_s: float | None) -> ListedCollection:
+    hosts = _read_host_statuses(store, name, plan, until_s)
     rows = _ask_ray(store.group, (host.actor for host in hosts.values()))
     statuses = {index: _status_of(host.actor, rows) for index, host in hosts.items()}
     reporting = {index: host for index, host in hosts.items() if statuses[index] != "dead"}
-    dead, overdue = sorted(hosts.keys() - reporting.keys()), sum(host.overdue for host in reporting.values())
+    dead = sorted(hosts.keys() - reporting.keys())
+    overdue = sum(host.overdue for host in reporting.values())
     # A running host reports its own overdue messages. Those of dead hosts, or of a stopped collection, which has no
-    # hosts, are counted here from the stored messages. Each True below adds 1.
+    # hosts, are counted here from the stored messages.
     if dead or not plan.hosts:
         for entity_id in _overdue_targets(store, name, until_s):
-            overdue += not plan.hosts or plan.host_of(entity_id) not in reporting
+            if not plan.hosts or plan.host_of(entity_id) not in reporting:
+                overdue += 1
     # The collection has the status of its worst host. A host that has just started has no status yet.
     worst_first: tuple[_Status, ...] = ("dead", "restarting", "unknown", "running")
     status = min(statuses.values(), key=worst_first.index, default="unknown" if plan.hosts else "dead")
@@ -295,7 +336,8 @@ def _read_collection(store: Client, name: str, plan: CollectionPlan, until_s: fl
 def _overdue_targets(store: Client, name: str, until_s: float | None) -> Iterator[str]:
     """Yields the target entity's id for each overdue message. Reads only the collection's first `KEYS_AT_ONCE`
     messages, so that a large backlog does not delay the listing."""
-    prefix, overdue_ms = state_prefix(name), time_of_day_ms(store) - OVERDUE_MS
+    prefix = state_prefix(name)
+    overdue_ms = time_of_day_ms(store) - OVERDUE_MS
     messages = store.scan_iter(messages_prefix(prefix), limit=KEYS_AT_ONCE, timeout_s=_left_s(until_s))
     for key, value in islice(messages, KEYS_AT_ONCE):
         message = StoredMessage.summary_of(value)
@@ -304,7 +346,8 @@ def _overdue_targets(store: Client, name: str, until_s: float | None) -> Iterato
 
 
 def _describe_collection(store: Client, collection: ListedCollection) -> DurableState:
-    prefix, live = state_prefix(collection.name), sum(host.live for host in collection.hosts)
+    prefix = state_prefix(collection.name)
+    live = sum(host.live for host in collection.hosts)
     value_bytes, quota_bytes = measure(store, [data_prefix(prefix), messages_prefix(prefix)])
     return DurableState(
         collection.key,

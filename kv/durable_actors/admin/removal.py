@@ -41,14 +41,19 @@ class StateRemoval:
     def __init__(self, store: Client, key: str, *, keeps_received: bool) -> None:
         """Changes nothing. `store`: a client that opens no pickle. `keeps_received`: whether the messages of other
         senders stay. Those that are committed after this moment always stay, for the next state under this key."""
-        self._store, self._key = store, key
-        self._keys = keys = ActorKeys(key)
-        received = () if keeps_received else store.scan_iter(keys.others_messages, limit=KEYS_AT_ONCE)
-        self._received = {name: StoredMessage.summary_of(x) for name, x in received}
+        self._store = store
+        self._key = key
+        keys = ActorKeys(key)
+        self._keys = keys
+        self._received: dict[str, StoredMessage] = {}
+        """The messages of other senders that will be removed, by key."""
+        if not keeps_received:
+            for name, value in store.scan_iter(keys.others_messages, limit=KEYS_AT_ONCE):
+                self._received[name] = StoredMessage.summary_of(value)
+        first_batch = next(self._removals(self._received), {})
         # Removing the guard key makes an unfinished copy to this state fail, since its keys are deleted too
         # (copying.py).
-        last = dict.fromkeys([keys.manifest, keys.head, keys.guard], MISSING)
-        self.first: Final = next(self._removals(self._received), {}) | last
+        self.first: Final = first_batch | {keys.manifest: MISSING, keys.head: MISSING, keys.guard: MISSING}
         """The changes of step 2."""
 
     def finish(self, removed: Mapping[str, int]) -> None:
@@ -58,7 +63,8 @@ class StateRemoval:
         if_absent = [version_of(keys.head) == 0, version_of(keys.manifest) == 0]
         # The actor may have added keys between the first scan and step 2, so even a small state is scanned again.
         for step in self._removals(name for name in self._received if name not in self.first):
-            if not (removal := self._store.commit(compare=if_absent, then=step | {keys.guard: MISSING})).held:
+            removal = self._store.commit(compare=if_absent, then=step | {keys.guard: MISSING})
+            if not removal.held:
                 break  # a start or a copy has made a new state here, and removes the old state's keys itself
             self._log_lost(removal.versions)
 
@@ -68,15 +74,20 @@ class StateRemoval:
 
         The messages come first in case the deletion is interrupted. The delivery of a leftover message can create the
         state again, whereas leftover data only takes space."""
-        scans = (self._store.scan_iter(x, limit=KEYS_AT_ONCE) for x in (self._keys.own_messages, self._keys.data))
+        prefixes = (self._keys.own_messages, self._keys.data)
+        scans = (self._store.scan_iter(prefix, limit=KEYS_AT_ONCE) for prefix in prefixes)
+        # The keys under `deleted` stay, because they reject the retries of a deleted entity's calls.
         own = (name for name, _ in chain.from_iterable(scans) if not name.startswith(self._keys.deleted))
         return in_steps((name, MISSING) for name in chain(received, own))
 
     def _log_lost(self, removed: Mapping[str, int]) -> None:
         """Logs the messages of other senders that a commit has removed. Their arguments may be secret."""
-        for each in (self._received[name] for name, number in removed.items() if number and name in self._received):
-            what = "a message" if each.equal_count == 1 else f"{each.equal_count} equal messages"
-            LOG.warning("the deletion of %r has removed %s from %r to %s", self._key, what, each.sender, each.method)
+        for name, version in removed.items():
+            if not version or name not in self._received:
+                continue
+            lost = self._received[name]
+            what = "a message" if lost.equal_count == 1 else f"{lost.equal_count} equal messages"
+            LOG.warning("the deletion of %r has removed %s from %r to %s", self._key, what, lost.sender, lost.method)
 
 
 def delete_actor_state(store: Client, key: str) -> bool:

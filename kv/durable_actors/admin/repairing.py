@@ -100,10 +100,18 @@ def scan_messages(store: Client, key: str | None, *, timeout_s: float) -> Iterat
     return (row.message for row in _scan(store, key, with_arguments=False, timeout_s=timeout_s))
 
 
+class _Rank(NamedTuple):
+    """The sort key of `list_messages`."""
+
+    is_waiting: bool
+    time_ms: int
+    key_version: int
+    """Orders the messages with equal times."""
+
+
 class _Row(NamedTuple):
     message: DurableMessage
-    rank: tuple[bool, int, int]
-    """Whether the message waits, its time in milliseconds, and its key's version, which orders equal times."""
+    rank: _Rank
 
 
 def _scan(
@@ -123,7 +131,7 @@ def _scan(
             stored = StoredMessage.decode_leniently(decode_listed(found.value, False))
             message = _described(store, message_key, stored, with_arguments=with_arguments)
             time_ms = stored.attempt_ms if message.is_failed else (stored.due_ms or stored.sent_ms)
-            yield _Row(message, (not message.is_failed, time_ms, found.version))
+            yield _Row(message, _Rank(not message.is_failed, time_ms, found.version))
             last_key = message_key
 
 
@@ -177,19 +185,21 @@ def remove_message(store: Client, target: str, message_id: str) -> DurableMessag
         removed = kv.admin.remove_message(store, message.target, message.id)
         (amount,), _ = removed.arguments
     """
-    described: list[DurableMessage] = []
+    removed: DurableMessage | None = None
 
     def changes(key: str, stored: StoredMessage) -> Changes:
-        described[:] = [_described(store, key, stored._replace(equal_count=1), with_arguments=True)]
+        nonlocal removed
+        removed = _described(store, key, stored._replace(equal_count=1), with_arguments=True)
         return _without_one(key, stored)
 
     try:
         _change(store, target, message_id, changes)
     except OperationError as failure:
-        if described and failure.outcome == "unknown":
-            failure.details["removed"] = described[0]
+        if removed is not None and failure.outcome == "unknown":
+            failure.details["removed"] = removed
         raise
-    return described[0]
+    assert removed is not None
+    return removed
 
 
 def _change(store: Client, target: str, message_id: str, changes: Callable[[str, StoredMessage], Changes]) -> None:
@@ -203,14 +213,14 @@ def _change(store: Client, target: str, message_id: str, changes: Callable[[str,
         )
     key = ActorKeys(target).messages + message_id
     for _ in range(ATTEMPTS):
-        if (found := store.get_versioned(key, consistency="linearizable")) is None:
+        found = store.get_versioned(key, consistency="linearizable")
+        if found is None:
             raise NotFound(
                 f"{target!r:.80} has no message {message_id!r:.80}, which may have just taken effect: "
                 "`raft-kv messages` and kv.admin.list_messages show each message's target and id"
             )
-        commit = EncodedCommit.of(
-            store, {key: found.version}, changes(key, StoredMessage.decode_leniently(found.value))
-        )
+        stored = StoredMessage.decode_leniently(found.value)
+        commit = EncodedCommit.of(store, {key: found.version}, changes(key, stored))
         # The commit may exceed the quota, because removing or repeating a message may be what frees a full store.
         if commit.send(store, may_overdraw=True).held:
             return
@@ -222,7 +232,9 @@ def _change(store: Client, target: str, message_id: str, changes: Callable[[str,
 
 def _without_one(key: str, stored: StoredMessage) -> Changes:
     """Returns the change that lowers the count of equal messages by one, or removes the key of the last message."""
-    return {key: stored._replace(equal_count=stored.equal_count - 1).encode() if stored.equal_count > 1 else MISSING}
+    if stored.equal_count > 1:
+        return {key: stored._replace(equal_count=stored.equal_count - 1).encode()}
+    return {key: MISSING}
 
 
 def _described(store: Client, key: str, stored: StoredMessage, *, with_arguments: bool) -> DurableMessage:
