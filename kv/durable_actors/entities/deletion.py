@@ -2,7 +2,8 @@
 
 Suppose that `pay(10)` commits with its message, the entity is deleted, and the host dies before it answers. Ray retries
 the call, whose record is gone. So the commit that removes the head key and the manifest (admin/removal.py) also keeps
-the hashes of the recorded task ids, for as long as a record would have stayed. expiring_calls.py rejects their retries.
+the hashes of the recorded task ids, for as long as a record would have stayed. entities/host/expiring_calls.py rejects
+their retries.
 
 The ids are complete only if no call commits between their reading and that commit. There are three ways to ensure that:
 
@@ -11,8 +12,10 @@ The ids are complete only if no call commits between their reading and that comm
     from outside, if unchanged      nothing: the commit compares the head key, and a changed entity is kept
     by the entity itself            the deletion is the object's own last commit
 
-Many ids are written ahead, page by page. That is harmless if the deletion then fails, because a record counts first.
-The entity is never loaded, so a broken or a deadly entity can be deleted too.
+A *page* is one key with up to `IDS_AT_ONCE` hashes. Full pages are written before that commit. That is harmless if the
+deletion then fails, because a retry looks for its record first, and at the pages only if there is none.
+
+The entity is never loaded, so one that cannot load, or that kills its host, can be deleted too.
 """
 
 from __future__ import annotations
@@ -52,20 +55,25 @@ def delete_from_outside(store: Client, key: str, *, unchanged_s: float | None) -
     """Does to the store what `Entities.delete` describes. Returns the store's version at the deletion, or 0 if there
     was no state, or the state was kept."""
     keys = ActorKeys(key)
-    if unchanged_s is not None and not _is_old(store, head := _read_head(store, keys), unchanged_s):
-        return 0
+    if_unused = unchanged_s is not None
+    checked_head = None
+    if unchanged_s is not None:
+        checked_head = _read_head(store, keys)
+        if not _is_old(store, checked_head, unchanged_s):
+            return 0
     with discovery.connect_again(store, allow_pickle=False) as reader:  # so the scans unpickle no user's class
-        removal = StateRemoval(reader, key, keeps_received=unchanged_s is not None)
+        removal = StateRemoval(reader, key, keeps_received=if_unused)
         for _ in range(DELETION_ATTEMPTS):
             with contextlib.suppress(*INTERFERENCE):
                 writer = OutsideWriter(reader, key)
                 if unchanged_s is None:
                     writer.mark()
-                elif unchanged_s:
-                    writer.versions[keys.head] = 0 if head is None else head.version
-                removal.finish(removed := _commit(reader, writer, removal, if_unused=unchanged_s is not None))
+                elif unchanged_s:  # the commit requires the very head key whose age was checked. 0 checks no age
+                    writer.versions[keys.head] = 0 if checked_head is None else checked_head.version
+                removed = _commit(reader, writer, removal, if_unused=if_unused)
+                removal.finish(removed)
                 return removed[keys.manifest]
-            if unchanged_s is not None:
+            if if_unused:  # another writer has interfered, so the entity is in use
                 return 0
     raise always_interrupted(key, "delete again")
 
@@ -79,32 +87,42 @@ def _commit(store: Client, writer: OutsideWriter, removal: StateRemoval, *, if_u
         committed = EncodedCommit.of(store, writer.versions, changes).send(store, may_overdraw=True, if_empty=if_empty)
         if not committed.held:
             raise Conflict("the entity has changed during its deletion: delete again", outcome="not_done")
-        writer.versions |= {key: x for key, x in committed.versions.items() if key in writer.versions}
+        writer.versions |= {key: version for key, version in committed.versions.items() if key in writer.versions}
         return committed.versions
 
     writer.versions.setdefault(writer.keys.head, 0 if writer.head is None else writer.head.version)
-    ids = _recorded_ids(store, writer.keys, writer.manifest and writer.manifest.value)
+    manifest = None if writer.manifest is None else writer.manifest.value
+    ids = _recorded_ids(store, writer.keys, manifest)
     # Each page renews the mark, or a start would take it for abandoned.
-    rest = _write_pages(ids, writer.keys, lambda page: send(page | writer.mark_change))
-    return send(removal.first | (_page_of(rest, writer.keys) if rest else {}))
+    remaining_ids = _write_pages(ids, writer.keys, lambda page: send(page | writer.mark_change))
+    last_page = _page_of(remaining_ids, writer.keys) if remaining_ids else {}
+    return send(removal.first | last_page)
 
 
 def delete_from_within(current: CurrentInstance, items: list[Outgoing], endings: Mapping[str, RecordedEnding]) -> None:
     """Writes an object's last commit, which deletes its state: a `StateCheckpoint.delete_state`. The object's messages
     to others are sent, and those to itself are not."""
-    store, keys = current.store, current.keys
+    store = current.store
+    keys = current.keys
     removal = StateRemoval(store, current.key, keeps_received=True)
-    ids = chain(_recorded_ids(store, keys, store.get(keys.manifest, consistency="linearizable")), _task_ids(endings))
-    page = _page_of(_write_pages(ids, keys, lambda page: current.write(page, may_overdraw=True)), keys)
-    outgoing = [
-        x._replace(value=MISSING) if isinstance(x, KeyChange) and x.key.startswith(keys.own_messages) else x
-        for x in items
-    ]
+    manifest = store.get(keys.manifest, consistency="linearizable")
+    ids = chain(_recorded_ids(store, keys, manifest), _task_ids(endings))
+    remaining_ids = _write_pages(ids, keys, lambda page: current.write(page, may_overdraw=True))
+    last_page = _page_of(remaining_ids, keys)
+    outgoing: list[Outgoing] = []
+    for item in items:
+        if isinstance(item, KeyChange) and item.key.startswith(keys.own_messages):
+            outgoing.append(item._replace(value=MISSING))
+        else:
+            outgoing.append(item)
     try:
-        current.write(removal.first | page, outgoing, may_overdraw=True)
+        current.write(removal.first | last_page, outgoing, may_overdraw=True)
     except HeadChanged as changed:
-        # If the commit's answer is lost, the missing head key does not tell who has removed it. The page's name does.
-        if not (changed.is_in_doubt and _is_known_to_exist(store, *page)):
+        # If the commit's answer is lost, the missing head key does not tell who has removed it. The page's key does,
+        # because that key is random.
+        (page_key,) = last_page
+        has_applied = changed.is_in_doubt and _is_known_to_exist(store, page_key)
+        if not has_applied:
             raise
     with contextlib.suppress(RaftActorsError):  # the deletion has taken effect, so its call must not fail
         removal.finish({})
@@ -117,10 +135,14 @@ def is_unused(store: Client, keys: ActorKeys, unchanged_s: float) -> bool:
 
 
 def _is_old(store: Client, head: Versioned[Any] | None, unchanged_s: float) -> bool:
-    """A state that a copy has just created has no head key, so its age is unknown. The head key has whole seconds,
-    rounded down. Hence the added second."""
+    """Whether the state with this head key has not changed for `unchanged_s`."""
     now_s = time_of_day_ms(store) / 1000
-    return not unchanged_s or (head is not None and now_s >= ActorHead.decode(head).changed_s + 1 + unchanged_s)
+    if not unchanged_s:
+        return True
+    if head is None:  # a copy has just created the state, so its age is unknown
+        return False
+    changed_by_s = ActorHead.decode(head).changed_s + 1  # the head key has whole seconds, rounded down
+    return now_s >= changed_by_s + unchanged_s
 
 
 def _read_head(store: Client, keys: ActorKeys) -> Versioned[Any] | None:
@@ -134,28 +156,43 @@ def _is_known_to_exist(store: Client, key: str) -> bool:
 
 
 def _recorded_ids(store: Client, keys: ActorKeys, manifest: Any) -> Iterator[str]:
-    """Yields the task ids in the state's records, also in those of a staged change. Skips what is damaged."""
+    """Yields the task ids in the state's records, also in those of a large change that is in the staging area
+    (commit/staging.py). Skips what is damaged."""
     match manifest:
         case {"fields_generation": str(fields), "records_generation": str(records)}:
             prefix = keys.prefix(records) + "0"  # a record's name is its number, in 16 digits
-            for each in (prefix, StagingArea(keys, fields).staged(prefix)):
-                for _, value in store.scan_iter(each, limit=KEYS_AT_ONCE):
-                    with contextlib.suppress(ValueUnreadable):
-                        yield from _task_ids(CallsRecord.decode("0", {"0": value}).endings)
+            yield from _ids_under(store, prefix)
+            yield from _ids_under(store, StagingArea(keys, fields).staged(prefix))
         case _:
             return
 
 
+def _ids_under(store: Client, records_prefix: str) -> Iterator[str]:
+    for _, value in store.scan_iter(records_prefix, limit=KEYS_AT_ONCE):
+        with contextlib.suppress(ValueUnreadable):
+            record = CallsRecord.decode("0", {"0": value})  # the record's number does not matter here
+            yield from _task_ids(record.endings)
+
+
 def _task_ids(endings: Mapping[str, RecordedEnding]) -> Iterator[str]:
-    return filter(None, (call_id if x.arguments is None else x.task_id for call_id, x in endings.items()))
+    """Yields the id of each call's Ray task. A `kv.once` call is recorded under the user's id instead."""
+    for call_id, ending in endings.items():
+        is_once_call = ending.arguments is not None
+        task_id = ending.task_id if is_once_call else call_id
+        if task_id:
+            yield task_id
 
 
 def _write_pages(ids: Iterator[str], keys: ActorKeys, write: Callable[[Changes], object]) -> list[str]:
     """Writes each full page of ids, and returns the remaining ids."""
-    while len(page := list(islice(ids, IDS_AT_ONCE))) == IDS_AT_ONCE:
-        write(_page_of(page, keys))
-    return page
+    while True:
+        page_ids = list(islice(ids, IDS_AT_ONCE))
+        if len(page_ids) < IDS_AT_ONCE:
+            return page_ids
+        write(_page_of(page_ids, keys))
 
 
 def _page_of(ids: list[str], keys: ActorKeys) -> Changes:
-    return {keys.deleted + new_generation(): Expiring(b"".join(map(task_hash, ids)), RECORD_TTL_S)}
+    """Returns the write of one page, under a new random key."""
+    hashes = b"".join(map(task_hash, ids))
+    return {keys.deleted + new_generation(): Expiring(hashes, RECORD_TTL_S)}

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from raft_actors.kv.durable_actors.entities.order import EarlierCalls
 from raft_actors.kv.durable_actors.entities.rows import PackedRow
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
+
+HostHandle: TypeAlias = Any
+"""A host's Ray actor handle, or with a store in memory its `MemoryActor`."""
 
 
 class CallEnvelope(NamedTuple):
@@ -17,17 +20,24 @@ class CallEnvelope(NamedTuple):
     entity_id: str
     method: str
     sent_s: float
-    """When the caller has sent the call, in seconds since 1970 (expiring_calls.py)."""
+    """When the caller has sent the call, in seconds since 1970 (entities/host/expiring_calls.py)."""
     earlier: EarlierCalls = EarlierCalls()
     """This caller's other unfinished calls of this entity, which have to end first (order.py)."""
     call_id: str | None = None
     """Set if the call is forwarded. Otherwise the id is that of Ray's task."""
     callers: tuple[str, ...] = ()
-    """The value of `EntityCall.callers`."""
+    """The ids of the entities' calls that have led to this call, as in `EntityCall.callers`."""
     rows: Sequence[PackedRow] = ()
     """For a call that is part of a map: the entity's next rows. Such a call has no other arguments."""
 
-    def send(self, host: Any, arguments: Arguments, *, is_stream: bool) -> Any:
-        """Ray sends a list of plain values without pickling it, and most envelopes need no more."""
-        fields = self if any(self.earlier) or self.call_id or self.callers else [*self[:3]]
-        return (host.stream if is_stream else host.call).remote(fields, *arguments[0], **arguments[1])
+    def send(self, host: HostHandle, arguments: Arguments, *, is_stream: bool) -> Any:
+        """Submits the call to the host. Returns an `ObjectRef`, or for a stream a generator of them."""
+        fields: Sequence[object]
+        if any(self.earlier) or self.call_id or self.callers:
+            fields = self
+        else:  # most envelopes need no more, and Ray sends a list of plain values without pickling it
+            fields = [self.entity_id, self.method, self.sent_s]
+        args, kwargs = arguments
+        if is_stream:
+            return host.stream.remote(fields, *args, **kwargs)
+        return host.call.remote(fields, *args, **kwargs)

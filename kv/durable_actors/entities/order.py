@@ -11,6 +11,8 @@ A fold serves every later call of the process, so no task may own it. `ray.cance
 has submitted, as when a client of Ray Serve hangs up. So a thread that runs no task submits the folds.
 
 The same references count a caller's unfinished calls for `max_pending_calls`, also for an async class.
+
+In the code, a *line* is the list of one caller's calls of one entity.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Hashable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from ray.exceptions import OwnerDiedError, PendingCallsLimitExceeded, RayError, RayTaskError
@@ -38,24 +40,28 @@ SWEEP_S: Final = 10.0
 SWEEP_LINES: Final = 64
 """A call also does so once the lines have doubled, and grown by this many."""
 
-_Unfinished: TypeAlias = Callable[[Collection[Any]], set[Any]]
+CallReference: TypeAlias = Any
+"""The `ObjectRef` of a host's call, or with a store in memory its `LocalAnswer`."""
+_Unfinished: TypeAlias = Callable[[Collection[CallReference]], set[CallReference]]
 """Returns those of the references that are not ready, without waiting."""
 
 
 class EarlierCalls(NamedTuple):
-    """What a call waits for."""
+    """What a call waits for. `any(earlier)` tells whether there is anything."""
 
-    fold: Any = None
-    references: Sequence[Any] = ()
+    fold: CallReference | None = None
+    references: Sequence[CallReference] = ()
 
     async def wait(self) -> None:
-        """For the host. Raises `DurableActorError` if the order can no longer be kept."""
+        """Waits in the host until these calls have ended. Raises `DurableActorError` if the order cannot be kept."""
         if self.fold is not None:
             try:
                 await self.fold
             except RayError as failure:
                 raise _out_of_order() from failure
-        for ending in await asyncio.gather(*self.references, return_exceptions=True) if self.references else ():
+        if not self.references:
+            return
+        for ending in await asyncio.gather(*self.references, return_exceptions=True):
             # The death of the caller fails all its references at once, which would release its calls in any order.
             if isinstance(ending, OwnerDiedError) and not isinstance(ending, RayTaskError):
                 raise _out_of_order() from ending
@@ -73,23 +79,30 @@ def _out_of_order() -> DurableActorError:
 class _Line:
     """The calls of one caller and one entity that may be unfinished, oldest first."""
 
-    fold: Any = None
-    folded: deque[Any] = field(default_factory=deque)
+    fold: CallReference | None = None
+    folded: deque[CallReference] = field(default_factory=deque)
     """The calls for which `fold` stands. If the fold fails, the next one is made from them."""
-    recent: list[Any] = field(default_factory=list)
+    recent: list[CallReference] = field(default_factory=list)
+    """The calls that are in no fold."""
     count_at: int = 0
     """The number of references at which `OpenCalls.require_below` next looks for the finished calls."""
 
     def prune(self, unfinished_of: _Unfinished) -> None:
+        """Forgets the finished calls among the recent and the oldest ones, and the fold if it has ended."""
         oldest = list(islice(self.folded, FOLD_AT))  # a few are enough, because each call adds only one
-        unfinished = unfinished_of([*oldest, *self.recent, *([] if self.fold is None else [self.fold])])
-        self.recent = [each for each in self.recent if each in unfinished]
+        examined = oldest + self.recent
+        if self.fold is not None:
+            examined.append(self.fold)
+        unfinished = unfinished_of(examined)
+        self.recent = [call for call in self.recent if call in unfinished]
         for _ in oldest:
             self.folded.popleft()
-        self.folded.extendleft(each for each in reversed(oldest) if each in unfinished)
+        self.folded.extendleft(call for call in reversed(oldest) if call in unfinished)
         if self.fold is not None and self.fold not in unfinished:
-            self.recent[:0] = unfinished_of(self.folded)  # none, unless the fold has failed
-            self.fold, self.folded = None, deque()
+            left_over = unfinished_of(self.folded)  # none, unless the fold has failed
+            self.recent = [*left_over, *self.recent]
+            self.fold = None
+            self.folded = deque()
 
 
 class OpenCalls:
@@ -99,12 +112,14 @@ class OpenCalls:
         self._unfinished = unfinished
         self._lines: dict[Hashable, _Line] = {}
         self._pool = WorkerPool()
-        self._sweep_at_count = self._sweep_at_s = 0.0
+        self._sweep_at_count = 0
+        self._sweep_at_s = 0.0
 
-    def earlier(self, line_key: Hashable, start_fold: Callable[[EarlierCalls], Any]) -> EarlierCalls:
+    def earlier(self, line_key: Hashable, start_fold: Callable[[EarlierCalls], CallReference]) -> EarlierCalls:
         """Returns what the next call has to wait for. `line_key` names the caller and the entity. `start_fold` returns
         the reference of a new fold."""
-        if (line := self._lines.get(line_key)) is None:
+        line = self._lines.get(line_key)
+        if line is None:
             return EarlierCalls()
         line.prune(self._unfinished)
         if len(line.recent) >= FOLD_AT:
@@ -125,15 +140,16 @@ class OpenCalls:
         if line is None or len(line.folded) + len(line.recent) < min(limit, line.count_at):
             return
         unfinished = self._unfinished([*line.folded, *line.recent])
-        line.folded = deque(each for each in line.folded if each in unfinished)
-        line.recent, line.count_at = [each for each in line.recent if each in unfinished], 2 * len(unfinished)
+        line.folded = deque(call for call in line.folded if call in unfinished)
+        line.recent = [call for call in line.recent if call in unfinished]
+        line.count_at = 2 * len(unfinished)
         if len(unfinished) >= limit:
             raise PendingCallsLimitExceeded(
                 f"this caller has reached max_pending_calls={limit} for the entity {entity_name}, so nothing was sent: "
                 "wait for an earlier call, and call again"
             )
 
-    def add(self, line_key: Hashable, reference: Any) -> None:
+    def add(self, line_key: Hashable, reference: CallReference) -> None:
         if len(self._lines) >= self._sweep_at_count or time.monotonic() >= self._sweep_at_s:
             self._sweep()
         self._lines.setdefault(line_key, _Line()).recent.append(reference)
@@ -146,6 +162,7 @@ class OpenCalls:
         """Forgets the lines whose calls have all ended."""
         calls = {key: [*line.folded, *line.recent] for key, line in self._lines.items()}
         # A set, because `ray.wait` rejects a repeated reference, and a piece of a map is in several lines.
-        unfinished = self._unfinished({reference for references in calls.values() for reference in references})
+        unfinished = self._unfinished(set(chain.from_iterable(calls.values())))
         self._lines = {key: line for key, line in self._lines.items() if not unfinished.isdisjoint(calls[key])}
-        self._sweep_at_count, self._sweep_at_s = 2 * len(self._lines) + SWEEP_LINES, time.monotonic() + SWEEP_S
+        self._sweep_at_count = 2 * len(self._lines) + SWEEP_LINES
+        self._sweep_at_s = time.monotonic() + SWEEP_S

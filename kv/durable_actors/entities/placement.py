@@ -6,7 +6,8 @@ For example, a cluster has a head without CPUs, two workers with a member of the
     none                    round-robin on the two workers, which the members keep up anyway
     {"num_gpus": 1}         wherever Ray finds or launches a GPU
 
-The first rule is only a preference, so Ray can restart a host elsewhere if its node dies. relocator.py brings it back.
+The first rule is only a preference, so Ray can restart a host elsewhere if its node dies. entities/host/relocator.py
+brings it back.
 """
 
 from __future__ import annotations
@@ -26,14 +27,15 @@ from raft_actors.network.head import ask_head
 from raft_actors.network.names import server_name
 
 ACTOR_OPTIONS: Final = ("num_cpus", "num_gpus", "memory", "resources", "label_selector", "runtime_env")
-"""What `ray_actor_options` may have. The hosts' other options are what makes them survive (ray_route.py)."""
+"""What `ray_actor_options` may have. The hosts' other options make them survive (entities/caller/ray_route.py)."""
 _RESOURCE_OF_OPTION: Final = {"num_cpus": "CPU", "num_gpus": "GPU", "memory": "memory"}
 
 
 def checked_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the user's `ray_actor_options`, without those that are None. Raises `ConfigError`."""
     try:
-        if others := options.keys() - set(ACTOR_OPTIONS):
+        others = options.keys() - set(ACTOR_OPTIONS)
+        if others:
             raise ValueError(f"remove {', '.join(sorted(others))}. The hosts take only {', '.join(ACTOR_OPTIONS)}")
         ray.remote(max_restarts=-1, **options)(type("Host", (), {}))  # Ray checks the values, even without a cluster
     except (AttributeError, TypeError, ValueError) as failure:
@@ -44,7 +46,8 @@ def checked_options(options: Mapping[str, Any]) -> dict[str, Any]:
 def required_resources(options: Mapping[str, Any]) -> dict[str, float]:
     """Returns what each host with these `ray_actor_options` reserves, under the names that `ray status` shows."""
     amounts = {resource: options.get(name) for name, resource in _RESOURCE_OF_OPTION.items()}
-    return {resource: amount for resource, amount in (amounts | (options.get("resources") or {})).items() if amount}
+    amounts = amounts | (options.get("resources") or {})
+    return {resource: amount for resource, amount in amounts.items() if amount}
 
 
 def preferred_nodes(store: str, options: Mapping[str, Any]) -> list[str]:
@@ -53,7 +56,10 @@ def preferred_nodes(store: str, options: Mapping[str, Any]) -> list[str]:
         return []
     used = {node_of(find_actor(server_name(store, member))) for member in members_with(store, "server")}
     nodes = [node for node in live_nodes() if node.node_id in used and not node.draining]
-    return [node.node_id for node in [node for node in nodes if node.has_cpu or not node.is_head] or nodes]
+    workers = [node for node in nodes if node.has_cpu or not node.is_head]
+    if workers:  # a head node without CPUs is the last resort
+        nodes = workers
+    return [node.node_id for node in nodes]
 
 
 def node_of(actor: Any) -> str | None:
@@ -73,7 +79,8 @@ def placed_options(store: str, name: str, options: Mapping[str, Any], count: int
     nodes = preferred_nodes(store, options)
     # Ray places an actor without resources at random (findings/ray-soft-affinity-needs-a-resource.sh). Every node has
     # this resource, and unlike memory, no other program can use it up.
-    if (resource := ray_internals.implicit_resource("raft_actors_hosts")) is not None:
+    resource = ray_internals.implicit_resource("raft_actors_hosts")
+    if resource is not None:
         options = {**options, "resources": {resource: PIN_AMOUNT, **options.get("resources", {})}}
     else:
         options = {"memory": 1, **options}
@@ -86,13 +93,22 @@ def placed_options(store: str, name: str, options: Mapping[str, Any], count: int
 
 def missing_resources(options: Mapping[str, Any], count: int) -> dict[str, float]:
     """Returns the free amount of each resource of which the cluster has too little for `count` further hosts."""
-    free = ask_head(ray.available_resources) if (required := required_resources(options)) else {}
+    required = required_resources(options)
+    if not required:
+        return {}
+    free = ask_head(ray.available_resources)
     return {name: free.get(name, 0) for name, amount in required.items() if free.get(name, 0) < amount * count}
 
 
 def needs_in_words(options: Mapping[str, Any], missing: Mapping[str, float]) -> str:
     """Says what a host asks for. `missing`: from `missing_resources`."""
     needs = [f"{amount:g} {name}" for name, amount in required_resources(options).items()]
-    needs += [f"the label {name}={value}" for name, value in (options.get("label_selector") or {}).items()]
-    free = " and ".join(f"{amount:g} {name}" for name, amount in missing.items())
-    return f"each host needs a node with {' and '.join(needs) or 'free memory'}" + (free and f", and {free} was free")
+    labels = options.get("label_selector") or {}
+    needs += [f"the label {name}={value}" for name, value in labels.items()]
+    if not needs:
+        needs = ["free memory"]
+    text = f"each host needs a node with {' and '.join(needs)}"
+    if missing:
+        free = " and ".join(f"{amount:g} {name}" for name, amount in missing.items())
+        text += f", and {free} was free"
+    return text

@@ -16,11 +16,15 @@ from raft_actors.kv.durable_actors.messages.schedule import DueMessage
 
 
 class SeparateResult(NamedTuple):
-    """A result with keys of its own: `stem` and a number below `piece_count`."""
+    """A result that is too large for its call's record. Each of its keys is `stem` and a number below `piece_count`."""
 
     stem: str
     piece_count: int
     size_bytes: int
+
+
+def _do_nothing() -> None:
+    pass
 
 
 @dataclass(slots=True, eq=False)
@@ -32,11 +36,12 @@ class EntityCall:
     """What the call has in common with its retries, also when one host forwards it to another."""
     sent_s: float | None = None
     """When the caller has sent the call, in seconds since 1970. An entity's records expire, and this time shows whether
-    the call's record may have expired (expiring_calls.py). None: the call has certainly not been tried before."""
+    the call's record may have expired (entities/host/expiring_calls.py). None: the call has certainly not been tried
+    before."""
     callers: tuple[str, ...] = ()
     """The ids of the entities' calls that have led to this call, the nearest last."""
     message: DueMessage | None = None
-    on_active: Callable[[], object] = bool
+    on_active: Callable[[], object] = _do_nothing
     """Called, in any thread, when the entity is active and the call is about to run."""
     has_begun: bool = False
     """Whether the user's method has begun."""
@@ -55,7 +60,10 @@ CALLERS_MAX: Final = 16
 def present_callers() -> tuple[str, ...]:
     """Returns the `callers` of a call that the running code makes."""
     call = PRESENT_CALL.get()
-    return () if call is None or call.id is None else (*call.callers, call.id)[-CALLERS_MAX:]
+    if call is None or call.id is None:
+        return ()
+    callers = (*call.callers, call.id)
+    return callers[-CALLERS_MAX:]
 
 
 def is_in_a_host() -> bool:

@@ -4,8 +4,9 @@ The hosts are the Ray actors in which the entities run. The collection's plan is
 present hosts, and lists the methods of the entities' class (collection_keys.py).
 
 For example, `sessions["ann"].say.remote()` asks the collection's `CollectionRoute` for the plan, and then submits the
-call to the host that the plan names for "ann". The subclasses reach the hosts on Ray (ray_route.py) and in a test
-(in_memory.py). `kv.entities` and `Entities.stop` also use the route, to write a new plan and to start or end hosts.
+call to the host that the plan names for "ann". The subclasses reach the hosts on Ray (entities/caller/ray_route.py) and
+in a test (entities/caller/in_memory.py). `kv.entities` and `Entities.stop` also use the route, to write a new plan and
+to start or end hosts.
 
 A `CollectionRoute` caches the plan, so that a call needs no read of the store. An outdated plan is safe, because a
 replaced host forwards its calls. The plan is still read every few seconds, because that host's node may be about to
@@ -39,8 +40,8 @@ from raft_actors.kv.durable_actors.collection_keys import (
 )
 from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES
-from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope
-from raft_actors.kv.durable_actors.entities.order import EarlierCalls, OpenCalls
+from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope, HostHandle
+from raft_actors.kv.durable_actors.entities.order import CallReference, EarlierCalls, OpenCalls
 from raft_actors.kv.durable_actors.entities.present_call import present_callers
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.layout import ENTITIES, new_generation
@@ -71,6 +72,13 @@ class HostSpec(NamedTuple):
     start_timeout_s: float | None
 
 
+class _CachedHost(NamedTuple):
+    generation: str
+    handle: HostHandle
+    found_s: float
+    """When the handle was looked up."""
+
+
 class CollectionRoute(ABC):
     """One process's way to the hosts of one collection. Thread-safe. Its methods may block briefly, even on an event
     loop, as Ray's own `.remote()` does."""
@@ -88,8 +96,8 @@ class CollectionRoute(ABC):
         self._lock = threading.RLock()
         self._open_calls = OpenCalls(self._unfinished)
         """This process's unfinished calls of each entity, by which the calls are kept in order (order.py)."""
-        self._hosts: dict[int, tuple[str, Any, float]] = {}
-        """By index: the generation and the handle of the host that was found last, and when it was looked up."""
+        self._hosts: dict[int, _CachedHost] = {}
+        """By index: the host that was found last."""
 
     @cached_property
     def store(self) -> Client:
@@ -108,7 +116,8 @@ class CollectionRoute(ABC):
             self._learn_if_read(self._begin_read(REFRESH_TIMEOUT_S))
         elif age_s > REFRESH_S:
             self._begin_read(REFRESH_TIMEOUT_S).add_done_callback(self._learn_if_read)
-        if (plan := self._plan) is None:
+        plan = self._plan
+        if plan is None:
             raise self.no_hosts()
         return plan
 
@@ -129,7 +138,8 @@ class CollectionRoute(ABC):
         """Returns the plan against which `kv.send` checks its target, or None if the store does not answer. An outage
         must not fail the sender, whose commit may well succeed. Raises `DurableActorError` if there is no plan."""
         # The cached plan is enough to accept a message to an ordinary method, whose kind is "call".
-        if (plan := self._plan) is not None and plan.methods.get(method) == "call":
+        plan = self._plan
+        if plan is not None and plan.methods.get(method) == "call":
             with contextlib.suppress(*OUTAGES):
                 plan = self.plan()
             if plan.methods.get(method) == "call":
@@ -137,7 +147,8 @@ class CollectionRoute(ABC):
         if time.monotonic() < self._unchecked_until_s:
             return None
         try:  # the method may be newer than the cached plan, so read the plan before the message is rejected
-            self._learn(plan := _decoded(self._begin_read(discovery.TIMEOUT_S)))
+            plan = _decoded(self._begin_read(discovery.TIMEOUT_S))
+            self._learn(plan)
         except OUTAGES:
             self._unchecked_until_s = time.monotonic() + UNCHECKED_S
             return None
@@ -147,7 +158,8 @@ class CollectionRoute(ABC):
 
     def _learn(self, plan: CollectionPlan | None) -> None:
         """Caches a plan that has just been read or written."""
-        self._plan, self._read_s = plan, time.monotonic()
+        self._plan = plan
+        self._read_s = time.monotonic()
 
     def _begin_read(self, timeout_s: float) -> Future[Any]:
         self._read_s = time.monotonic()
@@ -161,21 +173,28 @@ class CollectionRoute(ABC):
     def read_plan(self) -> tuple[CollectionPlan | None, int]:
         """Returns the stored plan and its key's version, for `write_plan`. Raises the store's errors."""
         found = self.store.get_versioned(self.plan_key)
-        self._learn(plan := None if found is None else CollectionPlan.decode(found.value))
-        return plan, 0 if found is None else found.version
+        if found is None:
+            self._learn(None)
+            return None, 0
+        plan = CollectionPlan.decode(found.value)
+        self._learn(plan)
+        return plan, found.version
 
     def write_plan(self, plan: CollectionPlan, version: int) -> bool:
         """Writes the plan and removes the old hosts' statuses, if the plan's key still has this version. Returns
         whether the plan was written.
 
         The write may exceed the store's quota, because deploying new code may be the only way to free a full store."""
-        changes = {**dict.fromkeys(self.store.scan(status_prefix(self.name)), MISSING), self.plan_key: plan.encode()}
+        removals = dict.fromkeys(self.store.scan(status_prefix(self.name)), MISSING)
+        changes = {**removals, self.plan_key: plan.encode()}
         commit = EncodedCommit.of(self.store, {self.plan_key: version}, changes)
-        if is_written := commit.send(self.store, may_overdraw=True).held:
+        is_written = commit.send(self.store, may_overdraw=True).held
+        if is_written:
             self._learn(plan)
         return is_written
 
     def is_giving_way(self) -> bool:
+        """Whether a user's deployment is under way, so the hosts must not relocate (entities/host/relocator.py)."""
         return time.monotonic() < self.gives_way_until_s
 
     def _is_start_wanted(self, version: int) -> bool:
@@ -192,9 +211,10 @@ class CollectionRoute(ABC):
     def submit(self, plan: CollectionPlan, entity_id: str, method: str, arguments: Arguments) -> Any:
         """Begins a call, and returns what `.remote()` returns. Raises `DurableActorError` if its host is gone, and
         `PendingCallsLimitExceeded`."""
-        host, is_stream = self.host_of(plan, entity_id), plan.methods[method] == "stream"
+        host = self.host_of(plan, entity_id)
+        is_stream = plan.methods[method] == "stream"
         envelope = CallEnvelope(entity_id, method, time_of_day_ms(self.store) / 1000, callers=present_callers())
-        if plan.is_async and plan.max_pending_calls < 0:
+        if plan.is_async and plan.max_pending_calls < 0:  # such calls are neither ordered nor counted
             return envelope.send(host, arguments, is_stream=is_stream)
         caller = calling_entity()
         with self._lock:
@@ -203,7 +223,7 @@ class CollectionRoute(ABC):
             self._open_calls.add((caller, entity_id), answer.completed() if is_stream else answer)
         return answer
 
-    def admit_call(self, plan: CollectionPlan, host: Any, caller: str | None, entity_id: str) -> EarlierCalls:
+    def admit_call(self, plan: CollectionPlan, host: HostHandle, caller: str | None, entity_id: str) -> EarlierCalls:
         """Returns what a new call has to wait for. `caller`: from `calling_entity`. Raises `PendingCallsLimitExceeded`.
 
         A sync class runs one caller's calls in order, but a host is an async actor, for which Ray keeps no order. So
@@ -217,27 +237,30 @@ class CollectionRoute(ABC):
             # `fold` is an empty task that waits for several calls. Its reference replaces theirs in a long list.
             return self._open_calls.earlier(line_key, host.fold.remote)
 
-    def note_open_piece(self, caller: str | None, entity_ids: Iterable[str], reference: Any) -> None:
+    def note_open_piece(self, caller: str | None, entity_ids: Iterable[str], reference: CallReference) -> None:
         """Counts a Ray call that an interrupted map has left open as an unfinished call of each of its entities."""
         with self._lock:
             for entity_id in entity_ids:
                 self._open_calls.add((caller, entity_id), reference)
 
-    def host_of(self, plan: CollectionPlan, entity_id: str) -> Any:
+    def host_of(self, plan: CollectionPlan, entity_id: str) -> HostHandle:
         """Returns the handle of the entity's host. A cached handle is looked up again after `HANDLE_S`, because the
         host may have been killed, and `kv.entities` then starts a new actor under the same name."""
         index = plan.host_of(entity_id)
-        generation, host, found_s = self._hosts.get(index, (None, None, 0.0))
-        if generation == plan.generation and time.monotonic() < found_s + HANDLE_S:
-            return host
+        cached = self._hosts.get(index)
+        if cached is not None and cached.generation != plan.generation:
+            cached = None
+        if cached is not None and time.monotonic() < cached.found_s + HANDLE_S:
+            return cached.handle
         try:
             host = self.find(HostId(plan.generation, index))
         except HeadUnreachable:
-            if generation != plan.generation:  # otherwise keep using the cached handle while Ray's head node is down
+            if cached is None:
                 raise
+            host = cached.handle  # keep using it while Ray's head node is down
         if host is None:
             raise self.no_hosts()
-        self._hosts[index] = plan.generation, host, time.monotonic()
+        self._hosts[index] = _CachedHost(plan.generation, host, time.monotonic())
         return host
 
     def no_hosts(self) -> DurableActorError:
@@ -272,16 +295,22 @@ class CollectionRoute(ABC):
         hosts, if the plan's key no longer has this `version`. Raises `DurableActorError`.
 
         `until_s`: when the hosts must have started, by the monotonic clock. `check` may raise to prevent the write."""
-        earlier = tuple(filter(self.has_hosts, () if old is None else old.generations))
-        plan = replace(plan, generation=new_generation(), earlier=earlier)
+        old_generations = () if old is None else old.generations
+        still_running = tuple(filter(self.has_hosts, old_generations))
+        plan = replace(plan, generation=new_generation(), earlier=still_running)
         hosts = hosts_in(plan.generations[-1])
-        # A relocation of the old hosts could hold the very resources that a user's deployment waits for.
-        relocating = [HostId(old.generation, 0)] if old is not None and old.deployment != plan.deployment else []
-        with self._sending_heartbeats([*hosts, *relocating]):
+        listeners = list(hosts)
+        if old is not None and old.deployment != plan.deployment:
+            # This is a user's deployment. The old host 0 must not begin a relocation meanwhile, which could hold the
+            # very resources that the new hosts wait for.
+            listeners.append(HostId(old.generation, 0))
+        with self._sending_heartbeats(listeners):
             try:
-                if has_started := self.start_hosts(plan, spec, version, until_s):
+                has_started = self.start_hosts(plan, spec, version, until_s)
+                if has_started:
                     check()
-                    has_started = len(self._running(hosts)) == len(hosts)  # or this process has stalled meanwhile
+                    # If this process has stalled, a new host may have ended for lack of heartbeats.
+                    has_started = len(self._running(hosts)) == len(hosts)
             except BaseException:
                 self.end_hosts(hosts)
                 raise
@@ -295,7 +324,8 @@ class CollectionRoute(ABC):
     def start_hosts(self, plan: CollectionPlan, spec: HostSpec, version: int, until_s: float) -> bool:
         """Starts the plan's missing hosts, and waits for them while the plan's key has this `version`. Returns whether
         any has started. Raises `DurableActorError`."""
-        if not (missing := [host for host in hosts_in(plan.generations[-1]) if self.find(host) is None]):
+        missing = [host for host in hosts_in(plan.generations[-1]) if self.find(host) is None]
+        if not missing:
             return False
         has_started = self._create_hosts(plan, spec, missing, until_s, partial(self._is_start_wanted, version))
         self._hosts = {}
@@ -320,11 +350,18 @@ class CollectionRoute(ABC):
     def active_ids(self, plan: CollectionPlan, timeout_s: float) -> dict[HostId, set[str] | None]:
         """Asks the running hosts of all generations for the ids in their memory. None: that host has not answered in
         time. Raises `HeadUnreachable`."""
-        hosts = {host: handle for host in hosts_in(*plan.generations) if (handle := self.find(host)) is not None}
-        calls = {host: x.active_ids.remote().future() for host, x in hosts.items() if hasattr(x, "active_ids")}
+        handles = {host: self.find(host) for host in hosts_in(*plan.generations)}
+        running = {host: handle for host, handle in handles.items() if handle is not None}
+        calls = {}
+        for host, handle in running.items():
+            if hasattr(handle, "active_ids"):  # the host of an earlier release lacks the method
+                calls[host] = handle.active_ids.remote().future()
         wait(calls.values(), timeout_s)
-        answers = {host: set(x.result()) for host, x in calls.items() if x.done() and x.exception() is None}
-        return {host: answers.get(host) for host in hosts}
+        answers: dict[HostId, set[str] | None] = dict.fromkeys(running)
+        for host, call in calls.items():
+            if call.done() and call.exception() is None:
+                answers[host] = set(call.result())
+        return answers
 
     def stop(self) -> None:
         """Writes a plan without hosts, and then ends the hosts of all generations. That plan lists them, so a second
@@ -335,20 +372,22 @@ class CollectionRoute(ABC):
             if plan is None:
                 self.end_hosts(found)
                 return
+            if not plan.hosts:  # an earlier `stop` has written this plan
+                break
             stopped = replace(plan, generation=new_generation(), hosts=0, earlier=plan.generations)
-            if not plan.hosts or self.write_plan(stopped, version):
+            if self.write_plan(stopped, version):
                 break
         hosts = hosts_in(*plan.generations)
         self.notify(hosts, "close")  # a host that hangs or restarts is killed without its hooks
         self.end_hosts({*hosts, *found})
 
-    def _running(self, hosts: Iterable[HostId]) -> list[Any]:
-        return [handle for host in hosts if (handle := self.find(host)) is not None]
+    def _running(self, hosts: Iterable[HostId]) -> list[HostHandle]:
+        return [handle for handle in map(self.find, hosts) if handle is not None]
 
     # -- the transport ------------------------------------------------------------------------------------------------
 
     @abstractmethod
-    def find(self, host: HostId) -> Any:
+    def find(self, host: HostId) -> HostHandle | None:
         """Returns the host's handle, or None if the host is not running. Raises `HeadUnreachable`."""
 
     @abstractmethod
@@ -366,11 +405,11 @@ class CollectionRoute(ABC):
         """Returns True when these hosts have started, or False once they are not wanted. Raises `DurableActorError`."""
 
     @abstractmethod
-    def _unfinished(self, references: Collection[Any], timeout_s: float = 0) -> set[Any]:
+    def _unfinished(self, references: Collection[CallReference], timeout_s: float = 0) -> set[CallReference]:
         """Returns the references that are not ready within that time."""
 
     @abstractmethod
-    def _kill(self, handle: Any) -> None:
+    def _kill(self, handle: HostHandle) -> None:
         """Ends a host permanently."""
 
 
@@ -378,7 +417,9 @@ def calling_entity() -> str | None:
     """Returns the key of the entity whose code is running, if any. Its calls are ordered apart from those of the other
     entities in this process. Otherwise its call could wait for another entity's call, which in turn waits for it."""
     caller = live_object_of(running_object())
-    return caller.current.key if caller is not None and caller.current.key.startswith(ENTITIES) else None
+    if caller is not None and caller.current.key.startswith(ENTITIES):
+        return caller.current.key
+    return None
 
 
 def no_method(plan: CollectionPlan, method: str) -> InvalidArgument:
@@ -389,4 +430,6 @@ def no_method(plan: CollectionPlan, method: str) -> InvalidArgument:
 
 
 def _decoded(read: Future[Any]) -> CollectionPlan | None:
-    return None if (value := read.result()) is None else CollectionPlan.decode(value)
+    """Waits for a read of the plan's key, and returns the plan, or None if the store has none."""
+    value = read.result()
+    return None if value is None else CollectionPlan.decode(value)

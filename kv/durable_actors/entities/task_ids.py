@@ -1,4 +1,7 @@
-"""Says in which form, and for how long, an entity's records and its deletion remember the id of a Ray task."""
+"""Says in which form, and for how long, an entity's records and its deletion remember the id of a Ray task.
+
+A record has only a *short id*: "#" and the hash of the task id, in hex. A deletion keeps the same hash as bytes.
+"""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from itertools import islice
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from raft_actors.cluster.caller.progress import printed_progress
 from raft_actors.errors import NotFound, RaftActorsError
@@ -43,17 +43,36 @@ ENTITIES_AT_ONCE: Final = 250
 ATTEMPTS: Final = 3
 _DAMAGE: Final = (AttributeError, LookupError, TypeError, ValueError, zlib.error)
 """What decoding raises if something else has written to an entity's keys."""
+_ADDED_COLUMNS: Final = ("size_bytes", "last_change", "version")
+"""The columns that follow the attributes."""
 
-_State: TypeAlias = tuple[ActorManifest, dict[str, Any], Any]
-"""An entity at one moment: its manifest, the values of its generation by path, and its head key's value or None."""
+
+class _State(NamedTuple):
+    """An entity at one moment."""
+
+    manifest: ActorManifest
+    stored: dict[str, Any]
+    """The values of the entity's generation, by path."""
+    head: object
+    """The head key's value. None: a copy has just created the state, which has no head key yet."""
+
+
+class _Scanned(NamedTuple):
+    """An entity as the scan of the manifests has found it."""
+
+    key: str
+    keys: ActorKeys
+    generation: str
 
 
 def read_frame(
     store: Client, name: str, attributes: Sequence[str], allow_pickle: bool, on_progress: Callable[[str], None] | None
 ) -> pd.DataFrame:
     """Does what `Entities.to_frame` describes, for the collection `name`."""
-    prefix, phase = state_prefix(name), f"reading the entities {name!r}"
-    rows, damaged = dict[str, list[Any]](), dict[str, str]()
+    prefix = state_prefix(name)
+    phase = f"reading the entities {name!r}"
+    rows: dict[str, list[Any]] = {}
+    damaged: dict[str, str] = {}  # the error of each damaged entity, by id
     with printed_progress(store.group, on_progress, phase, lambda: f"{phase}: done") as report:
         total = store.count(MANIFESTS + prefix)
         for key, read in _states(store, prefix, lambda: report(f"{phase}: {len(rows):,} of {total:,}")):
@@ -65,18 +84,18 @@ def read_frame(
             except _DAMAGE as failure:
                 if isinstance(failure, RaftActorsError) and not isinstance(failure, ValueUnreadable):
                     raise  # some errors of the store are a `ValueError` too
-                rows[entity_id], damaged[entity_id] = [None] * (len(attributes) + 3), describe(failure)
+                rows[entity_id] = [None] * (len(attributes) + len(_ADDED_COLUMNS))
+                damaged[entity_id] = describe(failure)
     if damaged:
+        first_id = min(damaged)
         text = "to_frame has left the rows of %d damaged entities of %r empty, such as %r: %s"
-        LOG.warning(text, len(damaged), name, *min(damaged.items()))
-    index, size, time, version = (
-        _unused_name(each, attributes) for each in ("id", "size_bytes", "last_change", "version")
-    )
-    frame = pd.DataFrame(
-        list(rows.values()), pd.Index(list(rows), dtype=str, name=index), [*attributes, size, time, version]
-    )
-    frame = frame.astype({size: "Int64", time: "datetime64[s, UTC]", version: "Int64"}).sort_index()
-    _warn_of_unmigrated(store, name, frame[version].dropna())
+        LOG.warning(text, len(damaged), name, first_id, damaged[first_id])
+    index = pd.Index(list(rows), dtype=str, name=_unused_name("id", attributes))
+    size_column, time_column, version_column = (_unused_name(column, attributes) for column in _ADDED_COLUMNS)
+    frame = pd.DataFrame(list(rows.values()), index, [*attributes, size_column, time_column, version_column])
+    frame = frame.astype({size_column: "Int64", time_column: "datetime64[s, UTC]", version_column: "Int64"})
+    frame = frame.sort_index()
+    _warn_of_unmigrated(store, name, frame[version_column].dropna())
     return frame
 
 
@@ -100,47 +119,57 @@ def _warn_of_unmigrated(store: Client, name: str, versions: pd.Series[int]) -> N
 
 
 def _unused_name(name: str, attributes: Sequence[str]) -> str:
-    return _unused_name(name + "_", attributes) if name in attributes else name
+    while name in attributes:
+        name += "_"
+    return name
 
 
 def _row(store: Client, state: _State, attributes: Sequence[str], allow_pickle: bool) -> list[Any]:
     manifest, stored, head = state
     values = plain_attributes(store, manifest, stored, allow_pickle=allow_pickle, names=attributes)
-    # A state that a copy has just created has no head key.
-    changed = None if head is None else datetime.fromtimestamp(ActorHead.decode(Versioned(head, 0)).changed_s, UTC)
-    return [*map(values.get, attributes), sum(sizes_by_path(stored).values()), changed, manifest.version]
+    last_change = None
+    if head is not None:
+        last_change = datetime.fromtimestamp(ActorHead.decode(Versioned(head, 0)).changed_s, UTC)
+    size_bytes = sum(sizes_by_path(stored).values())
+    return [*map(values.get, attributes), size_bytes, last_change, manifest.version]
 
 
 def _states(store: Client, prefix: str, on_query: Callable[[], None]) -> Iterator[tuple[str, Callable[[], _State]]]:
     """Yields each entity's key, with a function that returns its state. That function may raise `NotFound` or
     `_DAMAGE`, which must not end this generator."""
-    manifests = store.scan_iter(MANIFESTS + prefix, limit=ENTITIES_AT_ONCE)
-    scanned = ((key := name.removeprefix(MANIFESTS), (ActorKeys(key), _generation_in(x))) for name, x in manifests)
-    unread: dict[str, tuple[ActorKeys, str]] = {}
-    while unread := unread | dict(islice(scanned, ENTITIES_AT_ONCE - len(unread))):
-        answers = read_ranges(store, [(x.prefix(generation), x.head, x.manifest) for x, generation in unread.values()])
-        for position, (asked, found) in enumerate(zip(list(unread), answers, strict=True)):
+    scanned = _scan_manifests(store, prefix)
+    asked = list(islice(scanned, ENTITIES_AT_ONCE))
+    while asked:
+        ranges = [(keys.prefix(generation), keys.head, keys.manifest) for _, keys, generation in asked]
+        unanswered = []
+        for entity, found in zip(asked, read_ranges(store, ranges), strict=True):
             # An entity without an answer is too large, or those before it have filled the query. So it is asked for
             # again, until it is the first.
-            if found is not None or position == 0:
-                yield asked, partial(_state_of, store, asked, *unread.pop(asked), found or {})
+            if found is None and entity is not asked[0]:
+                unanswered.append(entity)
+            else:
+                yield entity.key, partial(_state_of, store, entity, found or {})
         on_query()
+        asked = unanswered + list(islice(scanned, ENTITIES_AT_ONCE - len(unanswered)))
 
 
-def _generation_in(manifest: Any) -> str:
+def _scan_manifests(store: Client, prefix: str) -> Iterator[_Scanned]:
     """Accepts a damaged manifest too, which `_state_of` rejects later."""
-    return str(manifest.get("fields_generation") if isinstance(manifest, dict) else None)
+    for manifest_key, manifest in store.scan_iter(MANIFESTS + prefix, limit=ENTITIES_AT_ONCE):
+        key = manifest_key.removeprefix(MANIFESTS)
+        generation = manifest.get("fields_generation") if isinstance(manifest, dict) else None
+        yield _Scanned(key, ActorKeys(key), str(generation))
 
 
-def _state_of(
-    store: Client, key: str, keys: ActorKeys, generation: str, found: dict[str, Versioned[Encoded]]
-) -> _State:
-    """`found`: what the query for this generation has answered."""
-    stored = {name: decode_listed(each.value, False) for name, each in found.items()}
+def _state_of(store: Client, entity: _Scanned, found: dict[str, Versioned[Encoded]]) -> _State:
+    """Returns the state that the query has `found`, or else reads the entity alone."""
+    key, keys, generation = entity
+    stored = {name: decode_listed(versioned.value, False) for name, versioned in found.items()}
     if keys.manifest in stored:
         manifest = ActorManifest.decode(stored[keys.manifest])
         if manifest.fields_generation == generation:
-            return manifest, committed_paths(keys, manifest, stored, keys.prefix(generation)), stored.get(keys.head)
+            by_path = committed_paths(keys, manifest, stored, keys.prefix(generation))
+            return _State(manifest, by_path, stored.get(keys.head))
     for _ in range(ATTEMPTS - 1):
         with contextlib.suppress(HistoryGone):  # the watch of the head key has missed a write
             return _read_alone(store, key)
@@ -149,7 +178,8 @@ def _state_of(
 
 def _read_alone(store: Client, key: str) -> _State:
     """Follows the head key during the read, to know its value at the very write at which the attributes were read."""
-    with read_at_one_moment(store, head_key := ActorKeys(key).head) as heads:
+    head_key = ActorKeys(key).head
+    with read_at_one_moment(store, head_key) as heads:
         manifest, stored, write_number = read_state(store, key)
         head = heads.encoded_after(write_number).get(head_key)
-    return manifest, stored, None if head is None else decode_listed(head, False)
+    return _State(manifest, stored, None if head is None else decode_listed(head, False))

@@ -10,7 +10,7 @@ import inspect
 import math
 import time
 import weakref
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import fields
 from functools import partial
 from types import CodeType
@@ -118,19 +118,21 @@ def entities(
     if not is_in_a_host():
         stand_ins.reject_in_crash_test("kv.entities")
         options = checked_options(ray_actor_options) if ray_actor_options else {}
-        plan, spec = _new_plan(durable_class, options, **limits), HostSpec(durable_class, options, start_timeout_s)
+        plan = _new_plan(durable_class, options, **limits)
+        spec = HostSpec(durable_class, options, start_timeout_s)
         blocking(lambda: _deploy(route_to(settings.store, name), plan, spec, replaces=replace))
     return Entities(settings.store, name)
 
 
 def _new_plan(cls: Any, options: object = None, **limits: Any) -> CollectionPlan:
     methods = methods_of(cls)
+    method_codes = [_bytecode(method.function) for method in methods.values()]
     return CollectionPlan(
         generation="",  # each attempt gets its own
         deployment=new_generation(),
         class_name=cls.__name__,
         version=getattr(cls, SETTINGS).version,
-        code=fingerprint([options, _bytecode(cls.__init__), *(_bytecode(each.function) for each in methods.values())]),
+        code=fingerprint([options, _bytecode(cls.__init__), *method_codes]),
         is_async=is_async_class(cls),
         methods={name: _kind(method) for name, method in methods.items() if not name.startswith("_")},
         transient=tuple(sorted(getattr(cls, SETTINGS).transient)),
@@ -140,21 +142,27 @@ def _new_plan(cls: Any, options: object = None, **limits: Any) -> CollectionPlan
 
 
 def _deploy(route: CollectionRoute, plan: CollectionPlan, spec: HostSpec, *, replaces: bool) -> None:
+    """Attaches to the running hosts, or deploys new ones. Starts over if another process writes the plan meanwhile."""
     until_s = time.monotonic() + limit_s(spec.start_timeout_s)
     first, version = route.read_plan()
     old = first
     while True:
-        if old is not None and old.protocol != PROTOCOL and any(map(route.has_hosts, old.generations)):
-            raise route.other_release()
-        # A deployment gives way to another one that was faster, but not to a relocation, which keeps the old class.
-        is_replaceable = replaces and old is not None and first is not None and old.deployment == first.deployment
-        if old is not None and not is_replaceable and route.has_hosts((old.generation, old.hosts)):
-            _warn_of_kept_code(route.name, spec.cls, plan, old)
-            if _may_start_lost_hosts(plan, old) and route.start_hosts(old, spec, version, until_s):
-                route.announce(old)
-            return
+        if old is not None:
+            if old.protocol != PROTOCOL and any(map(route.has_hosts, old.generations)):
+                raise route.other_release()
+            # A deployment gives way to another one that was faster, but not to a relocation, which only moves the old
+            # class to other nodes (entities/host/relocator.py).
+            is_replaceable = replaces and first is not None and old.deployment == first.deployment
+            if not is_replaceable and route.has_hosts((old.generation, old.hosts)):
+                _warn_of_kept_code(route.name, spec.cls, plan, old)
+                if _may_start_lost_hosts(plan, old):
+                    has_started = route.start_hosts(old, spec, version, until_s)
+                    if has_started:
+                        route.announce(old)
+                return
         # The running hosts continue to migrate while the new ones start, so the check runs twice.
-        (check := partial(_require_no_newer_state, route, plan, old))()
+        check = partial(_require_no_newer_state, route, plan, old)
+        check()
         if route.deploy(plan, spec, old, version, until_s, check):
             _KNOWN_DEPLOYMENTS.setdefault(spec.cls, {})[route.name] = plan.deployment
             return
@@ -162,8 +170,10 @@ def _deploy(route: CollectionRoute, plan: CollectionPlan, spec: HostSpec, *, rep
 
 
 def _require_no_newer_state(route: CollectionRoute, plan: CollectionPlan, old: CollectionPlan | None) -> None:
-    """Reads every manifest, but only if the version falls. A state that this check misses is safe too, because each
-    load compares the versions, and raises."""
+    """Raises if a stored entity has a higher version than the new class.
+
+    The check reads every manifest, so it runs only if the deployment lowers the version. A state that the check misses
+    is safe too, because each load compares the versions, and raises."""
     if old is None or plan.version >= old.version:
         return
     prefix = MANIFESTS + state_prefix(route.name)
@@ -186,8 +196,8 @@ def _warn_of_kept_code(name: str, cls: type, wanted: CollectionPlan, running: Co
     known = _KNOWN_DEPLOYMENTS.setdefault(cls, {})
     is_news = known.get(name) != running.deployment and not ray_internals.is_worker_process()
     known[name] = running.deployment
-    compared = [each.name for each in fields(running) if each.name not in ("generation", "deployment", "earlier")]
-    differing = [each for each in compared if getattr(wanted, each) != getattr(running, each)]
+    compared = [field.name for field in fields(running) if field.name not in ("generation", "deployment", "earlier")]
+    differing = [field for field in compared if getattr(wanted, field) != getattr(running, field)]
     has_warned = False
     if differing:
         has_warned = warn_once(
@@ -207,7 +217,8 @@ def _warn_of_kept_code(name: str, cls: type, wanted: CollectionPlan, running: Co
 
 def _may_start_lost_hosts(wanted: CollectionPlan, running: CollectionPlan) -> bool:
     """A lost host must not come back with other code or options than its neighbours have."""
-    return all(getattr(wanted, x) == getattr(running, x) for x in ("class_name", "version", "is_async", "code"))
+    compared = ("class_name", "version", "is_async", "code")
+    return all(getattr(wanted, field) == getattr(running, field) for field in compared)
 
 
 # -- the class --------------------------------------------------------------------------------------------------------
@@ -238,19 +249,28 @@ def _require_valid(name: str, limits: dict[str, Any]) -> None:
     for option, value in limits.items():
         if option.endswith("_s"):
             is_valid = type(value) in (int, float) and 0 <= value < math.inf
-            if not is_valid and not (value is None and option.endswith("timeout_s")):
-                raise ConfigError(f"kv.entities: {option}={value!r:.80} must be seconds, finite and at least 0")
-        elif type(value) is not int or (value < 1 and (option, value) != ("max_pending_calls", -1)):
-            raise ConfigError(f"kv.entities: {option}={value!r:.80} must be a whole number above 0")
+            is_unlimited = option.endswith("timeout_s") and value is None
+            expected = "seconds, finite and at least 0"
+        else:
+            is_valid = type(value) is int and value >= 1
+            is_unlimited = option == "max_pending_calls" and type(value) is int and value == -1
+            expected = "a whole number above 0"
+        if not is_valid and not is_unlimited:
+            raise ConfigError(f"kv.entities: {option}={value!r:.80} must be {expected}")
 
 
 def _kind(method: Method) -> MethodKind:
-    return "stream" if method.is_generator else "resumable" if method.is_resumable else "call"
+    if method.is_generator:
+        return "stream"
+    if method.is_resumable:
+        return "resumable"
+    return "call"
 
 
-def _bytecode(function: Any) -> Any:
+def _bytecode(function: Callable[..., object] | CodeType) -> object:
     """Returns what a function or a code object does, without its file's name and its line numbers."""
     code = function if isinstance(function, CodeType) else getattr(inspect.unwrap(function), "__code__", None)
     if code is None:
         return None
-    return code.co_code, code.co_names, [_bytecode(x) if isinstance(x, CodeType) else x for x in code.co_consts]
+    constants = [_bytecode(constant) if isinstance(constant, CodeType) else constant for constant in code.co_consts]
+    return code.co_code, code.co_names, constants

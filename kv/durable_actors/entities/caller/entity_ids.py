@@ -12,11 +12,15 @@ ID_BYTES_MAX: Final = 200
 
 def is_valid_id(text: object) -> bool:
     """Whether this is a str of 1 to `ID_BYTES_MAX` bytes that UTF-8 can encode without loss."""
-    return type(text) is str and 0 < len(data := text.encode(errors="ignore")) <= ID_BYTES_MAX and data.decode() == text
+    if type(text) is not str:
+        return False
+    data = text.encode(errors="ignore")
+    return 0 < len(data) <= ID_BYTES_MAX and data.decode() == text
 
 
 def checked_id(entity_id: str) -> str:
-    if not is_valid_id(entity_id := plain(entity_id)):
+    entity_id = plain(entity_id)
+    if not is_valid_id(entity_id):
         raise InvalidArgument(
             f"{entity_id!r:.80} is no id of an entity, so nothing was done: pass a str of 1 to {ID_BYTES_MAX} bytes of "
             "UTF-8"

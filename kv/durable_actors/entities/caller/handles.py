@@ -6,8 +6,8 @@ durable object that is loaded by its id. The entities of a collection run in a f
 A handle holds only names, so it can be pickled and saved in a state. Stored pickles name these classes, so if
 you move or rename one, add its old name to kv/pickling/renamed.py.
 
-Everything else is in the collection's route (routes.py), of which `route_to` keeps one in each process. The route has
-the client of the store, and caches the plan: the key that names the hosts and lists the class's methods.
+Everything else is in the collection's route (entities/routes.py), of which `route_to` keeps one in each process. The
+route has the client of the store, and caches the plan: the key that names the hosts and lists the class's methods.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeVar
 
 from raft_actors.errors import IncompatibleVersion, RaftActorsError, Timeout
 from raft_actors.kv import stand_ins
@@ -68,9 +68,15 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_ROUTES: Final[dict[tuple[str, str], tuple[object, CollectionRoute]]] = {}
-"""By the names of the store and the collection: a pair of a setting and the route that was made in it. The setting is
-the running test, if any, and the connection to Ray. If either has changed, `route_to` makes a new route."""
+
+class _CachedRoute(NamedTuple):
+    environment: object
+    """The running test, if any, and the connection to Ray. If either has changed, `route_to` makes a new route."""
+    route: CollectionRoute
+
+
+_ROUTES: Final[dict[tuple[str, str], _CachedRoute]] = {}
+"""By the names of the store and the collection."""
 _ROUTES_LOCK: Final = threading.Lock()
 
 
@@ -80,16 +86,17 @@ def route_to(store: str, name: str) -> CollectionRoute:
     # `scope` is None unless a test owns the store. `stand_in` is that test's in-memory store, if it uses one.
     scope = stand_ins.scope_of(store)
     stand_in = None if scope is None else scope.stand_in
-    setting = scope, None if stand_in else connection()
-    store = scope.name if scope and stand_in else store  # a store in memory may answer to any name
+    ray_connection = None if stand_in else connection()
+    environment = (scope, ray_connection)
+    if scope and stand_in:
+        store = scope.name  # a store in memory may answer to any name
     with _ROUTES_LOCK:
-        if (found := _ROUTES.get((store, name))) is None or found[0] != setting:
-            if scope and stand_in:
-                found = setting, MemoryRoute(name, scope, stand_in)
-            else:
-                found = setting, RayRoute(store, name)
-            _ROUTES[store, name] = found
-        return found[1]
+        cached = _ROUTES.get((store, name))
+        if cached is not None and cached.environment == environment:
+            return cached.route
+        route = MemoryRoute(name, scope, stand_in) if scope and stand_in else RayRoute(store, name)
+        _ROUTES[store, name] = _CachedRoute(environment, route)
+        return route
 
 
 def blocking(job: Callable[[], T]) -> T:
@@ -103,19 +110,25 @@ def blocking(job: Callable[[], T]) -> T:
 
 def delete_entity(store: Client, name: str, entity_id: str, *, unchanged_s: float | None) -> bool:
     """Does what `Entities.delete` describes, for an entity of the collection `name`."""
-    key, caller = state_prefix(name) + entity_id, running_object()
-    if (live := live_object_of(caller)) is None and caller is not None:
-        # A forced move has left this thread behind. Its call runs again elsewhere, where the state may be a new one.
+    key = state_prefix(name) + entity_id
+    caller = running_object()
+    live = live_object_of(caller)
+    if live is None and caller is not None:
+        # The calling entity has moved to another host, and has left this thread behind. Its call runs again in that
+        # host, where the state may be a new one.
         raise DurableActorError(
             f"the object that deletes {entity_id!r} was deactivated, so nothing was done: let its method end",
             outcome="not_done",
         )
     if isinstance(live, EntityObject) and (live.current.store.group, live.current.key) == (store.group, key):
+        # The entity deletes itself.
         if unchanged_s is not None and not blocking(lambda: is_unused(store, live.current.keys, unchanged_s)):
             return False
         return live.delete_at_end_of_call(if_unchanged=unchanged_s is not None)
     version = blocking(lambda: delete_from_outside(store, key, unchanged_s=unchanged_s))
-    if version or unchanged_s is None:  # even an entity without a state may be barred
+    # Even an entity without a state may be barred for killing its host (entities/host/suspects.py), and a deletion
+    # lifts the bar.
+    if version or unchanged_s is None:
         with contextlib.suppress(RaftActorsError):  # a host that is not told finds out at the entity's next commit
             _notify_of_deletion(route_to(store.group, name), entity_id, version)
     return bool(version)
@@ -124,14 +137,16 @@ def delete_entity(store: Client, name: str, entity_id: str, *, unchanged_s: floa
 def _notify_of_deletion(route: CollectionRoute, entity_id: str, version: int) -> None:
     plan, _ = blocking(route.read_plan)
     hosts = [] if plan is None else plan.hosts_of(entity_id)
-    if (own := host_of_this_thread()) is not None and own.id in hosts:
-        hosts.remove(own.id)
-        run(own.note_deletion(entity_id, version))
+    own_host = host_of_this_thread()
+    if own_host is not None and own_host.id in hosts:  # that host could not answer a call while this thread waits
+        hosts.remove(own_host.id)
+        run(own_host.note_deletion(entity_id, version))
     blocking(lambda: route.notify(hosts, "note_deletion", entity_id, version))
 
 
 def _checked_age_s(unchanged_s: float) -> float:
-    if type(unchanged_s := plain(unchanged_s)) not in (int, float) or not 0 <= unchanged_s < math.inf:
+    unchanged_s = plain(unchanged_s)
+    if type(unchanged_s) not in (int, float) or not 0 <= unchanged_s < math.inf:
         raise InvalidArgument(f"unchanged_s={unchanged_s!r:.80} must be seconds, finite and at least 0")
     return unchanged_s
 
@@ -176,7 +191,8 @@ class Entities(CollectionHandle):
         Raises:
             InvalidArgument: The id is invalid, as the int 42 is, even if "42" is stored.
         """
-        store, key = self._route.store, MANIFESTS + state_prefix(self.name) + checked_id(entity_id)
+        store = self._route.store
+        key = MANIFESTS + state_prefix(self.name) + checked_id(entity_id)
         return blocking(lambda: key in store)
 
     def __iter__(self) -> Iterator[str]:
@@ -297,7 +313,7 @@ class Entities(CollectionHandle):
         """
         from raft_actors.kv.durable_actors.entities.caller.data_frame import read_frame  # noqa: PLC0415 - pandas is optional
 
-        if not all(isinstance(each, str) for each in attributes):
+        if not all(isinstance(name, str) for name in attributes):
             raise InvalidArgument(f'{attributes!r:.80} must be names of attributes, as in to_frame("tokens", "plan")')
         store = self._route.store
         return blocking(lambda: read_frame(store, self.name, attributes, allow_pickle, on_progress))
@@ -330,7 +346,8 @@ class Entities(CollectionHandle):
                 deletes itself in `__init__`.
             Conflict: Activations, copies or other deletions have interrupted every attempt.
         """
-        unchanged_s = None if unchanged_s is None else _checked_age_s(unchanged_s)
+        if unchanged_s is not None:
+            unchanged_s = _checked_age_s(unchanged_s)
         return delete_entity(self._route.store, self.name, checked_id(entity_id), unchanged_s=unchanged_s)
 
     def prune(self, *, unchanged_s: float, timeout_s: float | None = None) -> int:
@@ -350,12 +367,15 @@ class Entities(CollectionHandle):
             InvalidArgument: `unchanged_s` is not a finite number of at least 0.
             Timeout: Some entities were not checked within `timeout_s`. The deletions so far remain in effect.
         """
-        unchanged_s, store = _checked_age_s(unchanged_s), self._route.store
-        until_s, count = deadline_of(store, timeout_s), 0
+        unchanged_s = _checked_age_s(unchanged_s)
+        store = self._route.store
+        until_s = deadline_of(store, timeout_s)
+        count = 0
         for entity_id in self:
             if time.monotonic() >= until_s:
                 raise Timeout(f"prune has timed out after deleting {count} entities: pass a larger timeout_s")
-            count += self.delete(entity_id, unchanged_s=unchanged_s)
+            if self.delete(entity_id, unchanged_s=unchanged_s):
+                count += 1
         return count
 
     def wait_until_delivered(self, *, timeout_s: float | None = 60.0) -> None:
@@ -373,7 +393,8 @@ class Entities(CollectionHandle):
         Raises:
             Timeout: No such moment was seen within `timeout_s`, for example because a message's method keeps raising.
         """
-        store, prefix = self._route.store, messages_prefix(state_prefix(self.name))
+        store = self._route.store
+        prefix = messages_prefix(state_prefix(self.name))
         until_s = deadline_of(store, timeout_s)
         if not blocking(lambda: wait_until_none_is_due(store, prefix, until_s)):
             raise Timeout(
@@ -392,7 +413,8 @@ class Entities(CollectionHandle):
         Raises:
             InvalidArgument: The caller is on the event loop of one of these hosts, which could then run no hook.
         """
-        if (own := host_of_this_thread()) is not None and own.name == self.name:
+        own = host_of_this_thread()
+        if own is not None and own.name == self.name:
             raise InvalidArgument("stop() would block the event loop of its own host: pass it to asyncio.to_thread")
         blocking(self._route.stop)
 

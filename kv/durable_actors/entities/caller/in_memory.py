@@ -1,4 +1,4 @@
-"""Runs a collection's hosts (host.py) inside a test's process, if its store is in memory (kv/stand_ins.py).
+"""Runs a collection's hosts (entities/host/host.py) in a test's process, if its store is in memory (kv/stand_ins.py).
 
 `MemoryActor` does what Ray does for an actor: it runs the host on an event loop in a thread, and gives the open calls
 to a new host after a restart. Without Ray there are no `ObjectRef`s, so `.remote()` returns a `LocalAnswer`, and for a
@@ -36,6 +36,8 @@ SETTLE_S: Final = 1.0
 """The most seconds that a step of the test's clock waits for a host to drop idle entities and answered results."""
 
 _PRESENT_TASK: Final[ContextVar[tuple[str, bool]]] = ContextVar("task in memory")
+"""The id of the running call's task, and whether this attempt is a retry."""
+_END_OF_STREAM: Final = object()
 
 
 class LocalAnswer:
@@ -59,16 +61,16 @@ class LocalStream:
 
     def __init__(self, call: Future[Any]) -> None:
         self._completed = LocalAnswer(call)
-        self._items = items = queue.SimpleQueue[tuple[Any] | None]()
-        """None follows the last item."""
+        items = queue.SimpleQueue[object]()  # the callback below must not hold `self`, which would be a cycle
+        self._items = items
         self._has_ended = False
         self.count = 0
         """The number of items that were added."""
-        call.add_done_callback(lambda _: items.put(None))
+        call.add_done_callback(lambda _: items.put(_END_OF_STREAM))
 
-    def add(self, item: Any) -> None:
+    def add(self, item: object) -> None:
         self.count += 1
-        self._items.put((item,))
+        self._items.put(item)
 
     def completed(self) -> LocalAnswer:
         return self._completed
@@ -79,11 +81,16 @@ class LocalStream:
     def __next__(self) -> LocalAnswer:
         if self._has_ended:
             raise StopIteration
-        if (found := self._items.get()) is not None:
-            (future := Future[Any]()).set_result(*found)
+        item = self._items.get()
+        if item is not _END_OF_STREAM:
+            future = Future[Any]()
+            future.set_result(item)
             return LocalAnswer(future)
-        self._has_ended, call = True, self._completed.future()
-        return self._completed if call.cancelled() or call.exception() is not None else next(self)
+        self._has_ended = True
+        call = self._completed.future()
+        if call.cancelled() or call.exception() is not None:
+            return self._completed
+        raise StopIteration
 
     async def __aiter__(self) -> AsyncIterator[LocalAnswer]:
         while (answer := await asyncio.to_thread(next, self, None)) is not None:
@@ -91,7 +98,7 @@ class LocalStream:
 
 
 class MemoryHost(Host):
-    """One life of a `MemoryActor`, like a process on Ray."""
+    """Stands in for one process of a host's actor. Each restart of the `MemoryActor` creates a new one."""
 
     def __init__(self, route: MemoryRoute, plan: CollectionPlan, cls: type, index: int) -> None:
         super().__init__(
@@ -103,23 +110,28 @@ class MemoryHost(Host):
         self._ended = asyncio.Event()
 
     @classmethod
-    def start(cls, *arguments: Any) -> MemoryHost:
-        async def live() -> None:
-            started.set_result(host := cls(*arguments))
+    def start(cls, route: MemoryRoute, plan: CollectionPlan, entity_class: type, index: int) -> MemoryHost:
+        """Creates a host on the event loop of a new thread."""
+        started = Future[MemoryHost]()
+
+        async def run_host() -> None:
+            host = cls(route, plan, entity_class, index)
+            started.set_result(host)
             await host._ended.wait()
             await host.close()
 
-        started = Future[MemoryHost]()
-        threading.Thread(target=lambda: asyncio.run(live()), name="kv-entities", daemon=True).start()
+        threading.Thread(target=lambda: asyncio.run(run_host()), name="kv-entities", daemon=True).start()
         return started.result(END_S)
 
     def end(self, *, is_killed: bool) -> None:
-        """Any thread may call this. A killed process runs no hooks."""
-        self._activations.deactivations.has_hook &= not is_killed
+        """Lets the host close. Any thread may call this."""
+        if is_killed:  # a killed process runs no `__ray_shutdown__`
+            self._activations.deactivations.has_hook = False
         with contextlib.suppress(RuntimeError):  # it has ended already
             self.loop.call_soon_threadsafe(self._ended.set)
 
     async def evict(self) -> None:
+        """Does at once what a host does every second, after a test has advanced its clock."""
         self._tick()
         await self._activations.shared.results.delete_due()
         await self._activations.deactivations.wait_for_all()
@@ -128,15 +140,21 @@ class MemoryHost(Host):
         # A first attempt needs no check for lost records. So a test may advance its clock while calls are on their way.
         return _PRESENT_TASK.get()
 
-    async def _find(self, host: HostId) -> Any:
+    async def _find(self, host: HostId) -> MemoryActor | None:
         return self._route.find(host)
 
-    def _cancel(self, reference: Any) -> None:
-        (reference.completed() if isinstance(reference, LocalStream) else reference).future().cancel()
+    def _cancel(self, reference: LocalAnswer | LocalStream) -> None:
+        answer = reference.completed() if isinstance(reference, LocalStream) else reference
+        answer.future().cancel()
 
-    def _kill(self, handle: Any, *, restarts: bool) -> None:
-        if (actor := handle or self._route.find(self.id)) is not None:
-            actor.restart() if restarts else actor.kill()
+    def _kill(self, handle: MemoryActor | None, *, restarts: bool) -> None:
+        actor = self._route.find(self.id) if handle is None else handle
+        if actor is None:
+            return
+        if restarts:
+            actor.restart()
+        else:
+            actor.kill()
 
 
 class _SentArguments:
@@ -154,7 +172,9 @@ class _SentArguments:
         values = dict(pickled_copy(self._values))
         for place, answer in self._answers.items():
             values[place] = pickled_copy(await answer)
-        return tuple(values[position] for position in self._positions), {name: values[name] for name in self._names}
+        args = tuple(values[position] for position in self._positions)
+        kwargs = {name: values[name] for name in self._names}
+        return args, kwargs
 
 
 @dataclass(slots=True, eq=False)
@@ -163,7 +183,7 @@ class _MemoryTask:
 
     method: str
     first: tuple[Any, ...]
-    """The arguments that need no copy."""
+    """The first argument, if any. It is the library's own, such as an envelope, and needs no copy."""
     arguments: _SentArguments
     answer: Future[Any] = field(default_factory=Future)
     stream: LocalStream | None = None
@@ -174,13 +194,14 @@ class MemoryActor:
     """Stands in for a host's Ray actor and for its handle, as in `actor.call.remote(...)`. Thread-safe."""
 
     def __init__(self, start: Callable[[], MemoryHost], on_end: Callable[[], object]) -> None:
-        self._start, self._on_end = start, on_end
+        self._start = start
+        self._on_end = on_end
         self._lock = threading.RLock()
         self._tasks: dict[str, _MemoryTask] = {}
         self.host = start()
         self.has_ended = False
 
-    def __getattr__(self, method: str) -> Any:
+    def __getattr__(self, method: str) -> SimpleNamespace:
         return SimpleNamespace(remote=partial(self._submit, method))
 
     def restart(self) -> None:
@@ -201,7 +222,8 @@ class MemoryActor:
                 _settle(task.answer.set_exception, _host_has_ended())
 
     def _submit(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
-        task_id, task = uuid.uuid4().hex, _MemoryTask(method, args[:1], _SentArguments(args[1:], kwargs))
+        task_id = uuid.uuid4().hex
+        task = _MemoryTask(method, args[:1], _SentArguments(args[1:], kwargs))
         if method == "stream":
             task.stream = LocalStream(task.answer)
         task.answer.add_done_callback(partial(self._forget, task_id))
@@ -211,10 +233,13 @@ class MemoryActor:
             else:
                 self._tasks[task_id] = task
                 self._begin(task_id, is_retry=False)
-        return task.stream or LocalAnswer(task.answer)
+        if task.stream is not None:
+            return task.stream
+        return LocalAnswer(task.answer)
 
     def _begin(self, task_id: str, *, is_retry: bool) -> None:
-        task, host = self._tasks[task_id], self.host
+        task = self._tasks[task_id]
+        host = self.host
         # `_run` must not hold the task: an error's traceback would form a cycle, which keeps the entity's object alive.
         method = partial(getattr(host, task.method), *task.first)
         work = self._run(host, method, task.arguments, task.stream, (task_id, is_retry))
@@ -239,13 +264,15 @@ class MemoryActor:
         async with contextlib.aclosing(invoke()) as items:
             async for item in items:
                 with self._lock:  # as Ray does, a retry drops the items that the caller has already
-                    if (position := position + 1) > stream.count and host is self.host:
+                    position += 1
+                    if position > stream.count and host is self.host:
                         stream.add(item)
         return None
 
     def _answer(self, host: Host, task_id: str, attempt: Future[Any]) -> None:
         with self._lock:
-            if host is not self.host or (task := self._tasks.get(task_id)) is None:
+            task = self._tasks.get(task_id)
+            if host is not self.host or task is None:  # the host has restarted, or the call has ended otherwise
                 return
         if attempt.cancelled():
             task.answer.cancel()
@@ -253,12 +280,14 @@ class MemoryActor:
             _settle(task.answer.set_result, attempt.result())
         else:
             # As on Ray, the caller gets the traceback as text. Its frames would keep the entity's object alive.
-            (sent := pickled_copy(failure)).add_note("".join(traceback.format_exception(failure)))
+            sent = pickled_copy(failure)
+            sent.add_note("".join(traceback.format_exception(failure)))
             _settle(task.answer.set_exception, sent)
 
     def _forget(self, task_id: str, _: object) -> None:
         with self._lock:
-            if (task := self._tasks.pop(task_id, None)) is not None and task.attempt is not None:
+            task = self._tasks.pop(task_id, None)
+            if task is not None and task.attempt is not None:
                 task.attempt.cancel()
 
     # -- for a test's clock (`stand_ins.Alarm`) -----------------------------------------------------------------------
@@ -302,7 +331,9 @@ class MemoryRoute(CollectionRoute):
 
     def _create_hosts(self, plan: CollectionPlan, spec: HostSpec, missing: list[HostId], *_: object) -> bool:
         with self._lock:
-            for host in (each for each in missing if each not in self.actors):
+            for host in missing:
+                if host in self.actors:
+                    continue
                 start = partial(MemoryHost.start, self, plan, spec.cls, host.index)
                 self.actors[host] = MemoryActor(start, partial(self._forget, host))
                 self.stand_in.alarms.add(self.actors[host])
@@ -311,17 +342,18 @@ class MemoryRoute(CollectionRoute):
     def _forget(self, host: HostId) -> None:
         self.stand_in.alarms.discard(self.actors.pop(host, None))
 
-    def _unfinished(self, references: Collection[Any], timeout_s: float = 0) -> set[Any]:
+    def _unfinished(self, references: Collection[LocalAnswer], timeout_s: float = 0) -> set[LocalAnswer]:
         if timeout_s:
-            wait([each.future() for each in references], timeout_s)
-        return {each for each in references if not each.future().done()}
+            wait([answer.future() for answer in references], timeout_s)
+        return {answer for answer in references if not answer.future().done()}
 
-    def _kill(self, handle: Any) -> None:
+    def _kill(self, handle: MemoryActor) -> None:
         handle.kill()
 
     def _end_with_test(self) -> None:
         self._open_calls.stop_lingering()
-        for actor in (actors := list(self.actors.values())):
+        actors = list(self.actors.values())
+        for actor in actors:
             actor.kill(runs_hooks=True)
         for actor in actors:
             actor.host.thread.join(END_S)

@@ -1,7 +1,7 @@
 """Sends the rows of one `Entities.map` to the hosts, and notes what becomes of each row.
 
 A *piece* is one Ray call. It has an envelope for each of several entities, with the next rows of that entity. The host
-runs each envelope as one durable call (host/row_group.py).
+runs each envelope as one durable call (entities/host/row_group.py).
 
 One rule keeps the order: an entity is in at most one open piece. Suppose that Ann has the rows 0, 4 and 7, and the host
 answers 0 and 4. Only that answer makes row 7 *ready* for a later piece.
@@ -21,7 +21,8 @@ from typing import Any, Final
 
 from raft_actors.errors import IncompatibleVersion
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan
-from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope
+from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope, HostHandle
+from raft_actors.kv.durable_actors.entities.order import CallReference
 from raft_actors.kv.durable_actors.entities.present_call import present_callers
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, calling_entity
 from raft_actors.kv.durable_actors.entities.rows import (
@@ -56,7 +57,7 @@ class _Piece:
     """By the entity's id, and then by the row's position in the map."""
     row_count: int = 0
     size_bytes: int = 0
-    reference: Any = None
+    reference: CallReference | None = None
     """The `ObjectRef` of the Ray call."""
 
     @property
@@ -124,6 +125,7 @@ class MapSender:
                 self._route.note_open_piece(self._calling_entity, piece.rows, piece.reference)
 
     def _link_rows(self) -> None:
+        """Fills `_next_row`, and makes each entity's first row ready."""
         first_rows = deque[int]()
         last_rows: dict[str, int] = {}
         for position, entity_id in enumerate(self._ids):
@@ -153,10 +155,7 @@ class MapSender:
     def _send_ready_rows(self, plan: CollectionPlan) -> None:
         self._plan = plan
         if len(self._ready) != plan.hosts:
-            positions = chain(*self._ready)
-            self._ready = [deque() for _ in range(plan.hosts)]
-            for position in positions:
-                self._ready[plan.host_of(self._ids[position])].append(position)
+            self._divide_ready_rows(plan)
         open_counts = Counter(piece.host_index for piece in self._open.values())
         for host_index, ready in enumerate(self._ready):
             while ready and open_counts[host_index] < OPEN_PIECES_MAX and not self._is_stopped:
@@ -167,6 +166,13 @@ class MapSender:
                 if piece.rows:
                     self._send(piece, host)
                     open_counts[host_index] += 1
+
+    def _divide_ready_rows(self, plan: CollectionPlan) -> None:
+        """Assigns the ready rows to the hosts: at the start, and after a deployment with another number of hosts."""
+        positions = chain(*self._ready)
+        self._ready = [deque() for _ in range(plan.hosts)]
+        for position in positions:
+            self._ready[plan.host_of(self._ids[position])].append(position)
 
     def _add_rows(self, piece: _Piece, position: int) -> None:
         """Adds one entity's rows from this position on, as far as they fit."""
@@ -197,7 +203,7 @@ class MapSender:
                 self.results[position] = error
                 self.ended_count += 1
 
-    def _send(self, piece: _Piece, host: Any) -> None:
+    def _send(self, piece: _Piece, host: HostHandle) -> None:
         sent_s = time_of_day_ms(self._route.store) / 1000
         envelopes = []
         for entity_id, rows in piece.rows.items():
@@ -222,16 +228,19 @@ class MapSender:
         try:
             outcomes_by_entity = answer.result()
         except Exception as failure:
-            self.failure = self.failure or failure
+            if not self.failure:
+                self.failure = failure
             return
         for (entity_id, rows), outcomes in zip(piece.rows.items(), outcomes_by_entity, strict=True):
+            # The host may have run only the entity's first rows. The others are sent again.
             positions = list(rows)
             for position, outcome in zip(positions, outcomes, strict=False):
                 self._note_outcome(position, outcome)
             for position in positions[len(outcomes) :]:
                 self.statuses[position] = "not_applied"
             self.ended_count += len(outcomes)
-            next_row = self._next_row[positions[len(outcomes) - 1]]
+            last_ended_row = positions[len(outcomes) - 1]
+            next_row = self._next_row[last_ended_row]
             if next_row != _NO_ROW:  # at the front, so that the entity is still in its host's memory
                 self._ready[self._plan.host_of(entity_id)].appendleft(next_row)
 

@@ -131,7 +131,8 @@ def _as_list(column: Any) -> list[Any]:
     if hasattr(type(column), "to_pylist"):  # Arrow
         return list(column.to_pylist())
     # `tolist` would turn NumPy's times into ints, its records into tuples, and a matrix's rows into lists.
-    has_plain_values = getattr(getattr(column, "dtype", None), "kind", None) not in ("M", "m", "V")
+    dtype = getattr(column, "dtype", None)
+    has_plain_values = getattr(dtype, "kind", None) not in ("M", "m", "V")  # datetime, timedelta, record
     if has_plain_values and getattr(column, "ndim", None) == 1 and hasattr(column, "tolist"):
         return list(column.tolist())
     return list(column)

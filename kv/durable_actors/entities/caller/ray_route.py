@@ -1,10 +1,10 @@
 """Starts, finds and calls the hosts of a collection of entities on Ray.
 
-A host is a detached Ray actor that holds some of the entities (host_actor.py). The collection's plan is a key in the
-store that says how many hosts there are, and has the random `generation` that is part of their actor names.
+A host is a detached Ray actor that holds some of the entities (entities/host/host_actor.py). The collection's plan is a
+key in the store that says how many hosts there are, and has the random `generation` that is part of their actor names.
 
 For example, `sessions["ann"].say.remote()` hashes "ann" to the index of a host, looks the host up by its name, and
-calls it. routes.py has the base class, which does all that does not depend on Ray.
+calls it. entities/routes.py has the base class, which does all that does not depend on Ray.
 """
 
 from __future__ import annotations
@@ -22,7 +22,9 @@ from ray.exceptions import RayError
 
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, HostId, hosts_in
+from raft_actors.kv.durable_actors.entities.envelopes import HostHandle
 from raft_actors.kv.durable_actors.entities.host.host_actor import HostActor, HostSetup
+from raft_actors.kv.durable_actors.entities.order import CallReference
 from raft_actors.kv.durable_actors.entities.placement import (
     missing_resources,
     needs_in_words,
@@ -72,7 +74,7 @@ class RayRoute(CollectionRoute):
         self._plans_of_test: list[CollectionPlan] = []
         """The plans whose hosts this route has started on a test's store."""
 
-    def find(self, host: HostId) -> Any:
+    def find(self, host: HostId) -> HostHandle | None:
         with contextlib.suppress(ValueError):
             return find_actor(host_name(self.store_name, self.name, host), NAMESPACE)
         return None
@@ -80,14 +82,22 @@ class RayRoute(CollectionRoute):
     @head_timeout()
     def _all_hosts(self) -> list[HostId]:
         rows = ask_head(lambda: ray.util.list_named_actors(all_namespaces=True))
-        names = (row["name"].rsplit("/", 2) for row in rows if row["namespace"] == NAMESPACE)
-        return [HostId(name[1], int(name[2])) for name in names if name[0] == f"{self.store_name}/{self.name}"]
+        hosts = []
+        for row in rows:
+            if row["namespace"] != NAMESPACE:
+                continue
+            collection, *generation_and_index = row["name"].rsplit("/", 2)  # the reverse of `host_name`
+            if collection == f"{self.store_name}/{self.name}":
+                generation, index = generation_and_index
+                hosts.append(HostId(generation, int(index)))
+        return hosts
 
     def _sending_heartbeats(self, hosts: list[HostId]) -> contextlib.AbstractContextManager[None]:
         def send() -> None:
             with contextlib.suppress(RaftActorsError, RayError), head_timeout():
-                for handle in filter(node_of, self._running(hosts)):  # calls of a waiting host would pile up
-                    handle.note_deployment.remote()
+                for handle in self._running(hosts):
+                    if node_of(handle):  # the calls of a host that waits for a node would pile up
+                        handle.note_deployment.remote()
 
         return repeating(send, every_s=POLL_S, thread_name="kv-entities-start")
 
@@ -95,49 +105,68 @@ class RayRoute(CollectionRoute):
     def _create_hosts(
         self, plan: CollectionPlan, spec: HostSpec, missing: list[HostId], until_s: float, is_wanted: Callable[[], bool]
     ) -> bool:
-        short = missing_resources(spec.actor_options, len(missing))  # before the new hosts take their share
-        hosts, needs = self._submit_hosts(plan, spec, missing), needs_in_words(spec.actor_options, short)
-        warn_at_s = time.monotonic() + QUIET_S if short else math.inf
-        calls = [host.class_mismatch.remote() for host in hosts]
+        scarce = missing_resources(spec.actor_options, len(missing))  # before the new hosts take their share
+        hosts = self._submit_hosts(plan, spec, missing)
+        needs = needs_in_words(spec.actor_options, scarce)
+        warn_at_s = time.monotonic() + QUIET_S if scarce else math.inf
+        calls = [host.class_mismatch.remote() for host in hosts]  # a host answers once it has started
         while True:
-            waiting = self._unfinished(calls, min(POLL_S, max(0, until_s - time.monotonic())))
-            try:
-                with ray_internals.no_blocking_get_warning():
-                    mismatches = ray.get([call for call in calls if call not in waiting])
-            except RayError as failure:
-                raise self._not_started(f"check that every node can import {plan.class_name}: {failure}") from failure
-            for mismatch in mismatches:
-                if mismatch is not None:
-                    raise self._not_started(f"a new host {mismatch}")
-            if not waiting or not is_wanted():
-                return not waiting
+            left_s = max(0, until_s - time.monotonic())
+            waiting = self._unfinished(calls, min(POLL_S, left_s))
+            self._require_class_imported(plan, [call for call in calls if call not in waiting])
+            if not waiting:
+                return True
+            if not is_wanted():
+                return False
             if time.monotonic() >= until_s:
-                raise self._not_started(f"{needs}. {self._advice(plan, spec, short)}")
+                raise self._not_started(f"{needs}. {self._advice(plan, spec, scarce)}")
             if time.monotonic() >= warn_at_s:
                 LOG.warning("the hosts of the entities %r wait for a node: %s", self.name, needs)
                 warn_at_s = math.inf
 
-    def _submit_hosts(self, plan: CollectionPlan, spec: HostSpec, missing: list[HostId]) -> list[Any]:
-        # A relocation passes the first pickle on, because the globals of a script's class have changed in its host.
-        spec = spec._replace(cls=spec.cls if isinstance(spec.cls, bytes) else pickled_class(spec.cls))
+    def _require_class_imported(self, plan: CollectionPlan, finished: list[CallReference]) -> None:
+        """Raises unless these finished calls of `Host.class_mismatch` all say that their host has the right class."""
+        try:
+            with ray_internals.no_blocking_get_warning():
+                mismatches = ray.get(finished)
+        except RayError as failure:
+            raise self._not_started(f"check that every node can import {plan.class_name}: {failure}") from failure
+        for mismatch in mismatches:
+            if mismatch is not None:
+                raise self._not_started(f"a new host {mismatch}")
+
+    def _submit_hosts(self, plan: CollectionPlan, spec: HostSpec, missing: list[HostId]) -> list[HostHandle]:
+        # A host that relocates its collection (entities/host/relocator.py) passes on the pickle from which it was
+        # started, because the globals of a script's class have changed in that host.
+        if not isinstance(spec.cls, bytes):
+            spec = spec._replace(cls=pickled_class(spec.cls))
         # The setup is an attribute of the host's class, and no argument of its constructor. Ray keeps a large argument
         # in the object store only while its creator lives, so a detached host could not restart later.
         setup = HostSetup(partial(RayRoute, self.store_name, self.name), plan, spec)
         factory: Any = ray.remote(type(f"{plan.class_name}Host", (HostActor,), {"setup": setup}))
         # Send raft-actors along with the class, for nodes that do not have it installed.
         ray_internals.export_class(factory, package_files.with_installer)
-        if (scope := scope_of(self.store)) is not None:  # a detached host would outlive the test
+        scope = scope_of(self.store)
+        if scope is not None:  # a detached host would outlive the test
             self._plans_of_test.append(plan)
             scope.at_end(self, RayRoute._end_with_test)
         options = placed_options(self.store_name, self.name, with_priority(spec.actor_options), plan.hosts)
-        return [_create(factory, host_name(self.store_name, self.name, x), x.index, options[x.index]) for x in missing]
+        return [
+            _create(factory, host_name(self.store_name, self.name, host), host.index, options[host.index])
+            for host in missing
+        ]
 
-    def _advice(self, plan: CollectionPlan, spec: HostSpec, short: Collection[str]) -> str:
+    def _advice(self, plan: CollectionPlan, spec: HostSpec, scarce: Collection[str]) -> str:
+        """Says what to do about hosts that have found no node. `scarce`: the names from `missing_resources`."""
         advice = "Add such nodes, or pass a larger start_timeout_s"
-        rows = map(ray_internals.find_actor_row, self._running(hosts_in(*plan.earlier)))
-        held = {resource for row in rows if row is not None for resource in row.resources}
-        # With nothing short, the free resources may be split across nodes.
-        if held.issuperset(short) and not held.isdisjoint(required_resources(spec.actor_options)):
+        held: set[str] = set()  # the resources of the old hosts
+        for handle in self._running(hosts_in(*plan.earlier)):
+            row = ray_internals.find_actor_row(handle)
+            if row is not None:
+                held.update(row.resources)
+        # Even if no resource is scarce, the free amounts may be split across nodes.
+        would_stop_help = held.issuperset(scarce) and not held.isdisjoint(required_resources(spec.actor_options))
+        if would_stop_help:
             advice += (
                 ". A deployment needs room for the old and the new hosts at once: to do without it, first call "
                 f"kv.types.Entities({self.store_name!r}, {self.name!r}).stop()"
@@ -150,17 +179,21 @@ class RayRoute(CollectionRoute):
             outcome="not_done",
         )
 
-    def _unfinished(self, references: Collection[Any], timeout_s: float = 0) -> set[Any]:
+    def _unfinished(self, references: Collection[CallReference], timeout_s: float = 0) -> set[CallReference]:
         if not references:
             return set()
-        with ray_internals.no_blocking_get_warning() if timeout_s else contextlib.nullcontext():
-            return set(ray.wait(list(references), num_returns=len(references), timeout=timeout_s, fetch_local=False)[1])
+        no_warning = ray_internals.no_blocking_get_warning() if timeout_s else contextlib.nullcontext()
+        with no_warning:
+            _, waiting = ray.wait(list(references), num_returns=len(references), timeout=timeout_s, fetch_local=False)
+        return set(waiting)
 
-    def _kill(self, handle: Any) -> None:
+    def _kill(self, handle: HostHandle) -> None:
         ray.kill(handle)
 
     def _end_with_test(self) -> None:
-        for plan in self._plans_of_test if connection() == self._connection else ():
+        if connection() != self._connection:
+            return
+        for plan in self._plans_of_test:
             self.end_hosts(hosts_in(plan.generations[-1]))
 
 
@@ -168,6 +201,6 @@ def host_name(store: str, name: str, host: HostId) -> str:
     return f"{store}/{name}/{host.generation}/{host.index}"
 
 
-def _create(factory: Any, name: str, index: int, options: dict[str, Any]) -> Any:
+def _create(factory: Any, name: str, index: int, options: dict[str, Any]) -> HostHandle:
     """Creates one host. Raises `HeadUnreachable` instead of hanging if Ray's head node does not answer."""
     return ask_head(lambda: factory.options(name=name, **HOST_OPTIONS | options).remote(index), once=True)

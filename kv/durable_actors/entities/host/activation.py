@@ -235,7 +235,7 @@ class Activation:
 
     def note_holding_references(self) -> None:
         """Lets the references that are unsaved now keep the entity in this host."""
-        self._holding_references = [weakref.ref(each) for each in self.unsaved_references()]
+        self._holding_references = [weakref.ref(reference) for reference in self.unsaved_references()]
 
     def is_held_by_reference(self) -> bool:
         """Whether one of the noted references is still unsaved."""

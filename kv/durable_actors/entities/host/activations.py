@@ -49,14 +49,18 @@ from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS, methods_of
 from raft_actors.kv.errors import InvalidArgument
 
 Release: TypeAlias = Literal["moved", "send", "wait"]
-"""What a replaced host answers when it is asked for an entity: the entity is not here, send the call here, or ask
-again."""
+"""What a replaced host answers when a later host asks it for an entity:
+
+- "moved": the entity is not here, so the later host may activate it.
+- "send": the entity stays here for now, so send the call here.
+- "wait": ask again."""
 
 EXAMINED_AT_A_CALL: Final = 8
 """The most entities that the end of a call examines for eviction. Thousands may be busy."""
 HANGS_AFTER_S: Final = 60.0
 """Seconds without an answer or an item after which a call is reported."""
 HANGING_MAX: Final = 3
+"""The most such calls in one report."""
 _END: Final = object()
 """Follows the last item of a stream."""
 
@@ -69,12 +73,24 @@ class ReleaseRequest(NamedTuple):
     """None: for a message."""
     is_stream: bool = False
     callers: tuple[str, ...] = ()
-    """The value of `EntityCall.callers`."""
+    """The ids of the entities' calls that have led to this call, as in `EntityCall.callers`."""
+
+
+class _HangingCall(NamedTuple):
+    """A call that makes no progress. The first two fields sort the calls for a report."""
+
+    is_suspended: bool
+    """False for the call that blocks the event loop."""
+    since_s: float
+    entity_id: str
+    method: str
 
 
 def _class_mismatch(cls: type, store: str, plan: CollectionPlan) -> str | None:
-    """Each new process imports the class's module again, which may have been edited since the deployment. Such a draft
-    must not migrate states, or answer from another store. Returns the rest of a sentence about the host, or None."""
+    """Returns how the class differs from the deployed one, as the rest of a sentence about the host, or None.
+
+    Each new process imports the class's module again, which may have been edited since the deployment. Such a draft
+    must not migrate states, or answer from another store."""
     settings = getattr(cls, SETTINGS)
     if settings.version != plan.version:
         difference = f"version {settings.version}, but was deployed with version {plan.version}"
@@ -106,9 +122,12 @@ class Activations:
         self.is_replaced = False
         """Whether a deployment has replaced the host."""
         self.references_hold_until_s = math.inf
-        """From this time on, by the host's clock, no pending `ObjectRef` keeps its entity here. Set by a drain."""
+        """From this time on, by the host's clock, no pending `ObjectRef` keeps its entity here. Set when Ray announces
+        that the host's node will stop."""
         self.is_closed = False
-        self._cls, self._plan, self._clock = cls, plan, clock
+        self._cls = cls
+        self._plan = plan
+        self._clock = clock
         self._loop = asyncio.get_running_loop()
         self._prefix = state_prefix(name)
         self._methods = methods_of(cls)
@@ -123,7 +142,8 @@ class Activations:
 
     def find(self, entity_id: str) -> Activation | None:
         """Returns the activation on which the entity's next call would run, if there is one."""
-        if (activation := self._activations.get(entity_id)) is None:
+        activation = self._activations.get(entity_id)
+        if activation is None:
             return None
         # An activation whose time is over ends now, so that no call depends on when `evict` runs.
         is_over = activation.used_s <= self._clock() - self._plan.idle_s and activation.is_idle
@@ -147,7 +167,8 @@ class Activations:
     async def stream(self, entity_id: str, call: EntityCall, arguments: Arguments) -> AsyncGenerator[Any, None]:
         """Yields the items of a generator method. Raises `Deactivated` after an item only if a second run yields the
         same items."""
-        method, may_run_again = self._method(call.method, is_stream=True), True
+        method = self._method(call.method, is_stream=True)
+        may_run_again = True
         items_of = _items_on_the_loop if self._plan.is_async else _items_from_threads
         try:
             async with (
@@ -155,7 +176,8 @@ class Activations:
                 contextlib.aclosing(items_of(activation, call, method, arguments)) as items,
             ):
                 async for item in items:
-                    activation.open_calls[call].since_s, may_run_again = self._clock(), method.may_run_again_after_items
+                    activation.open_calls[call].since_s = self._clock()
+                    may_run_again = method.may_run_again_after_items
                     yield item
         except Deactivated as ended:
             if may_run_again or ended.cause is Cause.DELETED:
@@ -171,7 +193,8 @@ class Activations:
     def _method(self, name: str, *, is_stream: bool) -> Method:
         """The caller has checked the name, but perhaps against the plan of an earlier class."""
         self._require_deployed_class()  # the better explanation of a missing method
-        if (method := self._methods.get(name)) is None or method.is_generator != is_stream:
+        method = self._methods.get(name)
+        if method is None or method.is_generator != is_stream:
             raise InvalidArgument(
                 f"the deployed {self._cls.__name__} has no {'generator' if is_stream else 'ordinary method'} {name!r}, "
                 "so nothing was done: deploy a class that has it, with kv.entities(..., replace=True)"
@@ -189,16 +212,17 @@ class Activations:
         method first suspends, so no move can come between the host's choice to run the call, and the call."""
         if self.is_closed:
             raise Deactivated(Cause.STOPPED)
-        if (barred := self.suspects.objection(entity_id)) is not None:
+        barred = self.suspects.objection(entity_id)
+        if barred is not None:
             raise barred
         PRESENT_CALL.set(call)  # for the handles that the user's method calls
-        activation = self.find(entity_id) or self._activate(entity_id)
-        activation.open_calls[call] = OpenCall(self._clock(), asyncio.current_task(), not self.is_replaced)
+        activation = self.find(entity_id)
+        if activation is None:
+            activation = self._activate(entity_id)
+        activation.open_calls[call] = OpenCall(self._clock(), asyncio.current_task(), holds_move=not self.is_replaced)
+        mutex = contextlib.nullcontext() if self._plan.is_async else activation.mutex
         try:
-            async with (
-                contextlib.nullcontext() if self._plan.is_async else activation.mutex,
-                self.suspects.watching(entity_id),
-            ):
+            async with mutex, self.suspects.watching(entity_id):
                 activation.raise_if_deactivating()
                 yield activation
         except (SystemExit, KeyboardInterrupt) as stop:  # either would end the event loop, and so every neighbour
@@ -208,16 +232,20 @@ class Activations:
                 outcome="unknown",
             ) from stop
         finally:
-            is_from_before_deployment = activation.open_calls.pop(call).holds_move
-            if self.is_replaced and is_from_before_deployment:
-                activation.note_holding_references()
-            if self._activations.get(entity_id) is activation:
-                self._note_use(entity_id)
-                has_failed_to_load = not activation.has_loaded and not activation.open_calls
-                if has_failed_to_load or activation.state is ActivationState.DEACTIVATING:
-                    self._deactivate(entity_id, Cause.IDLE)
-            if len(self._activations) > self._plan.live_max:
-                self.evict(examined_max=EXAMINED_AT_A_CALL)
+            self._end_call(entity_id, activation, call)
+
+    def _end_call(self, entity_id: str, activation: Activation, call: EntityCall) -> None:
+        """Notes that the call is no longer open, and drops the activations that are useless or too many now."""
+        is_from_before_deployment = activation.open_calls.pop(call).holds_move
+        if self.is_replaced and is_from_before_deployment:
+            activation.note_holding_references()
+        if self._activations.get(entity_id) is activation:
+            self._note_use(entity_id)
+            has_failed_to_load = not activation.has_loaded and not activation.open_calls
+            if has_failed_to_load or activation.state is ActivationState.DEACTIVATING:
+                self._deactivate(entity_id, Cause.IDLE)
+        if len(self._activations) > self._plan.live_max:
+            self.evict(examined_max=EXAMINED_AT_A_CALL)
 
     def _activate(self, entity_id: str) -> Activation:
         """The activation loads the state at its first call."""
@@ -231,27 +259,32 @@ class Activations:
             preset={},
             key=self._prefix + entity_id,
         )
-        activation = self._activations[entity_id] = Activation(entity_id, construction, self.shared, self.deactivations)
+        activation = Activation(entity_id, construction, self.shared, self.deactivations)
+        self._activations[entity_id] = activation
         return activation
 
     def hanging_calls(self) -> list[tuple[str, str]]:
         """Returns the ids and methods of a few entities with a call that makes no progress. Any thread may ask. A call
         that blocks the event loop comes first, and then the oldest."""
-        until_s, blocker, found = self._clock() - HANGS_AFTER_S, asyncio.current_task(self._loop), []
+        until_s = self._clock() - HANGS_AFTER_S
+        running_task = asyncio.current_task(self._loop)
+        worst_of_each_entity = []
+        # The event loop changes both dicts meanwhile, so each is copied in one step.
         for entity_id, activation in list(dict.items(self._activations)):
-            calls = [
-                (each.task is not blocker, each.since_s, entity_id, call.method)
-                for call, each in activation.open_calls.copy().items()
-                if each.since_s <= until_s and self._plan.methods.get(call.method) != "resumable"
-            ]
-            found += [min(calls)] if calls else []
-        return [(entity_id, method) for _, _, entity_id, method in sorted(found)[:HANGING_MAX]]
+            hanging = []
+            for call, open_call in activation.open_calls.copy().items():
+                if open_call.since_s <= until_s and self._plan.methods.get(call.method) != "resumable":
+                    is_suspended = open_call.task is not running_task
+                    hanging.append(_HangingCall(is_suspended, open_call.since_s, entity_id, call.method))
+            if hanging:
+                worst_of_each_entity.append(min(hanging))
+        return [(worst.entity_id, worst.method) for worst in sorted(worst_of_each_entity)[:HANGING_MAX]]
 
     # -- the ways out -------------------------------------------------------------------------------------------------
 
     def _deactivate(self, entity_id: str, cause: Cause) -> None:
         activation = self._activations.pop(entity_id)
-        if cause in (Cause.MOVED, Cause.STOPPED) and any(x.outcome is None for x in activation.unsaved_references()):
+        if cause in (Cause.MOVED, Cause.STOPPED) and _has_unfinished_task(activation):
             warn_of_event(
                 "the entity %r leaves its host with an ObjectRef whose task has not finished, so ray.get will raise "
                 "for that reference: submit the task again. A deployment waits only for the tasks from before it, for "
@@ -263,7 +296,8 @@ class Activations:
     def evict(self, *, examined_max: int = sys.maxsize) -> None:
         """Deactivates the idle entities that were unused for `idle_s`, those beyond `live_max`, and in a replaced host
         all of them."""
-        unused_since_s = self._clock() - (0 if self.is_replaced else self._plan.idle_s)
+        idle_s = 0 if self.is_replaced else self._plan.idle_s
+        unused_since_s = self._clock() - idle_s
         for _ in range(min(examined_max, len(self._activations))):
             entity_id, activation = next(iter(self._activations.items()))
             if activation.used_s > unused_since_s and len(self._activations) <= self._plan.live_max:
@@ -303,31 +337,43 @@ class Activations:
         overlapping calls would never move. But a call that an open call has caused always runs here.
 
         A pending `ObjectRef` from before the deployment keeps the entity too, because only this process can get the
-        task's value. That task may call the entity, so meanwhile even a sync entity's calls run here."""
+        task's value. That task may call the entity, so meanwhile even a sync entity's calls run here.
+
+        `is_forced`: whether `graceful_shutdown_timeout_s` has passed, after which nothing keeps the entity."""
         entity_id = request.entity_id
-        if (activation := self.find(entity_id)) is not None:
+        activation = self.find(entity_id)
+        if activation is not None:
             method = self._methods.get(request.method or "")
             can_run = method is not None and method.is_generator == request.is_stream
             if self._awaits_reference(activation) and not is_forced:
                 return "send" if can_run else "wait"
             if activation.open_calls and not is_forced:
-                calls = activation.open_calls.items()
-                is_awaited = any(each.holds_move or call.id in request.callers for call, each in calls)
-                return "send" if self._plan.is_async and can_run and is_awaited else "wait"
+                may_be_awaited = any(
+                    open_call.holds_move or call.id in request.callers
+                    for call, open_call in activation.open_calls.items()
+                )
+                return "send" if self._plan.is_async and can_run and may_be_awaited else "wait"
             self._deactivate(entity_id, Cause.MOVED)
-        return "wait" if entity_id in self.deactivations else "moved"
+        is_shutting_down = entity_id in self.deactivations
+        return "wait" if is_shutting_down else "moved"
 
     def force_moves(self, awaited_ids: Container[str]) -> None:
-        """Moves each sync entity for which a call waits: at its mutex, or before it if the id is in `awaited_ids`."""
-        for entity_id, activation in [] if self._plan.is_async else list(self._activations.items()):
+        """Moves each sync entity for which a call waits. That call waits either for the entity's mutex, or for its
+        caller's earlier calls, in which case the entity's id is in `awaited_ids`."""
+        if self._plan.is_async:
+            return
+        for entity_id, activation in list(self._activations.items()):
             if entity_id in awaited_ids or len(activation.open_calls) > 1:
                 self._deactivate(entity_id, Cause.MOVED)
 
     def note_deletion(self, entity_id: str, version: int) -> None:
-        """`version`: the store's version at the deletion; 0: there was no state. An activation that has written the
-        head key since then has a new state."""
+        """Deactivates a deleted entity. `version`: the store's version at the deletion; 0: there was no state."""
         self.suspects.forget(entity_id)
-        if version and (activation := self.find(entity_id)) is not None and activation.head_version < version:
+        if not version:
+            return
+        activation = self.find(entity_id)
+        # An activation that has written the head key since the deletion has a new state, and stays.
+        if activation is not None and activation.head_version < version:
             self._deactivate(entity_id, Cause.DELETED)
 
     def close(self) -> None:
@@ -343,36 +389,51 @@ class Activations:
 _LEFT_ITS_HOST: Final = Exception("the entity has left its host, as after graceful_shutdown_timeout_s or a stop")
 
 
-async def _in_thread(shared: SharedParts, hook: Callable[[], Any]) -> Any:
-    async def steps() -> Any:
+def _has_unfinished_task(activation: Activation) -> bool:
+    return any(reference.outcome is None for reference in activation.unsaved_references())
+
+
+async def _in_thread(shared: SharedParts, hook: Callable[[], object]) -> object:
+    """Runs a sync `__ray_shutdown__` beside the event loop."""
+
+    async def steps() -> object:
         return hook()
 
-    await asyncio.shield((job := ThreadJob(steps())).begin(shared.method_pool))
+    job = ThreadJob(steps())
+    await asyncio.shield(job.begin(shared.method_pool))
     return job.ending.unwrap()
 
 
 async def _items_from_threads(
     activation: Activation, call: EntityCall, method: Method, arguments: Arguments
 ) -> AsyncGenerator[Any, None]:
+    """Yields the items of a sync class's generator, each step of which runs in a pool thread."""
+
     def blocking_items() -> Generator[Any, None, None]:
         yield from SyncItems(activation.stream(Blocking(), call, method, arguments))
 
-    async def in_turn(step: Callable[[], Any]) -> Any:
-        with turn:  # an abandoned step may still be running
+    items = blocking_items()
+    lock = threading.Lock()
+
+    async def under_lock(step: Callable[[], object]) -> object:
+        with lock:  # an abandoned step may still be running
             return step()
 
-    items, turn = blocking_items(), threading.Lock()
     try:
-        while (item := await activation.run_in_thread(in_turn(partial(next, items, _END)))) is not _END:
+        while True:
+            item = await activation.run_in_thread(under_lock(partial(next, items, _END)))
+            if item is _END:
+                return
             yield item
     finally:
         with contextlib.suppress(Deactivated):
-            await activation.run_in_thread(in_turn(items.close))
+            await activation.run_in_thread(under_lock(items.close))
 
 
 async def _items_on_the_loop(
     activation: Activation, call: EntityCall, method: Method, arguments: Arguments
 ) -> AsyncGenerator[Any, None]:
+    """Yields the items of an async class's generator."""
     items = AsyncItems(activation.stream(Suspending(), call, method, arguments))
     with contextlib.suppress(StopAsyncIteration):
         while True:

@@ -22,7 +22,7 @@ import contextlib
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from raft_actors.client.timeouts import finite_s
 from raft_actors.errors import RaftActorsError
@@ -49,8 +49,14 @@ FREED_BYTES: Final = tuple(64 * 1024 * 2**n for n in range(16))
 listed result may be gone already, and other commits take space too."""
 
 
+class _Answered(NamedTuple):
+    answered_s: float
+    result: SeparateResult
+
+
 def find_separate_result(committer: Committer, task_id: str) -> SeparateResult | None:
-    """Never finds the result of a `kv.once` call, which is recorded under another id."""
+    """Returns where the call's result is stored, if that result has keys of its own. Never finds the result of a
+    `kv.once` call, which is recorded under another id."""
     ending, _ = committer.find(task_id)
     if ending is None or not ending.paths:
         return None
@@ -63,11 +69,13 @@ class AnsweredResults:
 
     def __init__(self, store: Callable[[], Client], pool: WorkerPool, clock: Callable[[], float]) -> None:
         """`clock`: a monotonic clock, in seconds."""
-        self._store, self._pool, self._clock = store, pool, clock
+        self._store = store
+        self._pool = pool
+        self._clock = clock
         self._inline_bytes = inline_result_bytes()
-        self._small: deque[tuple[float, SeparateResult]] = deque()
-        """Each result follows the time of its answer. The oldest is first."""
-        self._large: deque[tuple[float, SeparateResult]] = deque()
+        # In both lists, the oldest answer is first.
+        self._small: deque[_Answered] = deque()
+        self._large: deque[_Answered] = deque()
         self._deleting = threading.Lock()
         """Only its holder takes results from the lists."""
         self._deletion_count = 0
@@ -76,7 +84,7 @@ class AnsweredResults:
         """Call this as the last step before the answer leaves the host."""
         results = self._small if result.size_bytes <= self._inline_bytes else self._large
         if len(results) < RESULTS_MAX:
-            results.append((self._clock(), result))
+            results.append(_Answered(self._clock(), result))
 
     async def delete_due(self) -> None:
         """Deletes the small results that were answered a minute ago, and forgets the large ones that have expired."""
@@ -86,7 +94,8 @@ class AnsweredResults:
     def _delete_due(self) -> None:
         with self._deleting:
             now_s = self._clock()
-            deque(_take_until(self._large, now_s - RECORD_TTL_S), maxlen=0)
+            for _ in _take_until(self._large, now_s - RECORD_TTL_S):
+                pass  # the store has removed this result by itself
             self._delete(_take_until(self._small, now_s - ANSWERED_S))
 
     def making_space(self, commit: Callable[[], T]) -> T:
@@ -106,19 +115,31 @@ class AnsweredResults:
         return commit()
 
     def _take_oldest(self, size_bytes: int) -> Iterator[SeparateResult]:
-        while size_bytes > 0 and (lists := [each for each in (self._small, self._large) if each]):
-            _, result = min(lists, key=lambda each: each[0][0]).popleft()
+        """Takes the oldest results from both lists, until their sizes add up to `size_bytes`."""
+        while size_bytes > 0:
+            lists = [results for results in (self._small, self._large) if results]
+            if not lists:
+                return
+            list_with_oldest = min(lists, key=lambda results: results[0].answered_s)
+            result = list_with_oldest.popleft().result
             size_bytes -= result.size_bytes
             yield result
 
     def _delete(self, results: Iterator[SeparateResult]) -> None:
         """Stops at the first commit that fails, whose results are left to expire."""
         with contextlib.suppress(RaftActorsError):
-            for step in in_steps((f"{x.stem}{n}", MISSING) for x in results for n in range(x.piece_count)):
-                EncodedCommit.of(store := self._store(), {}, step).send(store)
+            for step in in_steps((key, MISSING) for key in _keys_of(results)):
+                store = self._store()
+                EncodedCommit.of(store, {}, step).send(store)
                 self._deletion_count += 1
 
 
-def _take_until(results: deque[tuple[float, SeparateResult]], answered_s: float) -> Iterator[SeparateResult]:
-    while results and results[0][0] <= answered_s:
-        yield results.popleft()[1]
+def _keys_of(results: Iterator[SeparateResult]) -> Iterator[str]:
+    for result in results:
+        for number in range(result.piece_count):
+            yield f"{result.stem}{number}"
+
+
+def _take_until(results: deque[_Answered], answered_s: float) -> Iterator[SeparateResult]:
+    while results and results[0].answered_s <= answered_s:
+        yield results.popleft().result

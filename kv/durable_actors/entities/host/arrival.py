@@ -1,4 +1,8 @@
-"""Follows a call that has reached a host, and decides whether the call may be tried again."""
+"""Follows a call that has reached a host, and decides whether the call may be tried again.
+
+For example, a deployment moves Ann while her method runs. The host then tries the call again, with the same id and with
+a copy of the original arguments. If Ann was deleted instead, or the arguments cannot be copied, the call raises.
+"""
 
 from __future__ import annotations
 
@@ -18,18 +22,22 @@ class Arrival:
     """A call that has reached a host, with what its tries there have shown."""
 
     def __init__(self, envelope: CallEnvelope, arguments: Arguments, *, is_stream: bool, may_be_retry: bool) -> None:
-        self.envelope, self.arguments = envelope, arguments
+        self.envelope = envelope
+        self.arguments = arguments
         self.request = ReleaseRequest(envelope.entity_id, envelope.method, is_stream, envelope.callers)
         self._may_be_retry = may_be_retry
         self.ended: tuple[Cause, Exception | None] | None = None
-        """The attributes of the last try's `Deactivated`."""
+        """The `cause` and the `rejection` of the last try's `Deactivated`."""
 
     @contextlib.contextmanager
     def trying(self) -> Iterator[EntityCall]:
         """Wraps one try. If the entity is deactivated meanwhile, the block ends without an exception, unless the call
         must not be tried again."""
-        entity_id, method, sent_s, _, call_id, callers, _ = self.envelope
-        call = EntityCall(method, call_id, sent_s if self._may_be_retry else None, callers)
+        envelope = self.envelope
+        entity_id = envelope.entity_id
+        method = envelope.method
+        sent_s = envelope.sent_s if self._may_be_retry else None
+        call = EntityCall(method, envelope.call_id, sent_s, envelope.callers)
         spare = copy_arguments(self.arguments, may_pickle=True)  # the method may change the originals
         try:
             yield call
@@ -40,6 +48,8 @@ class Arrival:
                     f"the entity {entity_id!r} {what} during this call of {method}, which may have taken effect, and "
                     "was not run again: read the entity's state before you call again"
                 ) from None
-            self.arguments = spare or self.arguments
-            self._may_be_retry |= call.has_begun
+            if spare is not None:
+                self.arguments = spare
+            if call.has_begun:
+                self._may_be_retry = True
             self.ended = ended.cause, ended.rejection

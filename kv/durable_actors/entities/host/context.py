@@ -28,8 +28,8 @@ class EntityContext(LocalProcess):
     """What one entity is told about its process, which is a host."""
 
     has_neighbours = True  # other entities share the process and its event loop
-    # Entities have nothing like Ray's `retry_exceptions`. So if a call that has raised arrives again,
-    # a host has forwarded the call and then died. So the repeat gets the recorded exception, and does not run.
+    # Entities have nothing like Ray's `retry_exceptions`. If a call that has raised arrives again, its answer was
+    # lost, as with a host that had forwarded the call. So the repeat gets the recorded exception, and does not run.
     retries_exceptions = False
 
     def __init__(self) -> None:
@@ -45,4 +45,5 @@ class EntityContext(LocalProcess):
     def end(self, cause: Cause = Cause.DISPLACED) -> None:
         """An ordinary durable actor would exit here. A host has other entities to serve, so only this activation ends.
         The first cause counts."""
-        self.cause = self.cause or cause
+        if self.cause is None:
+            self.cause = cause

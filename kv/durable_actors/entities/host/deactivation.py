@@ -44,8 +44,11 @@ class Deactivations:
     def __init__(self, cls: type, timeout_s: float, in_thread: Callable[[Callable[[], Any]], Awaitable[Any]]) -> None:
         """`in_thread`: runs a job beside the event loop."""
         self.has_hook = hasattr(cls, HOOK)
-        self._class_name, self._timeout_s, self._in_thread = cls.__name__, finite_s(timeout_s), in_thread
-        self._loop, self._lock = asyncio.get_running_loop(), threading.Lock()
+        self._class_name = cls.__name__
+        self._timeout_s = finite_s(timeout_s)
+        self._in_thread = in_thread
+        self._loop = asyncio.get_running_loop()
+        self._lock = threading.Lock()
         self._ended: dict[str, Latch] = {}
         """By entity id: opens at step 4 of the entity's latest object, or after `timeout_s`. Only classes with a hook
         have entries."""
@@ -66,14 +69,16 @@ class Deactivations:
             self._loop.call_later(self._timeout_s, self._stop_waiting, entity_id, ended, context=Context())
 
     def begin(self, entity_id: str, live: LiveObject, ended: Latch, discard: Callable[[], None]) -> None:
-        """`ended`: the object's latch. `discard`: takes step 1."""
-        if has_hook := self.has_hook:  # before step 1, which lets another thread build the next object
+        """Takes step 1 by calling `discard`, and has the other steps follow. `ended` opens at step 4."""
+        has_hook = self.has_hook
+        if has_hook:  # before step 1, which lets another thread build the next object
             with self._lock:
                 self._ended[entity_id] = ended
         discard()
 
         def begin_task() -> None:
-            self._tasks.add(task := self._loop.create_task(self._deactivate(entity_id, live, ended, has_hook)))
+            task = self._loop.create_task(self._deactivate(entity_id, live, ended, has_hook))
+            self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
         if has_hook or _has_running_code(live):
@@ -82,13 +87,15 @@ class Deactivations:
                 # object.
                 self._loop.call_soon_threadsafe(begin_task, context=Context())
                 return
+        # There is nothing to wait for, or no loop to wait on. So take steps 3 and 4 at once, without a hook.
         live.make_ordinary()
         reject_methods(live.actor)
         self._stop_waiting(entity_id, ended)
 
     async def wait(self, entity_id: str, waiter: CallWaiter) -> None:
         """Returns when the entity's last hook has ended, or after `timeout_s`."""
-        if (ended := self._ended.get(entity_id)) is not None:
+        ended = self._ended.get(entity_id)
+        if ended is not None:
             await waiter.wait(ended, self._timeout_s)
 
     async def wait_for_all(self) -> None:
@@ -103,6 +110,7 @@ class Deactivations:
             ended.open()
 
     async def _deactivate(self, entity_id: str, live: LiveObject, ended: Latch, has_hook: bool) -> None:
+        """Takes steps 2 to 4."""
         giving_up = self._loop.call_later(self._timeout_s, self._stop_waiting, entity_id, ended)
         try:
             until_s = time.monotonic() + UNWIND_S

@@ -115,6 +115,7 @@ class EntityObject(LiveObject):
             raise DeletionPending(self._discarded)
 
     def objection_to_answer(self, call: ActorCall) -> Exception | None:
+        """Returns the error for a call whose changes the pending deletion will erase. None: the call may answer."""
         if not self._deleters or call in self._deleters or self.is_discarded:
             return None
         # Suppose that Bob repeats his interrupted `join`. He is in the set of members by now, so the second call

@@ -15,8 +15,8 @@ A call is committed after it is sent. So if a call was sent after the horizon an
 effect, and may run. If a call was sent before the horizon and has no record, it may have taken effect, and must not run
 (`may_have_forgotten`).
 
-A deletion removes the records, but keeps their task ids for `RECORD_TTL_S` (deletion.py). Those calls must not run
-either. An id without a state may have had one, so its horizon is ten minutes ago.
+A deletion removes the records, but keeps their task ids for `RECORD_TTL_S` (entities/deletion.py). Those calls must not
+run either. An id without a state may have had one, so its horizon is ten minutes ago.
 
 A key with an expiry takes about 500 bytes of the quota, and a call's id and ending about 25. So a commit adds its calls
 to the entity's last record while that is small, and gives the record a new `RECORD_TTL_S`. A rewrite only adds ids and
@@ -27,8 +27,7 @@ new call meets an equal hash with a probability below 1e-15. Release 2.0.0 has s
 
 Two kinds of record do not expire, and are never rewritten:
 
-- The records of `kv.once` calls are kept as in any durable actor (commit/remembered_calls.py). The code recognises them
-  by `ending.arguments`, a fingerprint that only such calls have.
+- The records of `kv.once` calls are kept as in any durable actor (commit/remembered_calls.py).
 - An unfinished `kv.resumable` call may be retried after hours. So its partial record is stored under a key of its own,
   which is deleted when the call's next outcome is committed.
 
@@ -38,7 +37,6 @@ more calls.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any, Final
@@ -64,16 +62,34 @@ def result_stem(task_id: str) -> str:
     return f"{RESULTS}{task_hash(task_id).hex()}-"
 
 
+def _is_once_call(ending: RecordedEnding) -> bool:
+    """Only the ending of a `kv.once` call has a fingerprint of its arguments."""
+    return ending.arguments is not None
+
+
 def _with_short_ids(endings: Mapping[str, RecordedEnding]) -> dict[str, RecordedEnding]:
-    return {short_id(call_id) if x.arguments is None else call_id: x for call_id, x in endings.items()}
+    """Shortens the task ids. A `kv.once` call keeps the user's id."""
+    shortened = {}
+    for call_id, ending in endings.items():
+        stored_id = call_id if _is_once_call(ending) else short_id(call_id)
+        shortened[stored_id] = ending
+    return shortened
 
 
 def _expires(record: CallsRecord) -> bool:
-    return not any(ending.arguments is not None or ending.is_resumable for ending in record.endings.values())
+    return not any(_is_once_call(ending) or ending.is_resumable for ending in record.endings.values())
 
 
 def _size_bytes(endings: Mapping[str, RecordedEnding]) -> int:
-    return sum(len(call_id) + len("".join(x.paths) or x.data or b"") for call_id, x in endings.items())
+    """Returns roughly how much these endings add to a record."""
+    size_bytes = 0
+    for call_id, ending in endings.items():
+        size_bytes += len(call_id)
+        if ending.paths:  # the result has keys of its own, and the record only names them
+            size_bytes += sum(map(len, ending.paths))
+        elif ending.data:
+            size_bytes += len(ending.data)
+    return size_bytes
 
 
 class ExpiringCalls(RememberedCalls):
@@ -97,8 +113,10 @@ class ExpiringCalls(RememberedCalls):
         `committed_s`: the time of the last commit, from the head key; None: a new state. `loaded_s`: the present time,
         by the clock of `committed_s`."""
         self._time_of_day_s = time_of_day_s
-        self._horizon_s = min(time_of_day_s() - RECORD_TTL_S, math.inf if committed_s is None else committed_s)
-        self._deleted = {each for path, x in stored.items() if path.startswith(DELETED) for each in hashes_in(x)}
+        self._horizon_s = time_of_day_s() - RECORD_TTL_S
+        if committed_s is not None:
+            self._horizon_s = min(self._horizon_s, committed_s)
+        self._deleted: set[bytes] = set()
         """The hashes of the task ids that deleted states of this entity had recorded."""
         self._committed_s: float = committed_s or 0
         """No record in memory was committed after this time of day."""
@@ -108,12 +126,21 @@ class ExpiringCalls(RememberedCalls):
         self._partial_records: dict[str, CallsRecord] = {}
         """The records that hold only the partial ending of one call, by that call's task id."""
         self._last_expiring: CallsRecord | None = None
-        records = {path: value for path, value in stored.items() if not path.startswith(DELETED)}
+        records = {}
+        for path, value in stored.items():
+            if path.startswith(DELETED):
+                self._deleted.update(hashes_in(value))
+            else:
+                records[path] = value
         super().__init__(settings, records, now_s, committed_s, loaded_s)
 
     def may_have_forgotten(self, task_id: str, sent_s: float) -> bool:
         """Whether a call that was sent at this time may have taken effect although it has no record."""
-        return sent_s < self._horizon_s + CLOCK_SKEW_S or (bool(self._deleted) and hash_of(task_id) in self._deleted)
+        if sent_s < self._horizon_s + CLOCK_SKEW_S:
+            return True
+        if not self._deleted:  # the usual case needs no hash
+            return False
+        return hash_of(task_id) in self._deleted
 
     def find(self, call_id: str) -> RecordedEnding | None:
         """`call_id`: a task id, or the id of a `kv.once` call."""
@@ -121,15 +148,22 @@ class ExpiringCalls(RememberedCalls):
 
     def prepare(self, endings: Mapping[str, RecordedEnding], now_s: float) -> RecordsUpdate:
         """Returns the changes that store these endings with the next commit, and gives the new records their expiry."""
-        update = super().prepare(endings := _with_short_ids(endings), now_s)
-        if len(update.added) == 1 and (joined := self._joined_with_last(new := update.added[0])) is not None:
-            del update.changes[new.name]
-            update.added, update.changes[joined.name] = [joined], joined.encode()
+        endings = _with_short_ids(endings)
+        update = super().prepare(endings, now_s)
+        if len(update.added) == 1:
+            (new,) = update.added
+            joined = self._joined_with_last(new)
+            if joined is not None:  # rewrite the last record, instead of adding a key
+                del update.changes[new.name]
+                update.changes[joined.name] = joined.encode()
+                update.added = [joined]
         for record in filter(_expires, update.added):
             update.changes[record.name] = Expiring(update.changes[record.name], RECORD_TTL_S)
         # Delete the partial records of these calls. Such a record never expires. If it outlived the call's final
         # record, a late retry would find only the partial record, and resume a call that has already ended.
-        update.changes |= {self._partial_records[x].name: MISSING for x in endings if x in self._partial_records}
+        for call_id in endings:
+            if call_id in self._partial_records:
+                update.changes[self._partial_records[call_id].name] = MISSING
         return update
 
     def _joined_with_last(self, new: CallsRecord) -> CallsRecord | None:
@@ -156,7 +190,8 @@ class ExpiringCalls(RememberedCalls):
 
     def apply(self, update: RecordsUpdate) -> None:
         """Updates the memory after the commit of `update` has succeeded."""
-        if (last := self._last_expiring) is not None and update.added and update.added[0].number == last.number:
+        last = self._last_expiring
+        if last is not None and update.added and update.added[0].number == last.number:
             self._queue_of(last).drop_newest()  # the rewritten record takes its place
         self._committed_s = self._time_of_day_s()
         for call_id in update.endings:
@@ -179,7 +214,8 @@ class ExpiringCalls(RememberedCalls):
 
     def _batches(self, endings: dict[str, RecordedEnding]) -> Iterator[dict[str, RecordedEnding]]:
         """Groups the endings into records. The partial ending of a resumable call gets a record of its own."""
-        for call_id in [call_id for call_id, ending in endings.items() if ending.is_resumable]:
+        resumable_ids = [call_id for call_id, ending in endings.items() if ending.is_resumable]
+        for call_id in resumable_ids:
             yield {call_id: endings.pop(call_id)}
         yield from super()._batches(endings)
 
@@ -189,18 +225,20 @@ class ExpiringCalls(RememberedCalls):
         Ray may repeat a call days later to rebuild a large result that was lost. An ordinary durable actor keeps a hash
         of each such call's id for ever, to reject that repeat. An entity needs no hash of a task id, because the repeat
         was sent before the horizon."""
-        return super()._hashes_of_large({x: ending for x, ending in endings.items() if ending.arguments is not None})
+        once_calls = {call_id: ending for call_id, ending in endings.items() if _is_once_call(ending)}
+        return super()._hashes_of_large(once_calls)
 
     def _keep(self, record: CallsRecord, until_ms: float) -> None:
         """Decides how long a record stays in memory: a record of `kv.once` calls as in the base class, a lone partial
         ending until its call's next ending, and any other record for `RECORD_TTL_S`."""
         (call_id, ending), *others = record.endings.items()
-        if any(each.arguments is not None for each in record.endings.values()):
+        if any(map(_is_once_call, record.endings.values())):
             super()._keep(record, until_ms)
         elif ending.kind == "partial" and not others:  # a loaded record does not say whether its call is resumable
             self._partial_records[call_id] = record
         else:
             # Dropping a record from memory also deletes its key. That must not happen before the record expires,
             # because the next load's horizon assumes that all records of the last `RECORD_TTL_S` are still stored.
-            self._times_s[record.number], self._last_expiring = self._committed_s, record
+            self._times_s[record.number] = self._committed_s
+            self._last_expiring = record
             super()._keep(record, max(record.age_ms, self._start_ms) + 1000 * RECORD_TTL_S)

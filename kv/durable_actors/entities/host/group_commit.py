@@ -33,7 +33,7 @@ from raft_actors.kv.durable_actors.commit.committer import Committer, SmallCommi
 from raft_actors.kv.durable_actors.commit.gathering import Gathering
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE
 from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
-from raft_actors.kv.durable_actors.scheduling.waiting import open_all
+from raft_actors.kv.durable_actors.scheduling.waiting import Latch, open_all
 from raft_actors.kv.durable_actors.store import EncodedCommit
 
 GROUP_BYTES_MAX: Final = 1024 * 1024
@@ -45,11 +45,13 @@ class GroupCommitter:
     """Joins commits into group commits, and sends one at a time. Thread-safe."""
 
     def __init__(self, store: Client, pool: WorkerPool) -> None:
-        self._store, self._pool = store, pool
+        self._store = store
+        self._pool = pool
         self._lock = threading.Lock()
         self._waiting: deque[Committer] = deque()
         self._calls: list[None] = []
-        """Has an item for each call that has begun to wait since the last group commit left."""
+        """Has an item for each call that has begun to wait since the last group commit left. `Gathering` reads the
+        length."""
         self._gathering = Gathering(self._calls, self._lock, GAP_S_MAX)
         self._is_sending = False
 
@@ -77,16 +79,24 @@ class GroupCommitter:
                 self._calls.clear()
             self._send_group(call_count)
 
-    def _send_group(self, call_count: int) -> None:
-        joined, members = EncodedCommit(), dict[Committer, SmallCommit]()
+    def _take_group(self) -> tuple[EncodedCommit, dict[Committer, SmallCommit]]:
+        """Joins as many waiting commits as fit. Returns the group commit, and each member's part of it."""
+        joined = EncodedCommit()
+        members: dict[Committer, SmallCommit] = {}
         while self._waiting and len(joined.versions) + len(joined.changes) < KEYS_AT_ONCE:
-            if (small := (committer := self._waiting.popleft()).prepare_small()) is None:
+            committer = self._waiting.popleft()
+            small = committer.prepare_small()
+            if small is None:
                 committer.commit_alone()
                 continue
             joined.add(small.encoded)
             members[committer] = small
             if joined.size_bytes >= GROUP_BYTES_MAX:
                 break
+        return joined, members
+
+    def _send_group(self, call_count: int) -> None:
+        joined, members = self._take_group()
         if not members:
             return
         began_s = time.monotonic()
@@ -99,14 +109,19 @@ class GroupCommitter:
             self._gathering.note_duration(time.monotonic() - began_s)
             self._gathering.expected_count = call_count + len(self._calls)
         if committed.held:
-            open_all([x for each, small in members.items() for x in each.finish_small(small, committed.versions)])
+            latches: list[Latch] = []
+            for committer, small in members.items():
+                latches += committer.finish_small(small, committed.versions)
+            open_all(latches)  # wakes the event loop once for all the calls
         else:
             for committer in members:
                 committer.commit_alone()
 
     def _fail(self, members: dict[Committer, SmallCommit], failure: BaseException) -> None:
+        """Hands each commit back to its entity, by the last two rows of the table at the top of this file."""
         is_not_done = isinstance(failure, OperationError) and failure.outcome == "not_done"
-        if is_not_done and not isinstance(failure, ServiceUnavailable):
+        is_rejected = is_not_done and not isinstance(failure, ServiceUnavailable)
+        if is_rejected:
             for committer in members:
                 committer.commit_alone()
             return

@@ -11,7 +11,7 @@ import copy
 import threading
 import time
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final
 
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.client import Client
@@ -31,11 +31,12 @@ class _Query:
     states: list[ActorKeys] = field(default_factory=list)
     ended: threading.Event = field(default_factory=threading.Event)
     found: list[dict[str, Versioned[Encoded]] | None] = field(default_factory=list)
-    failure: Any = None
+    """The stored keys of each of the `states`. None: that state has to be read alone."""
+    failure: RaftActorsError | None = None
 
 
 class GroupReader:
-    """Thread-safe."""
+    """Joins the reads of several threads into one query. Thread-safe."""
 
     def __init__(self, store: Client) -> None:
         self._store = store
@@ -44,7 +45,7 @@ class GroupReader:
         """The query that further states may still join."""
         self._last_ended: threading.Event | None = None
         self._arrivals: list[None] = []
-        """Has an item for each state since the last query left."""
+        """Has an item for each state since the last query left. `Gathering` reads the length."""
         self._gathering = Gathering(self._arrivals, self._lock, GAP_S_MAX)
 
     def read(self, keys: ActorKeys) -> dict[str, Versioned[Encoded]] | None:
@@ -52,14 +53,15 @@ class GroupReader:
         with self._lock:
             if self._next is None or len(self._next.states) == STATES_MAX:
                 self._next = _Query()
-            query, position = self._next, len(self._next.states)
+            query = self._next
+            position = len(self._next.states)
             query.states.append(keys)
             self._arrivals.append(None)
             self._gathering.note_arrival()
-        if position:
-            query.ended.wait()
-        else:
+        if position == 0:  # the first thread sends the query for all
             self._send(query)
+        else:
+            query.ended.wait()
         if query.failure is not None:  # an error is copied, because its entity may change the `outcome`
             raise copy.copy(query.failure)
         return query.found[position]
@@ -70,10 +72,13 @@ class GroupReader:
         with self._lock:
             self._gathering.wait()
             self._arrivals.clear()
-            self._next, self._last_ended = None if self._next is query else self._next, query.ended
-        query.found, began_s = [None] * len(query.states), time.monotonic()
+            if self._next is query:
+                self._next = None
+            self._last_ended = query.ended
+        query.found = [None] * len(query.states)
+        began_s = time.monotonic()
         try:
-            query.found = read_ranges(self._store, [(x.data, x.head, x.manifest) for x in query.states])
+            query.found = read_ranges(self._store, [(keys.data, keys.head, keys.manifest) for keys in query.states])
         except RaftActorsError as failure:
             query.failure = copy.copy(failure)
         finally:

@@ -1,6 +1,7 @@
 """The host: holds some of a collection's entities in memory, and decides where each call that arrives has to run.
 
-host_actor.py runs a host as a Ray actor, and in_memory.py in a test's process. They add only the way to other hosts.
+host_actor.py runs a host as a Ray actor, and entities/caller/in_memory.py in a test's process. They add only the way to
+other hosts.
 
 The collection's plan is a key in the store (collection_keys.py). Each deployment writes a plan with a new random
 `generation`, and starts its hosts with that generation. The plan names a host if both have the same generation. While
@@ -34,14 +35,15 @@ import time
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from concurrent.futures import Future
 from contextvars import Context
 from functools import partial
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from raft_actors.client.timeouts import finite_s
 from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, HostId, state_prefix
-from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope
+from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope, HostHandle
 from raft_actors.kv.durable_actors.entities.host.activation import Deactivated
 from raft_actors.kv.durable_actors.entities.host.activations import Activations, Release, ReleaseRequest
 from raft_actors.kv.durable_actors.entities.host.arrival import Arrival
@@ -50,7 +52,7 @@ from raft_actors.kv.durable_actors.entities.host.entity_object import DeletionPe
 from raft_actors.kv.durable_actors.entities.host.plan_reader import PLAN_TIMEOUT_S, PlanReader
 from raft_actors.kv.durable_actors.entities.host.reporting import HostReporter
 from raft_actors.kv.durable_actors.entities.host.row_group import outcomes_of, run_rows
-from raft_actors.kv.durable_actors.entities.order import EarlierCalls
+from raft_actors.kv.durable_actors.entities.order import CallReference, EarlierCalls
 from raft_actors.kv.durable_actors.entities.present_call import EntityCall, SeparateResult
 from raft_actors.kv.durable_actors.entities.rows import RowOutcome
 from raft_actors.kv.durable_actors.errors import DurableActorError
@@ -72,9 +74,9 @@ RELEASE_S: Final = 1.0
 """The most seconds for which a host keeps a request for an entity open, before it answers "wait"."""
 POLL_S: Final = 0.01
 ACTIVATIONS_BY_MESSAGES: Final = 8
-"""The most entities that messages activate at a time."""
+"""The most entities that messages activate at a time. Each such activation holds a *slot*."""
 SLOT_S: Final = 0.25
-"""Seconds after which such an activation no longer counts."""
+"""Seconds after which such an activation gives its slot up."""
 FORWARD_S: Final = 60.0
 """Seconds without an open call after which a replaced host ends."""
 
@@ -82,6 +84,14 @@ _OnAnswer: TypeAlias = Callable[[SeparateResult], None]
 """Gets the stored result of a call whose answer is ready for its caller (answered_results.py)."""
 
 _THREAD: Final = threading.local()
+
+
+class _Reply(NamedTuple):
+    """What an earlier host has said when it was asked for an entity."""
+
+    answer: Release
+    handle: HostHandle | None = None
+    """For the answer "send": where to send the call. None: to this host."""
 
 
 def host_of_this_thread() -> Host | None:
@@ -109,16 +119,20 @@ class Host(ABC):
         """`plan`: that of this host's own deployment. `clock`: a monotonic clock, in seconds."""
         _THREAD.host = self
         self.id: Final = HostId(plan.generation, index)
-        self._cls, self.name, self._process, self._clock = cls, name, process, clock
+        self._cls = cls
+        self.name = name
+        self._process = process
+        self._clock = clock
         self._activations = Activations(cls, store, name, plan, process, clock)
         self._reporter = HostReporter(self._activations, name, plan, index, process)
         self._open_counts = self._reporter.open_counts
         self._dispatcher: Dispatcher | None = None
         self._plans = PlanReader(name, plan, self._activations.shared, clock, self._follow_plan)
-        self._loop, self._slots = asyncio.get_running_loop(), asyncio.Semaphore(ACTIVATIONS_BY_MESSAGES)
+        self._loop = asyncio.get_running_loop()
+        self._slots = asyncio.Semaphore(ACTIVATIONS_BY_MESSAGES)
         self._emptied: set[HostId] = set()
         """The earlier hosts that need not be asked any more."""
-        self._requests: dict[tuple[HostId, ReleaseRequest], asyncio.Task[tuple[Release, Any]]] = {}
+        self._requests: dict[tuple[HostId, ReleaseRequest], asyncio.Task[_Reply]] = {}
         """The open requests to earlier hosts. All calls that wait for one entity and method share a request."""
         self._queued = Counter[str]()
         """By entity: the calls that wait for their caller's earlier calls."""
@@ -126,8 +140,9 @@ class Host(ABC):
         """When this host was last known to be named, or had an open call."""
         self._is_needless = False
         self._tasks = [
-            asyncio.create_task(each)
-            for each in (self._keep_reading_plan(), self._evict_and_watch_loop(), self._delete_results())
+            asyncio.create_task(self._keep_reading_plan()),
+            asyncio.create_task(self._evict_and_watch_loop()),
+            asyncio.create_task(self._delete_results()),
         ]
 
     # -- the transport ------------------------------------------------------------------------------------------------
@@ -137,18 +152,18 @@ class Host(ABC):
         """Returns the id of the task that has invoked `call` or `stream`, and whether that task may be a retry."""
 
     @abstractmethod
-    async def _find(self, host: HostId) -> Any:
+    async def _find(self, host: HostId) -> HostHandle | None:
         """Returns a host's handle, or None if that host has ended. Raises `HeadUnreachable`."""
 
-    async def _is_restarting(self, handle: Any) -> bool:
+    async def _is_restarting(self, handle: HostHandle) -> bool:
         """Whether another host waits for a new process. Raises `HeadUnreachable`."""
         return False
 
     @abstractmethod
-    def _cancel(self, reference: Any) -> None: ...
+    def _cancel(self, reference: CallReference) -> None: ...
 
     @abstractmethod
-    def _kill(self, handle: Any, *, restarts: bool) -> None:
+    def _kill(self, handle: HostHandle | None, *, restarts: bool) -> None:
         """Kills a host's process; with None, this host's. A host that `restarts` gets its open calls again."""
 
     # -- the actor's methods ------------------------------------------------------------------------------------------
@@ -163,7 +178,9 @@ class Host(ABC):
         answered: list[SeparateResult] = []
         calls = [self._serve(envelope, ((), {}), answered.append) for envelope in envelopes]
         endings = await asyncio.gather(*calls, return_exceptions=True)
-        outcomes = [outcomes_of(ending, len(each.rows)) for ending, each in zip(endings, envelopes, strict=True)]
+        outcomes = [
+            outcomes_of(ending, len(envelope.rows)) for ending, envelope in zip(endings, envelopes, strict=True)
+        ]
         for result in answered:  # only now, because a retry needs each result until the slowest call has ended
             self._activations.shared.results.add(result)
         return outcomes
@@ -172,7 +189,11 @@ class Host(ABC):
         with self._counting(envelope.entity_id):
             arrival = await self._receive(envelope, arguments, is_stream=False)
             is_forwarded = envelope.call_id is not None
-            while (other := await self._destination_of(arrival)) is None:
+            while True:
+                other = await self._destination_of(arrival)
+                if other is not None:
+                    break
+                # If the entity is deactivated under the call, `trying` swallows that exception, and the loop repeats.
                 with arrival.trying() as call, self._answering(call, on_answer, is_forwarded=is_forwarded):
                     if envelope.rows:
                         return await run_rows(self._activations, envelope.entity_id, call, envelope.rows)
@@ -185,10 +206,13 @@ class Host(ABC):
     async def stream(self, _kv_envelope: Sequence[Any], *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
         """Like `call`, for a generator method. A second try leaves out the items that were sent, as Ray does after a
         crash."""
-        with self._counting(_kv_envelope[0]), self._failing_the_stream():
-            arrival, sent_count = await self._receive(CallEnvelope(*_kv_envelope), (args, kwargs), is_stream=True), 0
+        entity_id, *_ = _kv_envelope
+        with self._counting(entity_id), self._failing_the_stream():
+            arrival = await self._receive(CallEnvelope(*_kv_envelope), (args, kwargs), is_stream=True)
+            sent_count = 0
             while True:
-                other, position = await self._destination_of(arrival), 0
+                other = await self._destination_of(arrival)
+                position = 0
                 with arrival.trying() as call:
                     if other is None:
                         items = self._activations.stream(arrival.envelope.entity_id, call, arrival.arguments)
@@ -196,14 +220,15 @@ class Host(ABC):
                         items = self._forwarded_items(arrival, other)
                     async with contextlib.aclosing(items):
                         async for item in items:
-                            if (position := position + 1) > sent_count:
+                            position += 1
+                            if position > sent_count:
                                 sent_count = position
                                 yield item
                     return
 
     async def fold(self, earlier: EarlierCalls) -> None:
         """Returns when these calls have ended. A caller with many unfinished calls sends the one reference of this task
-        with its next call, instead of a reference for each of those calls (order.py)."""
+        with its next call, instead of a reference for each of those calls (entities/order.py)."""
         with self._counting():
             await earlier.wait()
 
@@ -214,8 +239,10 @@ class Host(ABC):
         answer = await self._release(request)
         if answer == "send":  # the call is on its way, so this host must not end now
             self._needed_s = self._clock()
-        is_empty = self._activations.is_replaced and not (self._activations or self._activations.deactivations)
-        return "empty" if is_empty else answer
+        has_entities = len(self._activations) > 0 or len(self._activations.deactivations) > 0
+        if self._activations.is_replaced and not has_entities:
+            return "empty"
+        return answer
 
     async def class_mismatch(self) -> str | None:
         """Returns `Activations.class_mismatch`. A deployment waits for this answer of each new host."""
@@ -246,7 +273,11 @@ class Host(ABC):
 
     async def _receive(self, envelope: CallEnvelope, arguments: Arguments, *, is_stream: bool) -> Arrival:
         """Returns when the caller's earlier calls have ended."""
-        task_id, may_be_retry = (envelope.call_id, True) if envelope.call_id else self._present_task()
+        if envelope.call_id:  # another host has forwarded the call, and may have tried it
+            task_id = envelope.call_id
+            may_be_retry = True
+        else:
+            task_id, may_be_retry = self._present_task()
         received = envelope._replace(earlier=EarlierCalls(), call_id=task_id)
         arrival = Arrival(received, arguments, is_stream=is_stream, may_be_retry=may_be_retry)
         if any(envelope.earlier):
@@ -261,9 +292,11 @@ class Host(ABC):
                     del self._queued[envelope.entity_id]
         return arrival
 
-    async def _destination_of(self, arrival: Arrival) -> Any:
+    async def _destination_of(self, arrival: Arrival) -> HostHandle | None:
+        """Like `_destination`, for the next try of a call."""
         if arrival.ended is not None:
-            await self._check_for_successor(*arrival.ended)
+            cause, rejection = arrival.ended
+            await self._check_for_successor(cause, rejection)
         return await self._destination(arrival.request)
 
     async def _check_for_successor(self, cause: Cause, rejection: Exception | None) -> None:
@@ -273,66 +306,92 @@ class Host(ABC):
             if rejection is not None and self._plans.present == self._plans.own:
                 raise rejection
 
-    async def _destination(self, request: ReleaseRequest) -> Any:
+    async def _destination(self, request: ReleaseRequest) -> HostHandle | None:
         """Returns the handle of the host in which a call has to run, by the table at the top of this file. None: this
         host, provided that the caller begins the call before it suspends."""
         while not self._activations.is_closed:
             if not self._plans.is_named:
                 await self._plans.read()
-            if (plan := self._plans.present) is None or not plan.hosts:
+            plan = self._plans.present
+            if plan is None or not plan.hosts:  # the collection is stopped
                 break
+            # The usual case: there is no earlier host to ask, or the entity is here already.
             if plan is self._plans.own and (not plan.earlier or self._activations.find(request.entity_id) is not None):
                 return None
             *earlier, present = plan.hosts_of(request.entity_id)
-            for host in (each for each in earlier if each not in self._emptied):
-                answer, handle = await self._ask(host, request)
-                if answer == "send":
+            reply = await self._ask_in_order(earlier, request)
+            if reply.answer == "send":
+                return reply.handle
+            if reply.answer == "wait":
+                continue
+            if self._plans.present != plan:  # a later host may have been told meanwhile that the entity is not here
+                continue
+            if present == self.id:
+                return None
+            # `HeadUnreachable` would tell the caller that the call had no effect, although an earlier try may have
+            # committed. So it gives way to the error below.
+            with contextlib.suppress(HeadUnreachable):
+                handle = await self._find(present)
+                if handle is not None:
                     return handle
-                if answer == "wait":
-                    break
-            else:
-                if self._plans.present != plan:  # a later host may have been told meanwhile that the entity is not here
-                    continue
-                if present == self.id:
-                    return None
-                # `HeadUnreachable` would tell the caller that the call had no effect, although an earlier try may have
-                # committed. So it gives way to the error below.
-                with contextlib.suppress(HeadUnreachable):
-                    if (handle := await self._find(present)) is not None:
-                        return handle
-                break
+            break
         raise DurableActorError(
             f"the hosts of the entities {self.name!r} were stopped during this call, or Ray's head node is down: "
             "start them with kv.entities, and read the entity's state before you call again",
             outcome="unknown",
         )
 
-    async def _ask(self, host: HostId, request: ReleaseRequest) -> tuple[Release, Any]:
-        """Asks an earlier host for an entity. Returns the answer and that host's handle; None for this host."""
+    async def _ask_in_order(self, earlier: list[HostId], request: ReleaseRequest) -> _Reply:
+        """Returns the reply of the first of these hosts that keeps the entity, or "moved" if none does."""
+        for host in earlier:
+            if host in self._emptied:
+                continue
+            reply = await self._ask(host, request)
+            if reply.answer != "moved":
+                return reply
+        return _Reply("moved")
+
+    async def _ask(self, host: HostId, request: ReleaseRequest) -> _Reply:
+        """Asks one earlier host, which may be this host, for an entity. Shares an equal request that is still open."""
         if host == self.id:
-            return await self._release(request), None
-        # An empty context, or Ray would cancel the shared request together with the call that has made it.
-        if (asking := self._requests.get(key := (host, request))) is None or asking.done():
-            asking = self._requests[key] = asyncio.create_task(self._request(host, request), context=Context())
-            asking.add_done_callback(lambda _: self._requests.get(key) is asking and self._requests.pop(key))
+            return _Reply(await self._release(request))
+        key = (host, request)
+        asking = self._requests.get(key)
+        if asking is None or asking.done():
+            # An empty context, or Ray would cancel the shared request together with the call that has made it.
+            asking = asyncio.create_task(self._request(host, request), context=Context())
+            self._requests[key] = asking
+            asking.add_done_callback(partial(self._forget_request, key))
         return await asyncio.shield(asking)
 
-    async def _request(self, host: HostId, request: ReleaseRequest) -> tuple[Release, Any]:
+    def _forget_request(self, key: tuple[HostId, ReleaseRequest], asking: asyncio.Task[_Reply]) -> None:
+        if self._requests.get(key) is asking:
+            del self._requests[key]
+
+    async def _request(self, host: HostId, request: ReleaseRequest) -> _Reply:
+        """Asks another host. A host that is empty, or fails to answer, is not asked again."""
         try:
             handle = await self._find(host)
-            if (answer := await self._answer_of(handle, request)) != "empty":
-                return answer, handle
+            answer = await self._answer_of(handle, request)
+            if answer != "empty":
+                return _Reply(answer, handle)
         except Exception:  # that host has ended, or cannot be reached. The head key protects the state anyway
             LOG.debug("a host of entities could not ask an earlier host", exc_info=True)
         self._emptied.add(host)
-        return "moved", None
+        return _Reply("moved")
 
-    async def _answer_of(self, handle: Any, request: ReleaseRequest) -> Any:
-        """A host whose event loop is blocked can neither answer nor end its calls. So a forced move restarts it."""
-        answer = asyncio.ensure_future(handle.release.remote(request))
+    async def _answer_of(self, handle: HostHandle, request: ReleaseRequest) -> Release | Literal["empty"]:
+        """Calls another host's `release`, and waits for the answer.
+
+        A host whose event loop is blocked can neither answer nor end its calls. So such a host is restarted once
+        `graceful_shutdown_timeout_s` has passed."""
+        answer: asyncio.Future[Release | Literal["empty"]] = asyncio.ensure_future(handle.release.remote(request))
         silent_s = finite_s(self._activations.shared.settings.timeout_s) + PLAN_TIMEOUT_S + RELEASE_S
         until_s = time.monotonic() + silent_s
-        while not (await asyncio.wait([answer], timeout=RELEASE_S))[0]:
+        while True:
+            await asyncio.wait([answer], timeout=RELEASE_S)
+            if answer.done():
+                return answer.result()
             if await self._is_restarting(handle):  # it has lost its entities, and may wait long for a node
                 answer.cancel()
                 return "empty"
@@ -341,9 +400,9 @@ class Host(ABC):
                 answer.cancel()
                 self._kill(handle, restarts=True)
                 return "empty"
-        return answer.result()
 
     async def _release(self, request: ReleaseRequest) -> Release:
+        """Asks this host's own activations for an entity, for up to `RELEASE_S` while the answer is "wait"."""
         until_s = time.monotonic() + RELEASE_S
         while True:
             is_forced = self._activations.is_replaced and self._plans.is_overdue
@@ -352,7 +411,7 @@ class Host(ABC):
                 return answer
             await asyncio.sleep(POLL_S)
 
-    async def _forwarded_items(self, arrival: Arrival, host: Any) -> AsyncGenerator[Any, None]:
+    async def _forwarded_items(self, arrival: Arrival, host: HostHandle) -> AsyncGenerator[Any, None]:
         references = arrival.envelope.send(host, arrival.arguments, is_stream=True)
         try:
             async for reference in references:
@@ -372,9 +431,7 @@ class Host(ABC):
                         if self._activations.find(entity_id) is None:
                             await self._take_slot(slot)
                             # A message that is gone must not activate its entity, or force a move.
-                            shared = self._activations.shared
-                            waits = shared.pool.submit(partial(is_waiting, shared.connection().store, message))
-                            if not await asyncio.wrap_future(waits):
+                            if not await self._is_still_stored(message):
                                 return True
                         if await self._destination(ReleaseRequest(entity_id)) is None:
                             on_active = partial(self._loop.call_soon_threadsafe, slot.close)
@@ -384,6 +441,11 @@ class Host(ABC):
                 except DeletionPending as pending:
                     await self._suspend_delivery(message, until=pending.discarded)
         return False
+
+    async def _is_still_stored(self, message: DueMessage) -> bool:
+        shared = self._activations.shared
+        reading = shared.pool.submit(partial(is_waiting, shared.connection().store, message))
+        return await asyncio.wrap_future(reading)
 
     async def _suspend_delivery(self, message: DueMessage, until: Latch) -> None:
         """The delivery stays open meanwhile, so the entity's later messages keep their order."""
@@ -398,7 +460,8 @@ class Host(ABC):
         that work. Calls take no slot. An activation that is slow mostly waits, as for a move, and gives its slot up."""
         await self._slots.acquire()
         slot.callback(self._slots.release)
-        slot.callback(self._loop.call_later(SLOT_S, slot.close).cancel)
+        timer = self._loop.call_later(SLOT_S, slot.close)
+        slot.callback(timer.cancel)
 
     @contextlib.contextmanager
     def _answering(self, call: EntityCall, on_answer: _OnAnswer, *, is_forwarded: bool) -> Iterator[None]:
@@ -427,7 +490,8 @@ class Host(ABC):
         try:
             yield
         except Exception as failure:
-            if (failed := self._process.failed_stream(failure)) is failure:
+            failed = self._process.failed_stream(failure)
+            if failed is failure:
                 raise
             raise failed from failure
 
@@ -452,9 +516,11 @@ class Host(ABC):
             self._is_needless = not self._has_work() and self._clock() > self._needed_s + self._unused_s_max()
             self._stop_delivering()
             return
-        self._needed_s, self._is_needless = self._clock(), False
+        self._needed_s = self._clock()
+        self._is_needless = False
         if self._dispatcher is None:
-            self._dispatcher = self._reporter.dispatcher = self._start_dispatcher()
+            self._dispatcher = self._start_dispatcher()
+            self._reporter.dispatcher = self._dispatcher
             self._reporter.record_service(HOST_START)
         if self._dispatcher.is_synced:
             # For some seconds after a restart, the host notes which entities run, to find one that keeps killing it
@@ -480,18 +546,21 @@ class Host(ABC):
     def _start_dispatcher(self) -> Dispatcher:
         prefix = state_prefix(self.name)
         can_load = self._activations.class_mismatch is None  # otherwise the messages wait for the next deployment
-        return Dispatcher(
-            self._activations.shared.connection().store,
-            messages_prefix(prefix),
-            self._cls,
-            lambda message: asyncio.run_coroutine_threadsafe(self._deliver(message), self._loop),
-            lambda key: can_load and self._plans.own.host_of(key.removeprefix(prefix)) == self.id.index,
-        )
+
+        def begin_delivery(message: DueMessage) -> Future[bool]:
+            return asyncio.run_coroutine_threadsafe(self._deliver(message), self._loop)
+
+        def is_for_this_host(target_key: str) -> bool:
+            return can_load and self._plans.own.host_of(target_key.removeprefix(prefix)) == self.id.index
+
+        store = self._activations.shared.connection().store
+        return Dispatcher(store, messages_prefix(prefix), self._cls, begin_delivery, is_for_this_host)
 
     def _stop_delivering(self) -> None:
         if self._dispatcher is not None:
             self._dispatcher.close()
-            self._dispatcher = self._reporter.dispatcher = None
+            self._dispatcher = None
+            self._reporter.dispatcher = None
             self._reporter.record_service(HOST_STOP)
 
     async def _keep_reading_plan(self) -> None:
@@ -515,7 +584,8 @@ class Host(ABC):
 
     def _tick(self) -> None:
         self._activations.evict()
-        if self._activations.is_replaced and self._plans.is_overdue:  # a call that was queued before is a next call too
+        # After `graceful_shutdown_timeout_s`, an entity's next call moves it. That call may be waiting here already.
+        if self._activations.is_replaced and self._plans.is_overdue:
             self._activations.force_moves(self._queued)
 
     async def _evict_and_watch_loop(self) -> None:

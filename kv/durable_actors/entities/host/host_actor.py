@@ -1,4 +1,8 @@
-"""Runs a host (host.py) as a Ray actor."""
+"""Runs a host (host.py) as a Ray actor.
+
+This file adds what only Ray has: the way to other hosts, the settings of the process, and *draining* nodes, which Ray
+has marked because they will stop soon. The hosts *relocate* away from such a node (relocator.py).
+"""
 
 from __future__ import annotations
 
@@ -10,15 +14,17 @@ import math
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, ClassVar, Final, NamedTuple
+from typing import ClassVar, Final, NamedTuple
 
 import ray
 from ray import cloudpickle
 
 from raft_actors.cluster.nodes import draining_nodes
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, HostId
+from raft_actors.kv.durable_actors.entities.envelopes import HostHandle
 from raft_actors.kv.durable_actors.entities.host.host import TICK_S, Host
 from raft_actors.kv.durable_actors.entities.host.relocator import MARGIN_S, Relocator
+from raft_actors.kv.durable_actors.entities.order import CallReference
 from raft_actors.kv.durable_actors.entities.placement import required_resources, waits_for_process
 from raft_actors.kv.durable_actors.entities.present_call import IS_HOST_PROCESS
 from raft_actors.kv.durable_actors.entities.routes import TRUSTED_S, CollectionRoute, HostSpec
@@ -52,8 +58,8 @@ class HostActor(Host):
     async def __init__(self, index: int) -> None:  # type: ignore[misc]  # Ray runs it on the event loop
         forbid_exit_actor()
         IS_HOST_PROCESS.set()  # the class's module may call `kv.entities`, which must not start further hosts
-        route, plan, spec = self.setup
-        self._route = route()
+        new_route, plan, spec = self.setup
+        self._route = new_route()
         self._is_node_about_to_stop = False
         cls = cloudpickle.loads(spec.cls)
         Host.__init__(self, cls, self._route.store_name, self._route.name, plan, index, RayProcess(), time.monotonic)
@@ -61,11 +67,7 @@ class HostActor(Host):
         if index == 0:
             threading.Thread(target=self._relocator.run, name="kv-entities-relocator", daemon=True).start()
         self._tasks.append(asyncio.create_task(self._end_before_node()))
-        # The collector would walk through Ray's and the user's modules at each full collection. No entity exists yet,
-        # so none is frozen with them.
-        gc.collect()
-        gc.freeze()
-        gc.set_threshold(max(GC_THRESHOLD, gc.get_threshold()[0]))
+        _tune_cycle_collector()
         self._for_ever = contextlib.ExitStack()
         """Holds a context that is entered for the life of the process, and never left."""
         if not plan.is_async:  # Ray would warn of a `ray.get` in a sync method, which blocks no event loop
@@ -87,7 +89,8 @@ class HostActor(Host):
             await asyncio.sleep(TICK_S)
             with contextlib.suppress(Exception), head_timeout():
                 if self._plans.is_replaced:
-                    notice_s = (await asyncio.to_thread(draining_nodes)).get(this_node_id(), math.inf)
+                    draining = await asyncio.to_thread(draining_nodes)
+                    notice_s = draining.get(this_node_id(), math.inf)
                     self._is_node_about_to_stop = notice_s < MARGIN_S + 2 * TICK_S
                     self._note_drain(notice_s)
 
@@ -105,18 +108,29 @@ class HostActor(Host):
     def _present_task(self) -> tuple[str, bool]:
         return runtime_context().get_task_id(), True  # Ray tells an async actor no attempt number
 
-    async def _find(self, host: HostId) -> Any:
+    async def _find(self, host: HostId) -> HostHandle | None:
         return await asyncio.to_thread(self._route.find, host)
 
-    async def _is_restarting(self, handle: Any) -> bool:
+    async def _is_restarting(self, handle: HostHandle) -> bool:
         with head_timeout():
             return await asyncio.to_thread(waits_for_process, handle)
 
-    def _cancel(self, reference: Any) -> None:
+    def _cancel(self, reference: CallReference) -> None:
         ray.cancel(reference)
 
-    def _kill(self, handle: Any, *, restarts: bool) -> None:
-        ray.kill(runtime_context().current_actor if handle is None else handle, no_restart=not restarts)
+    def _kill(self, handle: HostHandle | None, *, restarts: bool) -> None:
+        if handle is None:
+            handle = runtime_context().current_actor
+        ray.kill(handle, no_restart=not restarts)
+
+
+def _tune_cycle_collector() -> None:
+    """Freezes Ray's and the user's modules, through which the collector would walk at each full collection. Call this
+    before any entity exists, so that none is frozen with them."""
+    gc.collect()
+    gc.freeze()
+    threshold, _, _ = gc.get_threshold()
+    gc.set_threshold(max(GC_THRESHOLD, threshold))
 
 
 def forbid_exit_actor() -> None:

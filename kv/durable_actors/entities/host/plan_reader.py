@@ -8,7 +8,7 @@ forwards only to its successors, and otherwise keeps its calls.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from raft_actors.errors import RaftActorsError
@@ -39,10 +39,14 @@ class PlanReader:
         """Whether this process has ever read a plan that names the host."""
         self.was_deployed = False
         """Whether any plan has named the host."""
-        self._key, self._shared, self._clock, self._on_read = PLANS + name, shared, clock, on_read
+        self._key = PLANS + name
+        self._shared = shared
+        self._clock = clock
+        self._on_read = on_read
         self._since_s = clock()
         """When `is_named` has changed last."""
-        self._read_count, self._reading = 0, asyncio.Lock()
+        self._read_count = 0
+        self._reading = asyncio.Lock()
 
     @property
     def is_replaced(self) -> bool:
@@ -66,7 +70,8 @@ class PlanReader:
                 try:
                     self._adopt(await asyncio.to_thread(self._read_blocking))
                 except RaftActorsError:
-                    if self.present is None or self.own.generation not in dict(self.present.earlier):
+                    knows_successor = self.present is not None and self._is_among(self.present.earlier)
+                    if not knows_successor:
                         self.present = self.own
 
     def _read_blocking(self) -> CollectionPlan | None:
@@ -77,7 +82,14 @@ class PlanReader:
         is_named = plan is not None and plan.generation == self.own.generation
         if is_named != self.is_named:
             self._since_s = self._clock()
-        self.present, self.is_named = self.own if is_named else plan, is_named
-        self.was_named |= is_named
-        self.was_deployed |= plan is not None and self.own.generation in dict(plan.generations)
+        self.present = self.own if is_named else plan
+        self.is_named = is_named
+        if is_named:
+            self.was_named = True
+        if plan is not None and self._is_among(plan.generations):
+            self.was_deployed = True
         self._on_read()
+
+    def _is_among(self, generations: Iterable[tuple[str, int]]) -> bool:
+        """Whether the host's generation is one of these, each of which comes with its number of hosts."""
+        return any(generation == self.own.generation for generation, _ in generations)

@@ -4,7 +4,8 @@ For example, a cloud gives 30 s of notice for the node of host 1, and Ray marks 
 mark within a second, and deploys new hosts with its own class and options. Ray starts none of them on a draining node.
 The entities then pass to the new hosts as after `kv.entities(..., replace=True)` (host.py). That is a *relocation*.
 
-Hosts that ask for no resource also relocate if one stays off the members' nodes (placement.py), as after a restart.
+Hosts that ask for no resource also relocate if one stays off the members' nodes (entities/placement.py), as after a
+restart.
 
 A relocation is never needed for safety: without it, Ray restarts a host whose node has died. Only host 0 relocates the
 hosts, so that two draining nodes do not start two sets of them.
@@ -49,10 +50,14 @@ class Relocator:
         self, route: CollectionRoute, plan: CollectionPlan, spec: HostSpec, is_named: Callable[[], bool]
     ) -> None:
         """`plan` and `spec`: those of this host's own generation. `is_named`: whether the stored plan names it."""
-        self._route, self._plan, self._spec, self._is_named = route, plan, spec, is_named
+        self._route = route
+        self._plan = plan
+        self._spec = spec
+        self._is_named = is_named
         self._since_s: dict[HostId, float] = {}
         """For each host that was misplaced or restarting at the last survey: since when."""
-        self._lock, self._closed = threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
 
     def close(self) -> None:
         """Waits for a relocation under way, which ends its new hosts within a second of a change of the plan."""
@@ -61,41 +66,56 @@ class Relocator:
             pass
 
     def run(self) -> None:
-        """Returns after `close`."""
-        known, due_s = set[str](), -math.inf
+        """Surveys the hosts every `SURVEY_S`, and whenever another node begins to drain. Returns after `close`."""
+        known_draining: set[str] = set()
+        due_s = -math.inf
         while not self._closed.wait(POLL_S):
             try:
                 with self._lock, head_timeout():
-                    if self._is_named() and not self._closed.is_set() and not self._route.is_giving_way():
-                        draining = draining_nodes()
-                        if draining.keys() - known or time.monotonic() >= due_s:
-                            self.survey(draining)
-                            known, due_s = set(draining), time.monotonic() + SURVEY_S
+                    if not self._is_named() or self._closed.is_set() or self._route.is_giving_way():
+                        continue
+                    draining = draining_nodes()
+                    newly_draining = draining.keys() - known_draining
+                    if newly_draining or time.monotonic() >= due_s:
+                        self.survey(draining)
+                        known_draining = set(draining)
+                        due_s = time.monotonic() + SURVEY_S
             except Exception:  # the usual cause, an outage, reaches the user in other ways
                 LOG.debug("a host of entities could not check the nodes of the hosts", exc_info=True)
 
     def survey(self, draining: dict[str, float]) -> None:
-        """Relocates the hosts if that is needed, and ends the replaced hosts that cannot restart. `draining`: as
-        `draining_nodes` returns it."""
-        now_s, (*earlier, own) = time.monotonic(), self._plan.generations
+        """Relocates the hosts if that is needed, and ends the replaced hosts that cannot restart. `draining`: the
+        seconds that each draining node has left, by its id."""
+        now_s = time.monotonic()
+        *earlier, own = self._plan.generations
         nodes = {host: node_of(self._route.find(host)) for host in hosts_in(own)}
-        preferred = preferred_nodes(self._route.store.group, self._spec.actor_options)
-        wrong = [host for host, node in nodes.items() if preferred and node not in (None, *preferred)]
-        # The calls and entities of a replaced host would wait for ever for a GPU that the cluster no longer has.
-        wrong += [host for host in hosts_in(*earlier) if waits_for_process(self._route.find(host))]
-        self._since_s = {host: self._since_s.get(host, now_s) for host in wrong}
+        misplaced = self._misplaced(nodes)
+        restarting = [host for host in hosts_in(*earlier) if waits_for_process(self._route.find(host))]
+        self._since_s = {host: self._since_s.get(host, now_s) for host in misplaced + restarting}
         overdue = {host for host, since_s in self._since_s.items() if now_s >= since_s + GRACE_S}
-        self._route.end_hosts(overdue - nodes.keys())
-        if (notices_s := [draining[node] for node in nodes.values() if node in draining]) or overdue & nodes.keys():
-            # A node may outlast its deadline, as while Ray waits for its actors to end.
-            limits_s = [each - MARGIN_S for each in notices_s if each > 0]
-            self._relocate(now_s + min([limit_s(self._spec.start_timeout_s), *limits_s]))
+        # The calls and entities of a replaced host would wait for ever for a GPU that the cluster no longer has.
+        self._route.end_hosts(overdue.intersection(restarting))
+        notices_s = [draining[node] for node in nodes.values() if node in draining]
+        if notices_s or overdue.intersection(misplaced):
+            timeout_s = limit_s(self._spec.start_timeout_s)
+            for notice_s in notices_s:
+                if notice_s > 0:  # a node may outlast its deadline, as while Ray waits for its actors to end
+                    timeout_s = min(timeout_s, notice_s - MARGIN_S)
+            self._relocate(now_s + timeout_s)
+
+    def _misplaced(self, nodes: dict[HostId, str | None]) -> list[HostId]:
+        """Returns the hosts that run outside their preferred nodes. `nodes`: each host's node, if the host is alive."""
+        preferred = preferred_nodes(self._route.store.group, self._spec.actor_options)
+        if not preferred:
+            return []
+        return [host for host, node in nodes.items() if node is not None and node not in preferred]
 
     def _relocate(self, until_s: float) -> None:
         present, version = self._route.read_plan()
+        if present is None or present.generation != self._plan.generation:  # this host has just been replaced
+            return
         try:
-            is_own = present is not None and present.generation == self._plan.generation
-            if is_own and self._route.deploy(self._plan, self._spec, present, version, until_s):
+            if self._route.deploy(self._plan, self._spec, present, version, until_s):
                 LOG.info("the hosts of the entities %r have relocated to other nodes", self._route.name)
         except DurableActorError as failure:
             warn_of_event("the hosts could not relocate to other nodes, and try again: %s", str(failure))

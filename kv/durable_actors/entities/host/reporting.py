@@ -45,6 +45,7 @@ CHECK_EVERY_S: Final = 1.0
 OVERLOADED_ABOVE: Final = 1000
 """The number of open calls above which an entity is reported."""
 OVERLOADED_MAX: Final = 3
+"""The most such entities in one report."""
 
 
 class HostReporter:
@@ -54,17 +55,22 @@ class HostReporter:
         self.dispatcher: Dispatcher | None = None
         """The host's dispatcher. Without one, the plan does not name the host, which then reports nothing."""
         self.open_counts: Final = Counter[str | None]()
-        """The host counts its open calls here, wherever they wait: by entity, and under None its folds and messages."""
-        self._activations, self._name, self._plan = activations, name, plan
-        self._index, self._actor_id = index, process.actor_id
+        """The host counts its open calls here, wherever they wait, by entity. Its other work, such as the delivery of
+        messages, is counted under None."""
+        self._activations = activations
+        self._name = name
+        self._plan = plan
+        self._index = index
+        self._actor_id = process.actor_id
         self._names: dict[str, object] = {"key": ENTITIES + name, "class_name": plan.class_name}
-        self._lock, self._closed = threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
         self._reported_s = -math.inf
         self._recorded: dict[str, int] = {}
         """The collection's counts that were last written into the recorded run."""
-        has_metrics = process.has_own_process and are_served()
-        self._metrics = ActorMetrics(activations.shared.settings.store, plan.class_name) if has_metrics else None
-        if self._metrics is not None:
+        self._metrics: ActorMetrics | None = None
+        if process.has_own_process and are_served():
+            self._metrics = ActorMetrics(activations.shared.settings.store, plan.class_name)
             activations.shared.observers.append(self._metrics)
         threading.Thread(target=self._keep_reporting, name="kv-entities-report", daemon=True).start()
 
@@ -74,7 +80,8 @@ class HostReporter:
     def record_service(self, kind: str) -> None:
         """Records that the plan has begun or ceased to name the host, which has just read that plan or is closing.
         Waits briefly for the recorder, because the process may be killed next: by its first call, or by `stop`."""
-        if (recorder := recorder_of(self._activations.shared.connection().store)).enabled:
+        recorder = recorder_of(self._activations.shared.connection().store)
+        if recorder.enabled:
             remote = recorder if isinstance(recorder, RemoteRecorder) else None
             details = self._names | {"generation": self._plan.generation, "host": self._index}
             details["sender"] = remote.begin_heartbeats() if remote else self._actor_id
@@ -90,7 +97,8 @@ class HostReporter:
         """Reports unless the last report is less than `PERIOD_S` old. Blocks."""
         try:
             with self._lock:
-                if (dispatcher := self.dispatcher) is not None and time.monotonic() >= self._reported_s + PERIOD_S:
+                dispatcher = self.dispatcher
+                if dispatcher is not None and time.monotonic() >= self._reported_s + PERIOD_S:
                     self._reported_s = time.monotonic()
                     self.report(dispatcher)
         except Exception:  # the usual cause, an outage, reaches the user in other ways
@@ -98,36 +106,61 @@ class HostReporter:
 
     def report(self, dispatcher: Dispatcher) -> None:
         """Exports the host's metrics, and updates its status key. Blocks, and raises the store's errors."""
-        store, notes = self._activations.shared.connection().store, ActorNotes({}, latest_warnings())
-        counts, hanging = (len(self._activations), *dispatcher.counts()), tuple(self._activations.hanging_calls())
-        most = Counter(dict(self.open_counts)).most_common()  # `dict` copies at once, while the event loop counts
-        overloaded = tuple((x, count) for x, count in most if x and count > OVERLOADED_ABOVE)[:OVERLOADED_MAX]
-        mismatch = self._activations.class_mismatch
-        status = HostStatus(self._plan.generation, self._actor_id, *counts, notes, hanging, overloaded, mismatch)
+        store = self._activations.shared.connection().store
+        status = self._present_status(dispatcher)
         if self._metrics is not None:  # before any request, so that an outage does not hide the overdue messages
             # An entity never answers before its commit, so it has no unsaved answers.
             self._metrics.export(unsaved_age_s=0)
             self._metrics.export_collection(self._name, _sums([status]))
-        key, stored = f"{status_prefix(self._name)}{self._index}", store.scan(status_prefix(self._name))
+        key = f"{status_prefix(self._name)}{self._index}"
+        stored = store.scan(status_prefix(self._name))
         if self._index == 0:
-            self._report_collection(store, map(HostStatus.decode, (stored | {key: status.encode()}).values()))
+            updated = stored | {key: status.encode()}
+            self._report_collection(store, map(HostStatus.decode, updated.values()))
         # The commit requires that the collection's plan is still the one that this host was started for. Otherwise a
         # replaced host could overwrite the status of its successor, which has the same key.
         if HostStatus.decode(stored.get(key)) != status:
-            store.commit(compare=value_of(PLANS + self._name) == self._plan.encode(), then={key: status.encode()})
+            is_own_plan = value_of(PLANS + self._name) == self._plan.encode()
+            store.commit(compare=is_own_plan, then={key: status.encode()})
+
+    def _present_status(self, dispatcher: Dispatcher) -> HostStatus:
+        notes = ActorNotes({}, latest_warnings())
+        live = len(self._activations)
+        overdue, failing = dispatcher.counts()
+        hanging = tuple(self._activations.hanging_calls())
+        overloaded = tuple(self._overloaded_entities())
+        mismatch = self._activations.class_mismatch
+        return HostStatus(
+            self._plan.generation, self._actor_id, live, overdue, failing, notes, hanging, overloaded, mismatch
+        )
+
+    def _overloaded_entities(self) -> list[tuple[str, int]]:
+        """Returns the ids of the entities with too many open calls, each with that number, the busiest first."""
+        open_counts = Counter(dict(self.open_counts))  # `dict` copies in one step, while the event loop counts
+        overloaded = []
+        for entity_id, count in open_counts.most_common():
+            if entity_id and count > OVERLOADED_ABOVE:
+                overloaded.append((entity_id, count))
+        return overloaded[:OVERLOADED_MAX]
 
     def _report_collection(self, store: Client, statuses: Iterable[HostStatus | None]) -> None:
         """Reports the numbers of the whole collection. `statuses`: those of all hosts, with None for a damaged one."""
-        recorder, counts = recorder_of(store), _sums([each for each in statuses if each is not None])
+        recorder = recorder_of(store)
+        counts = _sums([status for status in statuses if status is not None])
         if self._metrics is None and not recorder.enabled:
             return
         counts["sleeping"] = max(0, store.count(MANIFESTS + state_prefix(self._name)) - counts["live"])
         if self._metrics is not None:
             self._metrics.export_collection(self._name, {"sleeping": counts["sleeping"]})
         if recorder.enabled and counts != self._recorded:
-            self._recorded, details = counts, self._names | counts
+            self._recorded = counts
+            details = self._names | counts
             recorder.record("events", {"time": recorder.now_ns(), "kind": "collection", "details": details})
 
 
 def _sums(statuses: list[HostStatus]) -> dict[str, int]:
-    return {name: sum(getattr(each, name) for each in statuses) for name in ("live", "overdue", "failing")}
+    return {
+        "live": sum(status.live for status in statuses),
+        "overdue": sum(status.overdue for status in statuses),
+        "failing": sum(status.failing for status in statuses),
+    }

@@ -4,8 +4,8 @@ Suppose that a host receives 25 rows of `credit` for Ann. The call's body invoke
 results or exceptions. So the rows share one dirty check, one commit and one record, and a retry gets all 25 from there.
 
 The body may stop early, as after 10 slow rows, to let other callers in. It then returns 10 results, and the caller
-sends the other 15 rows again (caller/map_sender.py). The host never goes on by itself: a call without changes has no
-record, so after a crash it would run again, behind the later rows.
+sends the other 15 rows again (entities/caller/map_sender.py). The host never goes on by itself: a call without changes
+has no record, so after a crash it would run again, behind the later rows.
 """
 
 from __future__ import annotations
@@ -71,7 +71,8 @@ async def run_rows(
 
 
 def outcomes_of(ending: list[RowOutcome] | BaseException, row_count: int) -> list[RowOutcome]:
-    """`ending`: what `run_rows` has returned, here or in another host, or why a host has given the call up.
+    """Returns the outcomes of one entity's rows. `ending`: what `run_rows` has returned, here or in another host, or
+    why a host has given the call up.
 
     Raises an error that concerns more than this entity, such as the end of the hosts. That stops the whole map."""
     if isinstance(ending, list):
@@ -125,7 +126,8 @@ class _RowGroup:
         return [self._values, list(self.tracebacks)]
 
     async def _run_first_row(self, actor: object) -> _Endings:
-        """An async method may commit midway, and a partial record does not say how many rows have run."""
+        """Runs only one row, because an async method may commit midway, and the record of such a commit does not say
+        how many rows have run."""
         live = self._begin(actor)
         self.begun_count = 1
         try:

@@ -91,7 +91,8 @@ class EntityRecording(ActorRecording):
     def loaded(self, took_s: float, is_first: bool) -> None:
         """Records the load as a call with the name `ACTIVATION`."""
         activation = CallMeasurement(ACTIVATION, ActorMeter())
-        activation.outcome, activation.seconds[RUN] = "returned", took_s
+        activation.outcome = "returned"
+        activation.seconds[RUN] = took_s
         self.call_ended(activation)
 
 
@@ -100,7 +101,9 @@ class EntitySuccession(StateSuccession):
 
     def __init__(self, context: EntityContext, shared: SharedParts) -> None:
         super().__init__(context)
-        self.deployment, self._context, self._shared = shared.deployment, context, shared
+        self.deployment = shared.deployment
+        self._context = context
+        self._shared = shared
         self.creator = NO_CALL
         """The call for which the object is being built."""
         self._has_had_state = False
@@ -119,27 +122,40 @@ class EntitySuccession(StateSuccession):
     ) -> ActorManifest:
         """The `StartHook` of an entity. Only a new call or a stored message may create the state. The head key is
         taken by now, so a deletion that this check misses also fails the commit that would create the state."""
-        if not stored.exists and (objection := self._objection(live, stored)) is not None:
-            live.current.write({live.current.keys.head: MISSING})
-            raise objection
+        if not stored.exists:
+            objection = self._objection(live, stored)
+            if objection is not None:
+                live.current.write({live.current.keys.head: MISSING})
+                raise objection
         return prepare_messages(live, stored, sent, manifest)
 
     def _objection(self, live: LiveObject, stored: StoredState) -> Exception | None:
+        """Returns why the `creator` must not create the state, or None if it may."""
         call = self.creator
         if call.message is not None and not is_waiting(live.current.store, call.message):
             return KeyChanged("the message was removed with its entity: send it again if it is needed")
         if call.id is not None and call.sent_s is not None:
-            records = ExpiringCalls(self._shared.time_of_day_s, self._shared.settings, stored.records, 0, None, 0)
+            records = ExpiringCalls(
+                self._shared.time_of_day_s, self._shared.settings, stored.records, now_s=0, committed_s=None, loaded_s=0
+            )
             if records.may_have_forgotten(call.id, call.sent_s):
                 return may_have_run(f"{type(live.actor).__name__}.{call.method}")
         return None
 
     def note_ignored(self, manifest: ActorManifest, names: list[str]) -> None:
-        """The entities of this deployment are left out, or `self.created = time.time()` would be logged although no
-        code has changed."""
+        """Logs the attributes whose saved values replace other values of `__init__`, once for each host.
+
+        The entities of this deployment are left out, or `self.created = time.time()` would be logged although no code
+        has changed."""
+        if manifest.deployment == self.deployment:
+            return
         logged = self._shared.ignored
-        for name in names if manifest.deployment != self.deployment else ():
-            if len(logged) < WARNINGS_MAX and logged.setdefault(name, mine := object()) is mine:
+        for name in names:
+            if len(logged) >= WARNINGS_MAX:
+                return
+            token = object()
+            is_first = logged.setdefault(name, token) is token  # atomic, so only one of several threads is the first
+            if is_first:
                 warn_of_event(
                     "an entity of an earlier deployment continues from its saved state, and ignores the new value that "
                     "__init__ gave to %s.%s. If the new value should apply, list the attribute in transient=, or raise "
@@ -197,11 +213,14 @@ class SharedParts:
         )
 
     def _note_failed_load(self, context: EntityContext, entity_id: str, failure: Exception) -> None:
-        """The host's status carries the latest such event to `raft-kv doctor` (reporting.py). Only the first is logged,
-        because a broken class fails every call, and each caller gets the error."""
-        if not isinstance(failure, StateRejected) and (context.cause or isinstance(failure, Interrupted | KeyChanged)):
+        """Reports that an entity cannot load. The host's status carries the latest such event to `raft-kv doctor`
+        (reporting.py)."""
+        was_interrupted = context.cause is not None or isinstance(failure, Interrupted | KeyChanged)
+        if was_interrupted and not isinstance(failure, StateRejected):
             return  # the class is not at fault
-        warn, self._warn_of_load = self._warn_of_load, renew_event
+        # Only the first event is logged, because a broken class fails every call, and each caller gets the error.
+        warn = self._warn_of_load
+        self._warn_of_load = renew_event
         if isinstance(failure, StoreFull):
             warn("the entity %r cannot load, because the store is full: %s", entity_id, failure)
             return

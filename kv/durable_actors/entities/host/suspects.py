@@ -49,49 +49,66 @@ class EntitySuspects:
     def __init__(self, process: Process) -> None:
         self._process = process
         is_restarted = process.is_restarted()
-        earlier_deaths, barred_until_s = json.loads((is_restarted and process.read_history()) or "[{}, {}]")
+        history = process.read_history() if is_restarted else None
+        earlier_deaths, barred_until_s = json.loads(history or "[{}, {}]")  # as `_history` has written them
         deaths = {entity_id: count + 1 for entity_id, count in earlier_deaths.items()}
-        deaths_max = SHARED_DEATHS_MAX if sum(map(bool, earlier_deaths.values())) > 1 else DEATHS_MAX
+        earlier_suspects = [entity_id for entity_id, count in earlier_deaths.items() if count > 0]
+        deaths_max = SHARED_DEATHS_MAX if len(earlier_suspects) > 1 else DEATHS_MAX
         self._deaths: dict[str, int] = {entity_id: count for entity_id, count in deaths.items() if count < deaths_max}
         """The suspects, each with the number of deaths in a row at which it was running."""
         self._first_id = next(reversed(self._deaths), None)
+        """The suspect that began last in the previous process, and so runs first in this one."""
         self._may_others_begin = asyncio.Event()
         now_s = time.time()
-        self._barred_until_s: dict[str, float] = {x: end_s for x, end_s in barred_until_s.items() if end_s > now_s}
+        self._barred_until_s: dict[str, float] = {
+            entity_id: until_s for entity_id, until_s in barred_until_s.items() if until_s > now_s
+        }
         for entity_id in deaths.keys() - self._deaths.keys():
             self._barred_until_s[entity_id] = now_s + BARRED_S
             log_error("%s", _barred(entity_id))
         self._careful_until_s = math.inf if is_restarted else -math.inf
+        """Until this time, every running entity is noted. Afterwards, only the suspects are."""
         self._running = Counter[str]()
         """The noted calls of each entity, in the order in which the entities have begun."""
         self._mutex = asyncio.Lock()
+        """Held by the suspect that runs alone."""
         self._saving = asyncio.Lock()
         self._is_saved = True
         self._forgetting: asyncio.Task[None] | None = None
-        """Keeps that task alive."""
+        """Keeps the task of `forget` alive."""
         if is_restarted:  # or a death in which no entity has a part would count against the same suspects again
             process.write_history(self._history())
 
     def begin_countdown(self) -> None:
-        """Call this once the host has read its messages. Until then, a poison call may be waiting for the store."""
+        """Begins the `CAREFUL_S`. Call this once the host has read its messages. Until then, the call that kills the
+        host may be waiting for the store."""
         self._careful_until_s = min(self._careful_until_s, time.monotonic() + CAREFUL_S)
 
     def objection(self, entity_id: str) -> DurableActorError | None:
         """Returns the error for a call of a barred entity."""
-        return _barred(entity_id) if self._barred_until_s.get(entity_id, 0) > time.time() else None
+        if self._barred_until_s.get(entity_id, 0) > time.time():
+            return _barred(entity_id)
+        return None
 
     def forget(self, entity_id: str) -> None:
         """Lifts the bar of an entity that was deleted, and forgets its deaths."""
-        if self._barred_until_s.pop(entity_id, None) or self._deaths.pop(entity_id, None):
-            self._forgetting = asyncio.create_task(self._save())
+        if entity_id in self._barred_until_s:
+            del self._barred_until_s[entity_id]
+        elif entity_id in self._deaths:
+            del self._deaths[entity_id]
+        else:
+            return
+        self._forgetting = asyncio.create_task(self._save())
 
     @contextlib.asynccontextmanager
     async def watching(self, entity_id: str) -> AsyncIterator[None]:
         """Wraps the load and the call of an entity, so that a death meanwhile counts against the entity."""
-        if entity_id not in self._deaths and time.monotonic() > self._careful_until_s:
+        is_suspect = entity_id in self._deaths
+        if not is_suspect and time.monotonic() > self._careful_until_s:
             yield
             return
-        async with self._alone(entity_id) if entity_id in self._deaths else contextlib.nullcontext():
+        isolation = self._alone(entity_id) if is_suspect else contextlib.nullcontext()
+        async with isolation:
             self._running[entity_id] += 1
             try:
                 await self._save()
@@ -100,23 +117,26 @@ class EntitySuspects:
                 self._running[entity_id] -= 1
                 if not self._running[entity_id]:
                     del self._running[entity_id]
-                    # Any sooner, the entity's poison call may still be to come.
+                    # Any sooner, the entity's call that kills the host may still be to come.
                     if time.monotonic() > self._careful_until_s:
                         self._deaths.pop(entity_id, None)
                 await self._save()
 
     @contextlib.asynccontextmanager
     async def _alone(self, entity_id: str) -> AsyncIterator[None]:
+        """Runs the block while no other suspect runs, but holds the others back for only a limited time."""
         alone_s = ALONE_S * 2 ** (self._deaths[entity_id] - 1)
-        if entity_id != self._first_id:  # Ray's retries arrive before the first timer, which may also never come
+        # Let the first suspect go ahead. Its work may be a timer, which arrives after Ray's retries, or never.
+        if entity_id != self._first_id:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(ALONE_S):
                     await self._may_others_begin.wait()
         self._may_others_begin.set()
         await self._mutex.acquire()
-        with contextlib.ExitStack() as releases:
+        with contextlib.ExitStack() as releases:  # releases the mutex once: at the timer, or else at the block's end
             releases.callback(self._mutex.release)
-            releases.callback(asyncio.get_running_loop().call_later(alone_s, releases.close).cancel)
+            timer = asyncio.get_running_loop().call_later(alone_s, releases.close)
+            releases.callback(timer.cancel)
             yield
 
     async def _save(self) -> None:
@@ -131,7 +151,9 @@ class EntitySuspects:
                 await asyncio.to_thread(self._process.write_history, self._history())
 
     def _history(self) -> str:
-        return json.dumps([{x: self._deaths.get(x, 0) for x in self._running}, self._barred_until_s])
+        """Returns what the next process learns if this one dies now."""
+        deaths_of_running = {entity_id: self._deaths.get(entity_id, 0) for entity_id in self._running}
+        return json.dumps([deaths_of_running, self._barred_until_s])
 
 
 def _barred(entity_id: str) -> DurableActorError:

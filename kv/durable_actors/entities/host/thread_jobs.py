@@ -51,8 +51,10 @@ class ThreadJob:
     """Set when the job `has_ended`. A future would mistake some exceptions for its own state, as `CancelledError`."""
 
     def __init__(self, steps: Coroutine[Any, Any, Any]) -> None:
-        self._steps, self._context = steps, copy_context()
-        self.has_ended = self._is_cancelled = False
+        self._steps = steps
+        self._context = copy_context()
+        self.has_ended = False
+        self._is_cancelled = False
         self._parked_at: StateCheckpoint | None = None
         self._woken: asyncio.Future[None] | None = None
 
@@ -67,27 +69,31 @@ class ThreadJob:
         try:
             self._parked_at = self._context.run(self._steps.send, None)
         except StopIteration as end:
-            self.ending, self.has_ended = BodyEnding(end.value), True
+            self.ending = BodyEnding(end.value)
+            self.has_ended = True
         except BaseException as failure:
-            self.ending, self.has_ended = BodyEnding(failure=failure), True
+            self.ending = BodyEnding(failure=failure)
+            self.has_ended = True
 
     def begin(self, pool: WorkerPool) -> asyncio.Future[None]:
         """Takes a `step` in a thread. Returns a future that is done when the job has ended, or can go on."""
-        self._parked_at, self._woken = None, _Uncancellable()
+        self._parked_at = None
+        self._woken = _Uncancellable()
         pool.submit(partial(self._step_in_thread, self._woken))
         return self._woken
 
     def _step_in_thread(self, woken: asyncio.Future[None]) -> None:
         self.step()
-        if (checkpoint := self._parked_at) is not None:
+        checkpoint = self._parked_at
+        if checkpoint is not None:
             checkpoint.decided.waiters.append(woken)
-            if not checkpoint.decided.is_open:
+            if not checkpoint.decided.is_open:  # the commit will resolve `woken`
                 return
         with contextlib.suppress(RuntimeError):  # the host has ended, and its loop is closed
             woken.get_loop().call_soon_threadsafe(_resolve, woken)
 
     async def wait(self, woken: asyncio.Future[None]) -> None:
-        """Notes a cancellation for `raise_if_cancelled`."""
+        """Waits for the future of `begin`. A cancellation is only noted, for `raise_if_cancelled`."""
         try:
             await woken
         except asyncio.CancelledError:
