@@ -125,9 +125,9 @@ class CallMeasurement(CallEvents):
         self.seconds[PICKLE] += took_s
         self._since_s += took_s
         own = dict(self.written or {})  # a copy, because the call may be ending in another thread
-        self.written = own
         for name, size_bytes in written.items():
             own[name] = own.get(name, 0) + size_bytes // author_count
+        self.written = own
 
     def answers_early(self) -> None:
         self.is_write_behind = True

@@ -13,7 +13,7 @@ from raft_actors.protocol.slices import describe
 from raft_actors.storage.interface import DiskUsage
 from tests.support.core.builders import entry, follower, log_of, restored, snapshot
 from tests.unit.peer import snapshot_bench
-from tests.unit.peer.test_engine import Bench
+from tests.unit.peer.engine_bench import Bench
 
 GIB = 1024 * MIB
 STEP_BYTES = 16 * MIB

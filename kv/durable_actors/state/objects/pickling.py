@@ -187,7 +187,9 @@ class StateCodec:
     def for_trials(self) -> StateCodec:
         """Returns a codec for values that will be dropped. All its loads get a placeholder for the durable object, even
         the later load of a table's entry. Unlike a load with `is_trial`, they get real handles and references."""
-        codec = StateCodec(self.actor, allow_pickle=self.allow_pickle, timeout_s=self._timeout_s)
+        codec = StateCodec(
+            self.actor, allow_pickle=self.allow_pickle, timeout_s=self._timeout_s, own_store=self.own_store
+        )
         codec._hides_actor = True
         return codec
 
