@@ -245,7 +245,8 @@ class Entities(CollectionHandle):
             InvalidArgument: The columns differ in length or hold an `ObjectRef`, an id is invalid, or the method is
                 unknown or a generator. Nothing was sent.
             DurableActorError: All rows have ended, and one has an error, which is the `__cause__`. Or, even with
-                `return_exceptions`, a host is not running, or this caller has reached `max_pending_calls`.
+                `return_exceptions`, a host is not running, the store is down, or this caller has reached
+                `max_pending_calls`.
             Timeout: The map has not ended within `timeout_s`.
             UseAio: The call would block an event loop.
         """

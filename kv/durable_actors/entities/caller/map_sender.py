@@ -21,6 +21,7 @@ from typing import Any, Final
 
 from raft_actors.errors import IncompatibleVersion
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan
+from raft_actors.kv.durable_actors.commit.owner import OUTAGES
 from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope, HostHandle
 from raft_actors.kv.durable_actors.entities.order import CallReference
 from raft_actors.kv.durable_actors.entities.present_call import present_callers
@@ -79,7 +80,8 @@ class MapSender:
         """The number of rows that have their result or error."""
         self.failure: Exception | None = None
         """Why a whole piece has failed, or could not be sent. No further piece is sent then, because a call that a dead
-        host had forwarded may still run, and could be overtaken."""
+        host had forwarded may still run, and could be overtaken. An outage of the store stops the sending too:
+        each further piece would wait for the class's `timeout_s`, only to make its rows unknown."""
         self._route = route
         self._method = method
         self._ids = ids
@@ -257,5 +259,7 @@ class MapSender:
                 status = "raised"
         if traceback:
             value.add_note(traceback)
+        if status in ("not_applied", "unknown") and isinstance(value, OUTAGES):
+            self.failure = self.failure or value
         self.statuses[position] = status
         self.results[position] = value

@@ -299,6 +299,24 @@ def test_a_failed_commit_fails_only_its_own_rows(
     assert lines_of(diaries) == saved
 
 
+@both_kinds
+def test_an_outage_stops_the_map_so_that_its_other_rows_can_be_mapped_again(
+    cls: type, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object, **__: object) -> None:
+        raise kv.NoQuorum("the store is down", outcome="not_done")
+
+    monkeypatch.setattr(map_sender, "ENTITY_ROWS_MAX", 1)
+    diaries = start(cls)
+    with monkeypatch.context() as outage:
+        outage.setattr(EncodedCommit, "send", fail)
+        with pytest.raises(MapFailed, match="the store is down") as raised:
+            diaries.map("write", ["ann"] * 3, ["a", "b", "c"], return_exceptions=True)
+    assert raised.value.statuses == ["unknown", "not_applied", "not_applied"]
+    assert lines_of(diaries) == []
+    assert diaries.map("write", ["ann"] * 3, ["a", "b", "c"])[-1] == ["a", "b", "c"]
+
+
 # -- the life cycle ---------------------------------------------------------------------------------------------------
 
 
