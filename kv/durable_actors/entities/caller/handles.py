@@ -221,7 +221,7 @@ class Entities(CollectionHandle):
         A row that raises keeps its changes, and later rows still run. Several rows of a sync entity may share a commit.
         If that commit fails, each of those rows gets its error.
 
-        A timeout or Ctrl-C stops the sending, but rows that were sent still run.
+        A timeout or Ctrl-C stops the sending, but rows that were sent may still run.
 
         The `DurableActorError`, `Timeout` or `KeyboardInterrupt` has two lists. `results` has each row's result or
         exception, or None if it has neither. `statuses` has one of these for each row:

@@ -92,6 +92,9 @@ class MapSender:
         """For each row, the position of the same entity's next row."""
         self._ready: list[deque[int]] = []
         """For each host, the next row of each entity that is in no open piece."""
+        self._rows_max: dict[str, int] = {}
+        """For a ready entity that has had an answer: twice as many rows as that answer had. A host runs only a few slow
+        rows at once. More would travel in vain, and a timeout or a deletion would make them all unknown."""
         self._open: dict[Future[Any], _Piece] = {}
         self._ended = queue.SimpleQueue[Future[Any] | None]()
         """The keys of `_open` that are done. None stands for a `stop`."""
@@ -180,7 +183,9 @@ class MapSender:
         """Adds one entity's rows from this position on, as far as they fit."""
         entity_id = self._ids[position]
         shares_commits = not self._plan.is_async and self._plan.methods[self._method] == "call"
-        rows_max = ENTITY_ROWS_MAX if shares_commits else 1
+        rows_max = self._rows_max.pop(entity_id, ENTITY_ROWS_MAX)
+        if not shares_commits:
+            rows_max = 1
         rows: dict[int, PackedRow] = {}
         while position != _NO_ROW and len(rows) < rows_max and not piece.is_full:
             try:
@@ -245,6 +250,7 @@ class MapSender:
             next_row = self._next_row[last_ended_row]
             if next_row != _NO_ROW:  # at the front, so that the entity is still in its host's memory
                 self._ready[self._plan.host_of(entity_id)].appendleft(next_row)
+                self._rows_max[entity_id] = min(2 * len(outcomes), ENTITY_ROWS_MAX)
 
     def _note_outcome(self, position: int, outcome: RowOutcome) -> None:
         status: RowStatus = "answered"

@@ -112,8 +112,10 @@ class MapCall:
     def _summary(self) -> str:
         counts = ", ".join(f"{count:,} {status}" for status, count in Counter(self._sender.statuses).items())
         return (
-            f"Rows: {counts or 'none'}. This exception's `statuses` and `results` have each row: map the not_applied "
-            "rows again, and read the entity's state before you repeat an unknown row"
+            f"Rows: {counts or 'none'}. This exception's `statuses` and `results` have each row: first read the "
+            "entities' states to see which unknown rows are missing, and then map those and the not_applied rows "
+            "again, in their order. An async entity may still be running its unknown row: only @kv.once makes that "
+            "repeat safe"
         )
 
 

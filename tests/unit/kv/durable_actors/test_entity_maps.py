@@ -476,6 +476,18 @@ def test_large_arguments_large_results_and_many_messages_end_a_call_early(pieces
     assert [piece["ann"] for piece in pieces] == [2, 2, 1, 130, 30]
 
 
+def test_slow_rows_are_sent_few_at_a_time_so_that_few_become_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(row_group, "RUN_S_MAX", 0)
+    diaries = start()
+    lines = ["a", "wait", "c", "d", "e"]
+    with pytest.raises(kv.Timeout, match="in their order") as raised:
+        time_out(diaries, "write", ["ann"] * 5, lines)
+    assert raised.value.statuses == ["answered", "unknown", "unknown", "not_applied", "not_applied"]
+    EVENTS["gate"].set()
+    assert lines_of(diaries) == ["a", "wait"]
+    assert diaries.map("write", ["ann"] * 3, lines[2:])[-1] == lines
+
+
 def test_another_caller_is_served_between_slow_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(row_group, "RUN_S_MAX", 0)
     diaries = start()
