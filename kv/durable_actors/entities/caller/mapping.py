@@ -12,12 +12,16 @@ from typing import Any, Protocol, TypeAlias
 
 from raft_actors.cluster.caller.progress import printed_progress
 from raft_actors.errors import RaftActorsError, Timeout
+from raft_actors.kv import stand_ins
 from raft_actors.kv.calls import Late, Waiter
+from raft_actors.kv.durable_actors.collection_keys import state_prefix
+from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.entities.caller.entity_ids import checked_id
 from raft_actors.kv.durable_actors.entities.caller.in_memory import LocalAnswer
 from raft_actors.kv.durable_actors.entities.caller.map_sender import MapSender
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
 from raft_actors.kv.durable_actors.errors import MapFailed
+from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
 from raft_actors.kv.durable_actors.scheduling.waiting import submit_once
 from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
 from raft_actors.kv.errors import InvalidArgument
@@ -46,6 +50,7 @@ class MapCall:
                     f"map has got {len(self._ids):,} ids and a column of {len(column):,} values, so nothing was done: "
                     "give each column one value for each id"
                 )
+        self._blocked_id = _blocked_id(route)
         self._sender = MapSender(route, method, self._ids, self._columns)
         self._name = f"the map of {method} over the entities {route.name!r}"
 
@@ -84,6 +89,11 @@ class MapCall:
     def _check_and_send(self) -> None:
         """Runs in the sender's thread, because checking a million rows would stall an event loop."""
         self._ids[:] = [checked_id(entity_id) for entity_id in self._ids]
+        if self._blocked_id is not None and self._blocked_id in self._ids:
+            raise InvalidArgument(
+                "a sync entity runs one call at a time, and would wait forever for its own row, so nothing was done: "
+                f"leave {self._blocked_id!r} out of the ids, and call self.{self._method} directly"
+            )
         for column in self._columns:
             _reject_references(column)
         self._sender.run()
@@ -117,6 +127,17 @@ class MapCall:
             "again, in their order. An async entity may still be running its unknown row: only @kv.once makes that "
             "repeat safe"
         )
+
+
+def _blocked_id(route: CollectionRoute) -> str | None:
+    """Returns the id of the sync entity whose method makes this map, if the entity belongs to the mapped collection."""
+    caller = live_object_of(running_object())
+    if caller is None or caller.is_async or not caller.scheduler.holds_mutex():
+        return None
+    prefix = state_prefix(route.name)
+    if caller.current.key.startswith(prefix) and stand_ins.is_same_store(caller.current.store.group, route.store_name):
+        return caller.current.key.removeprefix(prefix)
+    return None
 
 
 def _as_list(column: Any) -> list[Any]:

@@ -220,6 +220,19 @@ def test_a_bad_call_raises_before_anything_is_sent(pieces: list[Any]) -> None:
     assert not pieces
 
 
+def test_a_sync_entity_that_maps_over_itself_gets_an_error_instead_of_a_deadlock() -> None:
+    diaries = start()
+    with pytest.raises(kv.errors.InvalidArgument, match="leave 'ann' out"):
+        diaries["ann"].tell.remote(["bob", "ann"]).result(LONG_S)
+    assert diaries["ann"].tell.remote(["bob"]).result(LONG_S) == [["ann"]]
+    namesake = kv.entities(Diary, "others", hosts=1)["ann"]
+    assert namesake.tell.remote(["ann"]).result(LONG_S) == [["ann"]]
+
+
+def test_an_async_entity_may_map_over_itself() -> None:
+    assert start(AsyncDiary)["ann"].tell.remote(["ann"]).result(LONG_S) == [["ann"]]
+
+
 def test_the_blocking_form_is_rejected_on_an_event_loop() -> None:
     diaries = start()
 
