@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import io
 import pickle
+from traceback import format_exception_only
 from types import FunctionType
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
@@ -45,7 +46,7 @@ class RowFailure(NamedTuple):
         try:
             return cls(status, pack(error), traceback)
         except Exception as cause:  # the exception's attributes may raise anything
-            return cls(status, pack(cannot_travel(cause)), traceback)
+            return cls(status, pack(cannot_travel(cause, error)), traceback)
 
 
 RowOutcome: TypeAlias = PackedValue | RowFailure
@@ -79,10 +80,14 @@ def packed_bytes(packed: PackedValue) -> int:
     return NUMBER_BYTES
 
 
-def cannot_travel(cause: Exception) -> DurableActorError:
+def cannot_travel(cause: Exception, value: object = None) -> DurableActorError:
+    """Returns the error that takes the place of `value`, a row's result or exception. `cause`: pickle's error."""
+    what = "the result or exception of this row"
+    if isinstance(value, Exception):
+        what = f"the exception of this row ({''.join(format_exception_only(value)).strip():.300})"
     return DurableActorError(
-        f"the result or exception of this row does not survive pickling ({cause!r}), which has not undone the row's "
-        "changes: let the method return and raise only what can be pickled and unpickled",
+        f"{what} does not survive pickling ({cause!r}), which has not undone the row's changes: let the method return "
+        "and raise only what can be pickled and unpickled",
         outcome="unknown",
     )
 
@@ -91,13 +96,25 @@ def _left_to_ray(position: int) -> object:
     raise AssertionError("only a name: `_RowUnpickler` replaces this function")
 
 
+def _new_exception(cls: type[BaseException], args: tuple[object, ...]) -> BaseException:
+    """Python unpickles an exception as `cls(*args)`. An `__init__` that formats the message then does so again, as in
+    "no page no page 7". So this function restores `args` afterwards."""
+    error = cls(*args)
+    BaseException.__init__(error, *args)
+    return error
+
+
 class _RowPickler(cloudpickle.CloudPickler):  # type: ignore[misc]  # our own check skips Ray's types
     def __init__(self, file: io.BytesIO) -> None:
         super().__init__(file)
         self.left_to_ray: Final[list[object]] = []
 
     def reducer_override(self, obj: Any) -> Any:
-        if issubclass(type(obj), (type, FunctionType)):
+        cls: type[object] = type(obj)
+        is_plain_exception = cls.__reduce__ is BaseException.__reduce__ and cls.__reduce_ex__ is object.__reduce_ex__
+        if is_plain_exception and cls not in self.dispatch_table:
+            return _new_exception, (cls, obj.args), vars(obj) or None
+        if issubclass(cls, (type, FunctionType)):
             is_left = not is_importable(obj)
         else:
             is_left = kind_of(obj) in (TypeKind.REFERENCE, TypeKind.HANDLE)

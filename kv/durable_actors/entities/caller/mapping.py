@@ -153,6 +153,8 @@ def _as_list(column: Any) -> list[Any]:
         )
     if hasattr(type(column), "to_pylist"):  # Arrow
         return list(column.to_pylist())
+    if hasattr(getattr(column, "dtype", None), "fill_value"):  # a sparse pandas column lists NumPy's numbers
+        column = column.to_numpy()
     # `tolist` would turn NumPy's times into ints, its records into tuples, and a matrix's rows into lists.
     dtype = getattr(column, "dtype", None)
     has_plain_values = getattr(dtype, "kind", None) not in ("M", "m", "V")  # datetime, timedelta, record

@@ -165,7 +165,7 @@ class _RowGroup:
             packed = pack(value)
             self._values.append(unpack(packed))
         except Exception as cause:  # the value's own methods may raise anything
-            self._capture_error(cannot_travel(cause))
+            self._capture_error(cannot_travel(cause, value))
         else:
             self._values_bytes += packed_bytes(packed)
 

@@ -55,6 +55,14 @@ class NeedsTwo(Exception):
         super().__init__(first + second)
 
 
+class NoSuchPage(Exception):
+    """Python's unpickling would format the message a second time."""
+
+    def __init__(self, page: int) -> None:
+        super().__init__(f"no page {page}")
+        self.page = page
+
+
 def wait_at_gate() -> None:
     EVENTS["reached"].set()
     EVENTS["gate"].wait(LONG_S)
@@ -83,6 +91,8 @@ class Diary:
             raise kv.NoQuorum("of another store", outcome="not_done")
         if line == "odd error":
             raise NeedsTwo(1, 2)
+        if line == "formatted error":
+            raise NoSuchPage(7)
         if line == "cancel":
             raise asyncio.CancelledError
         if line == "unsaveable":
@@ -188,6 +198,7 @@ def test_each_result_is_captured_before_the_next_row_and_returned_in_order(cls: 
         (np.array([1, 2], dtype="int8"), [1, 2]),
         (pd.Series([1.5, 2.5], index=[1, 0]), [1.5, 2.5]),
         (pd.Series([1, None], dtype="Int64"), [1, pd.NA]),
+        (pd.Series([1, 0], dtype="Sparse[int8]"), [1, 0]),
         (pd.Series(["a", "b"], dtype="category"), ["a", "b"]),
         (pd.to_datetime(["2020", "2021"]), [pd.Timestamp("2020"), pd.Timestamp("2021")]),
         (np.array([1, 2], dtype="datetime64[ns]"), [np.datetime64(1, "ns"), np.datetime64(2, "ns")]),
@@ -274,6 +285,14 @@ def test_a_returned_exception_is_a_copy_with_its_traceback(cls: type) -> None:
     error, _ = start(cls).map("write", ["ann"] * 2, ["raise", "b"], return_exceptions=True)
     assert repr(error) == "KeyError(['raise'])"
     assert "raise KeyError(self.lines)" in error.__notes__[0]
+
+
+@both_kinds
+def test_an_exception_with_its_own_init_keeps_its_message(cls: type) -> None:
+    formatted, odd = failure_of(start(cls), ["ann"] * 2, ["formatted error", "odd error"]).results
+    assert repr(formatted) == "NoSuchPage('no page 7')"
+    assert formatted.page == 7
+    assert "NeedsTwo: 3" in str(odd)
 
 
 @both_kinds
