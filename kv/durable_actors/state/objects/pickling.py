@@ -92,6 +92,10 @@ _OF_THE_PROCESS: Final = (
 _NO_PARTS: Final = SCALARS | {type, MethodType}
 """These objects hold no state of their own, and most picklers refer to some."""
 _HASH_ADVICE: Final = "a set or dict may hash an object before it is loaded, so link such objects in lists, or by ids"
+_PLACEHOLDER_HINT: Final = (
+    ". This trial load had a placeholder for the durable object: if a __setstate__ tests that object with type(), id() "
+    "or `is`, let it first test the object's class with isinstance, which ends its trial"
+)
 
 
 @dataclass(slots=True)
@@ -438,6 +442,8 @@ class StateCodec:
             )
         except Exception as failure:  # an object's own methods may raise anything
             reason = f"its pickle cannot be loaded again, {type(failure).__name__}: {failure!s:.200}"
+            if any(part is self.actor for part in cpython.written_by(pickled.pickler)):
+                reason += _PLACEHOLDER_HINT
             in_hash = any(frame.f_code.co_name == "__hash__" for frame, _ in traceback.walk_tb(failure.__traceback__))
             raise Unsaveable(len(loaded), Rejected(reason, _HASH_ADVICE if in_hash else None)) from failure
 
@@ -500,7 +506,7 @@ class StateCodec:
         token = LOAD_CONTEXT.set(context)
         try:
             if hides_actor:
-                with on_trial():
+                with on_trial(actor):
                     outdated = load(partial(self._find_on_trial, find), substitute_for=substitute_for)
             else:
                 outdated = load(find)

@@ -26,19 +26,24 @@ from raft_actors.kv.pickling.pickles import reduce_by_rule
 
 class _ThreadState(threading.local):
     open_trials = 0
+    actor: object = None
+    """The placeholder for the durable object in the innermost trial."""
 
 
 _THIS_THREAD: Final = _ThreadState()
 
 
 @contextlib.contextmanager
-def on_trial() -> Iterator[None]:
-    """Marks the block as a load whose result is dropped."""
+def on_trial(actor: object = None) -> Iterator[None]:
+    """Marks the block as a load whose result is dropped. `actor`: the placeholder for the durable object."""
+    outer_actor = _THIS_THREAD.actor
+    _THIS_THREAD.actor = actor
     _THIS_THREAD.open_trials += 1
     try:
         yield
     finally:
         _THIS_THREAD.open_trials -= 1
+        _THIS_THREAD.actor = outer_actor
 
 
 def require_no_trial() -> None:
@@ -92,3 +97,18 @@ class TrialPlaceholder:
     def __call__(self, *_: object, **__: object) -> NoReturn:
         """Lets a placeholder stand for a bound method: `functools.partial` accepts only a callable."""
         raise TypeError(f"a {type(self).__name__} cannot be called")
+
+    def __eq__(self, other: object) -> bool:
+        _require_comparable(self)
+        return self is other
+
+    def __hash__(self) -> int:
+        _require_comparable(self)
+        return id(self)
+
+
+def _require_comparable(placeholder: TrialPlaceholder) -> None:
+    """A hook that looks its owner up, as in `REGISTRY.get(self.owner)`, needs the real object. Other placeholders may
+    be compared, or every set of bound methods would need the slow unpickler."""
+    if placeholder is _THIS_THREAD.actor:
+        raise TypeError(f"a {TrialPlaceholder.__name__} cannot be compared or hashed")

@@ -272,6 +272,8 @@ USES_OF_THE_OWNER: dict[str, Callable[[Any], object]] = {
     "a deletion": lambda owner: delattr(owner, "mails"),
     "vars": lambda owner: vars(owner).update(mails=9),
     "isinstance": lambda owner: 1 // isinstance(owner, Newsletter),
+    "a lookup by the owner": lambda owner: 1 // dict[object, int]().get(owner, 0),
+    "a comparison": lambda owner: 1 // (owner == "weekly"),
     "a message": lambda owner: kv.send(owner.subscribe, "late"),
     "a queue item": lambda owner: kv.enqueue(owner, "jobs", 1),
 }
@@ -296,6 +298,19 @@ class TestATrialLeavesTheObjectAlone:
     def test_a_hash_that_needs_the_owner_is_accepted(self, container: Any) -> None:
         newsletter().do(lambda self: self.log.extend([container([HashedByOwner(self)]), "next"]))
         assert [len(each) for each in newsletter().log] == [1, 4]
+
+    def test_the_owner_as_a_key_is_accepted_also_by_a_new_version(self) -> None:
+        newsletter().do(lambda self: self.places.update({self: Child(self, id)}))
+        assert len(newsletter(version=2).places) == 1
+
+    def test_a_check_of_the_owners_type_is_told_to_use_isinstance(self) -> None:
+        def add_child(is_right: Callable[[object], bool]) -> None:
+            newsletter().do(lambda self: self.log.append(Child(self, lambda owner: 1 // is_right(owner))))
+
+        with pytest.raises(kv.errors.TypeMismatch, match=r"placeholder.*isinstance"):
+            add_child(lambda owner: issubclass(type(owner), Newsletter))
+        add_child(lambda owner: isinstance(owner, Newsletter) and issubclass(type(owner), Newsletter))
+        assert len(newsletter().log) == 1
 
     def test_a_hook_cancels_no_timer(self, rig: DurableRig) -> None:
         (actor := newsletter()).do(lambda self: kv.send(self.subscribe, "late", delay_s=1, timer="it"))
