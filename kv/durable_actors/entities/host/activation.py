@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import weakref
 from collections.abc import Coroutine
 from dataclasses import dataclass, replace
 from enum import Enum, auto
@@ -127,8 +126,6 @@ class Activation:
         """The work in threads for which calls of a sync class are waiting."""
         self._has_abandoned_jobs = False
         """Whether `deactivate` has told those calls to stop waiting."""
-        self._holding_references: list[weakref.ref[SavedReference]] = []
-        """The `ObjectRef`s from before a deployment. Weak, because one that the state has dropped holds nothing."""
         self._context = EntityContext()
         self._succession = EntitySuccession(self._context, shared)
         self._factory = _ObjectFactory(entity_id, self._context, deactivations)
@@ -232,15 +229,6 @@ class Activation:
         if live is None or live.is_discarded:
             return []
         return live.codec.references.unsaved()
-
-    def note_holding_references(self) -> None:
-        """Lets the references that are unsaved now keep the entity in this host."""
-        self._holding_references = [weakref.ref(reference) for reference in self.unsaved_references()]
-
-    def is_held_by_reference(self) -> bool:
-        """Whether one of the noted references is still unsaved."""
-        holding = {weak() for weak in self._holding_references}
-        return not holding.isdisjoint(self.unsaved_references())
 
     # -- the end ------------------------------------------------------------------------------------------------------
 

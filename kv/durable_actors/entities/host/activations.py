@@ -236,9 +236,7 @@ class Activations:
 
     def _end_call(self, entity_id: str, activation: Activation, call: EntityCall) -> None:
         """Notes that the call is no longer open, and drops the activations that are useless or too many now."""
-        is_from_before_deployment = activation.open_calls.pop(call).holds_move
-        if self.is_replaced and is_from_before_deployment:
-            activation.note_holding_references()
+        del activation.open_calls[call]
         if self._activations.get(entity_id) is activation:
             self._note_use(entity_id)
             has_failed_to_load = not activation.has_loaded and not activation.open_calls
@@ -287,7 +285,7 @@ class Activations:
         if cause in (Cause.MOVED, Cause.STOPPED) and _has_unfinished_task(activation):
             warn_of_event(
                 "the entity %r leaves its host with an ObjectRef whose task has not finished, so ray.get will raise "
-                "for that reference: submit the task again. A deployment waits only for the tasks from before it, for "
+                "for that reference: submit the task again. A deployment waits for tasks only for "
                 "graceful_shutdown_timeout_s",
                 entity_id,
             )
@@ -311,13 +309,6 @@ class Activations:
         self._activations[entity_id].used_s = self._clock()
         self._activations.move_to_end(entity_id)
 
-    def note_plan(self, *, is_replaced: bool) -> None:
-        """Call this after each read of the plan."""
-        if is_replaced and not self.is_replaced:
-            for activation in self._activations.values():
-                activation.note_holding_references()
-        self.is_replaced = is_replaced
-
     def awaits_references(self) -> bool:
         """Whether a pending `ObjectRef` keeps any entity in this host."""
         return any(map(self._awaits_reference, self._activations.values()))
@@ -325,9 +316,7 @@ class Activations:
     def _awaits_reference(self, activation: Activation) -> bool:
         if self._clock() >= self.references_hold_until_s:
             return False
-        if not self.is_replaced:  # a later host may ask before this host could read the new plan
-            return bool(activation.unsaved_references())
-        return activation.is_held_by_reference()
+        return bool(activation.unsaved_references())
 
     def release(self, request: ReleaseRequest, *, is_forced: bool) -> Release:
         """Lets a later deployment's host have the entity.
@@ -336,8 +325,8 @@ class Activations:
         for as long as a call from before the deployment is open. They do not prolong that time, or an entity with
         overlapping calls would never move. But a call that an open call has caused always runs here.
 
-        A pending `ObjectRef` from before the deployment keeps the entity too, because only this process can get the
-        task's value. That task may call the entity, so meanwhile even a sync entity's calls run here.
+        A pending `ObjectRef` keeps the entity too, because only this process can get the task's value. That task may
+        call the entity, so meanwhile even a sync entity's calls run here. Their references keep the entity in turn.
 
         `is_forced`: whether `graceful_shutdown_timeout_s` has passed, after which nothing keeps the entity."""
         entity_id = request.entity_id

@@ -11,7 +11,7 @@ Suppose that `kv.entities(..., replace=True)` writes a new plan while `sessions[
 the earlier generations, so the new host asks the old one for Ann before it activates her:
 
     Ann in the old host                                     the call that has made the new host ask
-    has a pending `ObjectRef` from before the deployment    runs in the old host, if the old class has the method
+    has a pending `ObjectRef`                               runs in the old host, if the old class has the method
     is async, and has a call from before the deployment     the same
     is async, and has the call that has caused this one     the same
     has any other open call                                 waits
@@ -511,7 +511,7 @@ class Host(ABC):
 
     def _follow_plan(self) -> None:
         """Runs the dispatcher while the plan names this host, and ends the host when it is no longer needed."""
-        self._activations.note_plan(is_replaced=self._plans.is_replaced)
+        self._activations.is_replaced = self._plans.is_replaced
         if not self._plans.is_named or self._activations.is_closed:
             self._is_needless = not self._has_work() and self._clock() > self._needed_s + self._unused_s_max()
             self._stop_delivering()

@@ -151,14 +151,24 @@ def test_a_host_that_cannot_read_the_plan_keeps_the_entity(studios: Studios, mon
     assert studios.poll() == ("old", "pending")
 
 
-def test_a_later_task_does_not_delay_the_move_and_its_loss_is_logged(
-    studios: Studios, caplog: pytest.LogCaptureFixture
-) -> None:
-    film = studios.render()
+def test_the_task_of_a_later_call_keeps_the_entity_too(studios: Studios) -> None:
+    studios.render()
     studios.deploy()
-    studios.render("sequel")
-    finish(film)
-    assert (studios.poll_after_move(), studios.poll("sequel")) == ("value", ("new", "lost"))
+    second_film = studios.render()  # replaces the reference from before the deployment
+    assert studios.poll() == ("old", "pending")
+    finish(second_film)
+    assert studios.poll_after_move() == "value"
+
+
+def test_later_tasks_do_not_prolong_the_timeout_and_their_loss_is_logged(
+    studios: Studios, kv_clock: ManualClock, caplog: pytest.LogCaptureFixture
+) -> None:
+    studios.render()
+    studios.deploy(timeout_s=10)
+    kv_clock.advance(9)
+    studios.render()
+    kv_clock.advance(1)
+    assert studios.poll() == ("new", "lost")
     assert "'ann' leaves its host with an ObjectRef" in caplog.text
 
 
