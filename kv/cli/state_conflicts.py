@@ -17,7 +17,7 @@ from raft_actors.kv.admin.backup import QueueName, SettingsName
 from raft_actors.kv.cli.input_files import BadLine, InputItem
 from raft_actors.kv.cli.render import json_text, to_json_types
 from raft_actors.kv.client import Client
-from raft_actors.kv.durable_actors.layout import DURABLE, KEYS_AT_ONCE, state_of_key
+from raft_actors.kv.durable_actors.layout import DURABLE, KEYS_AT_ONCE, ActorKeys, state_of_key
 from raft_actors.kv.errors import Conflict
 
 
@@ -35,7 +35,11 @@ def require_no_other_state(store: Client, items: Iterable[InputItem], timeout_s:
         return
     for key, value in store.scan_iter(DURABLE, limit=KEYS_AT_ONCE, timeout_s=timeout_s):
         state = state_of_key(key)
-        if state in states and digests.get(key) != _digest(value):
+        if state is None or state not in states:
+            continue
+        if key.startswith(ActorKeys(state).deleted):  # the call ids that a deletion leaves are no part of a state
+            continue
+        if digests.get(key) != _digest(value):
             raise Conflict(
                 f"the store has another state of {state!r} than the file (at the key {key!r}), and a load would mix "
                 "the two, so nothing was written: load the file into a new store. To put one state back from there, "

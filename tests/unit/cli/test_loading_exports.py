@@ -105,6 +105,18 @@ def test_a_load_that_has_stopped_at_any_line_can_be_repeated(stream: type[io.Byt
     assert kv.connect("new").scan() == store.scan()
 
 
+@pytest.mark.parametrize("export", [dump, scan])
+@pytest.mark.parametrize("day", ["monday", "monday" * 1000], ids=["small", "compressed"])
+def test_an_export_brings_back_an_entity_that_has_just_been_deleted(export: Callable[[], str], day: str) -> None:
+    sell("ann", day)
+    monday = export()
+    sell("ann", "tuesday")
+    kv.types.Entities("default", "shops").delete("ann")
+    assert run("load -", monday).exit_code == 0
+    assert sell("ann", "wednesday") == 20
+    assert list(kv.read_durable(kv.connect(), ANN)["sales"]) == [day, "wednesday"]
+
+
 def test_other_states_and_the_running_hosts_stay(store: kv.Client) -> None:
     sell("ann", "monday")
     monday = dump()
