@@ -114,7 +114,8 @@ def check_version(group: str, version: str) -> None:
         raise IncompatibleVersion(
             f"store {group!r} runs raft-actors {version}, this process has {__version__}: install {version} for this "
             f"process, or upgrade the store. If {__version__} is the next release, the steps are: (1) stop the "
-            "programs that use the store, and end its durable actors with ray.kill, because they keep their release; "
+            "programs that use the store, and end its durable actors with ray.kill and its collections of entities "
+            "with stop(), because they keep their release; "
             f"(2) with {version}, run {shell_command(group, 'shutdown')}; (3) install {__version__} for all programs "
             "that use the store; (4) repeat the store's usual start, with the same name, data_dir, storage_path and "
             "other options, but without a restore point, and add must_exist=True (--must-exist); (5) create the "

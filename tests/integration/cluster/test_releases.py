@@ -227,6 +227,9 @@ class Clock:
     def pay(self, order):
         self.paid += 1
         return self.paid
+    def __ray_shutdown__(self):
+        with open(HOOKS, "a") as file:
+            print(kv.__version__, file=file)
 
 def ticks_after_three_more(name):
     # Reads without a call, so only a timer can have activated the entity.
@@ -245,6 +248,7 @@ for name in ("clocks", "forgotten"):
 kv.entities(Clock, "clocks", hosts=1).stop()
 """
 CLOCKS_AFTER = """
+kv.types.Entities("prod", "forgotten").delete("bob")
 try:
     kv.entities(Clock, "forgotten")
 except kv.errors.IncompatibleVersion as error:
@@ -259,19 +263,25 @@ for name in ("clocks", "forgotten"):
 
 
 @pytest.mark.slow_cluster
-@pytest.mark.parametrize("old_release", ["2.0.0"])
-def test_the_manuals_steps_upgrade_running_entities_with_timers(tmp_path: Path, old_python: Path) -> None:
+@pytest.mark.parametrize("old_release", ["2.0.0", "2.1.0"])
+def test_the_manuals_steps_upgrade_running_entities_with_timers(
+    tmp_path: Path, old_python: Path, old_release: str
+) -> None:
+    hooks = tmp_path / "hooks"
+    clocks = f"\nHOOKS = {str(hooks)!r}{CLOCKS}"
     with bare_cluster(tmp_path) as cluster:
         cluster.add("head", old_python)
         connect = f"{PREAMBLE}ray.init({cluster.address!r})\nARCHIVE = {str(tmp_path / 'archive')!r}"
-        cluster.command(old_python, "-c", connect + CLOCKS + CLOCKS_BEFORE)
+        cluster.command(old_python, "-c", connect + clocks + CLOCKS_BEFORE)
         assert "Its data was kept" in shell(cluster, old_python, steps(1, 2))
         shell(cluster, sys.executable, steps(4))
-        found = cluster.run(CLOCKS + CLOCKS_AFTER)
+        hooks.write_text("")
+        found = cluster.run(clocks + CLOCKS_AFTER)
+        assert (old_release in hooks.read_text()) == (old_release != "2.0.0"), "the hook exists since 2.1"
         assert found.pop("was_rejected")
         for each in found.values():
             numbers, versions = zip(*each["ticks"], strict=True)
-            assert (numbers, set(versions)) == (tuple(range(len(numbers))), {"2.0.0", __version__})
+            assert (numbers, set(versions)) == (tuple(range(len(numbers))), {old_release, __version__})
             assert (each["timers"], each["paid"]) == (["tick", "tomorrow"], [1, 2])
         assert "No problems found." in shell(cluster, sys.executable, steps(5))
 

@@ -25,7 +25,7 @@ from raft_actors.errors import IncompatibleVersion, RaftActorsError, Timeout
 from raft_actors.kv import stand_ins
 from raft_actors.kv.calls import run
 from raft_actors.kv.client import Client
-from raft_actors.kv.durable_actors.collection_keys import state_prefix
+from raft_actors.kv.durable_actors.collection_keys import PROTOCOL, state_prefix
 from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.entities.caller.entity_ids import checked_id
 from raft_actors.kv.durable_actors.entities.caller.in_memory import MemoryRoute
@@ -136,7 +136,9 @@ def delete_entity(store: Client, name: str, entity_id: str, *, unchanged_s: floa
 
 def _notify_of_deletion(route: CollectionRoute, entity_id: str, version: int) -> None:
     plan, _ = blocking(route.read_plan)
-    hosts = [] if plan is None else plan.hosts_of(entity_id)
+    if plan is None or plan.protocol != PROTOCOL:  # Ray may be unable to pass arguments to another release's host
+        return
+    hosts = plan.hosts_of(entity_id)
     own_host = host_of_this_thread()
     if own_host is not None and own_host.id in hosts:  # that host could not answer a call while this thread waits
         hosts.remove(own_host.id)
