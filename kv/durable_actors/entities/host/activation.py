@@ -67,9 +67,10 @@ class OpenCall:
     since_s: float
     """When the call has arrived, or has sent its last item, by the host's clock."""
     task: asyncio.Task[object] | None
-    """The host's task that serves the call."""
+    """The host's task that serves the call. `Activations.hanging_calls` checks whether that task blocks the loop."""
     holds_move: bool
-    """Whether the call has arrived before a deployment replaced the host."""
+    """Whether the call has arrived before a deployment replaced the host. While an async entity has such a call, its
+    new calls still run in this host, instead of waiting for the move to the new host (`Activations.release`)."""
 
 
 class _ObjectFactory:
@@ -104,7 +105,8 @@ class _ObjectFactory:
             return self._latest
 
     def close(self) -> None:
-        """Call this once the activation has its `Cause`."""
+        """Makes the entity's next `__init__` wait for the end of the latest object, even if that object is still being
+        built. Call this once the activation has its `Cause`."""
         with self._lock:
             if self._latest is not None:
                 self._latest.announce_end()
@@ -117,7 +119,7 @@ class Activation:
         self, entity_id: str, construction: Construction, shared: SharedParts, deactivations: Deactivations
     ) -> None:
         self.used_s = 0.0
-        """When the last call has ended, by the host's clock."""
+        """When the last call has ended, or `Activations.evict` has found the entity busy, by the host's clock."""
         self.open_calls: Final[dict[EntityCall, OpenCall]] = {}
         self.mutex: Final = asyncio.Lock()
         """Lets the calls of a sync class run one at a time, in the order in which they have arrived."""
@@ -127,6 +129,7 @@ class Activation:
         self._has_abandoned_jobs = False
         """Whether `deactivate` has told those calls to stop waiting."""
         self._context = EntityContext()
+        """Its `cause` is None until the activation has to end."""
         self._succession = EntitySuccession(self._context, shared)
         self._factory = _ObjectFactory(entity_id, self._context, deactivations)
         dependencies = replace(
@@ -152,6 +155,7 @@ class Activation:
 
     @property
     def head_version(self) -> int:
+        """The head key's version as this activation knows it, which `Activations.note_deletion` compares."""
         return self._instance.head_version
 
     @property

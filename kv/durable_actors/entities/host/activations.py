@@ -5,7 +5,13 @@ there the call takes the path of any durable call (calls/instance.py). `evict` d
 least recently used first, once they have been unused for `idle_s`, or while the host has more than `live_max`.
 
 An async class runs on the host's event loop. A sync class runs in pool threads, so that an entity can wait for its
-neighbour.
+neighbour: another entity of this host.
+
+After a deployment, each entity *moves*: the replaced host deactivates the entity, and then a new host loads it.
+`release` and `force_moves` decide when. A deletion (`note_deletion`) and the host's end (`close`) deactivate too.
+
+The file also rejects all calls if the host has imported another class than the deployed one (`class_mismatch`), and
+finds the calls that hang, for the host's status (`hanging_calls`).
 """
 
 from __future__ import annotations
@@ -118,9 +124,12 @@ class Activations:
         settings = replace(getattr(cls, SETTINGS), store=store)
         self.shared: Final = SharedParts(settings, plan.deployment, clock)
         self.suspects: Final = EntitySuspects(process)
+        """Knows which entities were running when this host's last process died, and runs those one at a time. An entity
+        that keeps killing the host is *barred*: its calls raise for ten minutes."""
         self.deactivations: Final = Deactivations(cls, self.shared.settings.timeout_s, partial(_in_thread, self.shared))
+        """The discarded objects whose `__ray_shutdown__` has not ended yet."""
         self.is_replaced = False
-        """Whether a deployment has replaced the host."""
+        """Whether a deployment has replaced the host. host.py sets this after each read of the plan."""
         self.references_hold_until_s = math.inf
         """From this time on, by the host's clock, no pending `ObjectRef` keeps its entity here. Set when Ray announces
         that the host's node will stop."""
@@ -157,7 +166,8 @@ class Activations:
     async def call(
         self, entity_id: str, call: EntityCall, arguments: Arguments, adapt: Callable[[Method], Method] | None = None
     ) -> Any:
-        """Returns the method's result, or raises its exception. `adapt` returns what runs in place of the method."""
+        """Returns the method's result, or raises its exception. `adapt`: given only for `Entities.map`, to replace the
+        method by one that runs several rows (row_group.py)."""
         method = self._method(call.method, is_stream=False)
         if adapt is not None:
             method = adapt(method)
@@ -165,8 +175,10 @@ class Activations:
             return (await activation.call(call, method, arguments)).unwrap()
 
     async def stream(self, entity_id: str, call: EntityCall, arguments: Arguments) -> AsyncGenerator[Any, None]:
-        """Yields the items of a generator method. Raises `Deactivated` after an item only if a second run yields the
-        same items."""
+        """Yields the items of a generator method.
+
+        After `Deactivated`, the host runs the stream again, and skips as many items as it has sent. So once an item has
+        left, a stream whose second run might yield other items raises an error for its caller instead."""
         method = self._method(call.method, is_stream=True)
         may_run_again = True
         items_of = _items_on_the_loop if self._plan.is_async else _items_from_threads
@@ -180,12 +192,14 @@ class Activations:
                     may_run_again = method.may_run_again_after_items
                     yield item
         except Deactivated as ended:
+            # After a deletion, the host never repeats a call that has begun, and raises its own error (arrival.py).
             if may_run_again or ended.cause is Cause.DELETED:
                 raise
             raise interrupted_stream(f"{self._cls.__name__}.{method.name}", _LEFT_ITS_HOST) from None
 
     async def deliver(self, entity_id: str, message: DueMessage, on_active: Callable[[], object]) -> bool:
-        """Does what `deliver` of messages/delivery.py describes. `on_active`: as in `EntityCall`."""
+        """Applies a message. Returns False if it has to run again before the entity's later messages
+        (messages/delivery.py). `on_active`: called, in any thread, just before the message's method."""
         call = EntityCall(message.method, message=message, on_active=on_active)
         async with self._using(entity_id, call) as activation:
             return await activation.deliver(call, message)
@@ -293,7 +307,7 @@ class Activations:
 
     def evict(self, *, examined_max: int = sys.maxsize) -> None:
         """Deactivates the idle entities that were unused for `idle_s`, those beyond `live_max`, and in a replaced host
-        all of them."""
+        all of them. Runs every second, and at the end of a call while the host has more than `live_max`."""
         idle_s = 0 if self.is_replaced else self._plan.idle_s
         unused_since_s = self._clock() - idle_s
         for _ in range(min(examined_max, len(self._activations))):
@@ -302,7 +316,7 @@ class Activations:
                 return
             if activation.is_idle:
                 self._deactivate(entity_id, Cause.IDLE)
-            else:
+            else:  # a busy entity goes to the back, so that the next pass sees another entity
                 self._note_use(entity_id)
 
     def _note_use(self, entity_id: str) -> None:
@@ -319,11 +333,16 @@ class Activations:
         return bool(activation.unsaved_references())
 
     def release(self, request: ReleaseRequest, *, is_forced: bool) -> Release:
-        """Lets a later deployment's host have the entity.
+        """Deactivates the entity for a later deployment's host, unless something keeps the entity here. A new host asks
+        this before it activates the entity. This replaced host asks too, for each call that still reaches it.
 
-        An open call of an async entity may wait for a later call, as for an `asyncio.Event`. So later calls run here
-        for as long as a call from before the deployment is open. They do not prolong that time, or an entity with
-        overlapping calls would never move. But a call that an open call has caused always runs here.
+        Any open call keeps the entity, and the new call usually waits. But suppose that Ann's async `wait_for_reply`
+        awaits an `asyncio.Event`, which the new call `reply` would set. Each call would wait for the other. So an async
+        entity's new call runs here ("send") in two cases:
+
+        - A call from before the deployment is open (`holds_move`). Later calls do not count, or an entity with
+          overlapping calls would never move.
+        - An open call has caused the new call, as when Ann calls Bob, and Bob calls Ann back.
 
         A pending `ObjectRef` keeps the entity too, because only this process can get the task's value. That task may
         call the entity, so meanwhile even a sync entity's calls run here. Their references keep the entity in turn.
@@ -333,6 +352,7 @@ class Activations:
         activation = self.find(entity_id)
         if activation is not None:
             method = self._methods.get(request.method or "")
+            # False for a message, and for a method that only the new class has.
             can_run = method is not None and method.is_generator == request.is_stream
             if self._awaits_reference(activation) and not is_forced:
                 return "send" if can_run else "wait"
@@ -347,8 +367,12 @@ class Activations:
         return "wait" if is_shutting_down else "moved"
 
     def force_moves(self, awaited_ids: Container[str]) -> None:
-        """Moves each sync entity for which a call waits. That call waits either for the entity's mutex, or for its
-        caller's earlier calls, in which case the entity's id is in `awaited_ids`."""
+        """Deactivates each sync entity for which a call waits in this host, so that its calls go to the new host. A
+        replaced host calls this every second once `graceful_shutdown_timeout_s` has passed.
+
+        Suppose that Ann's method hangs. A new call would force her move through `release`, but a call that is already
+        queued here does not ask again. Such a call waits either for Ann's mutex, as a second open call, or for its
+        caller's earlier calls, in which case her id is in `awaited_ids`. An async class has neither queue."""
         if self._plan.is_async:
             return
         for entity_id, activation in list(self._activations.items()):
@@ -356,7 +380,8 @@ class Activations:
                 self._deactivate(entity_id, Cause.MOVED)
 
     def note_deletion(self, entity_id: str, version: int) -> None:
-        """Deactivates a deleted entity. `version`: the store's version at the deletion; 0: there was no state."""
+        """Deactivates a deleted entity, when the deleting process tells the host. `version`: the store's version at the
+        deletion; 0: there was no state."""
         self.suspects.forget(entity_id)
         if not version:
             return
@@ -367,7 +392,7 @@ class Activations:
 
     def close(self) -> None:
         """Deactivates all entities, busy or not, rejects further calls, and lets the threads end. To wait for the
-        hooks, await `deactivations.wait_for_all` afterwards."""
+        entities' `__ray_shutdown__`, await `deactivations.wait_for_all` afterwards."""
         self.is_closed = True
         for entity_id in list(self._activations):
             self._deactivate(entity_id, Cause.STOPPED)

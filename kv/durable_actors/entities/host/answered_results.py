@@ -9,8 +9,8 @@ later no retry will come. Ray keeps a result of 1 MB on the host's node, and rep
     of any size             when a commit of this host finds the store full, the oldest first
 
 No state depends on a result. The call's record stays, so a retry without the result raises `Interrupted`, and never
-runs. So a deletion needs neither the entity nor its head key. The keys are named after the call's task id. So even a
-delayed deletion, or one after a restore, cannot remove the result of another call, or of a `kv.once` id.
+runs. So deleting a result needs neither the entity nor its head key. The keys are named after the call's task id. So
+even a delayed deletion, or one after a restore, cannot remove the result of another call, or of a `kv.once` id.
 
 The list of answered results is only in the host's memory. A result that the list lacks or loses just expires.
 """
@@ -79,6 +79,7 @@ class AnsweredResults:
         self._deleting = threading.Lock()
         """Only its holder takes results from the lists."""
         self._deletion_count = 0
+        """Counts the commits that have deleted results, so that `making_space` sees whether another try may help."""
 
     def add(self, result: SeparateResult) -> None:
         """Call this as the last step before the answer leaves the host."""
@@ -87,7 +88,8 @@ class AnsweredResults:
             results.append(_Answered(self._clock(), result))
 
     async def delete_due(self) -> None:
-        """Deletes the small results that were answered a minute ago, and forgets the large ones that have expired."""
+        """Deletes the small results that were answered a minute ago, and forgets the large ones that have expired. The
+        host calls this every second."""
         if self._small or self._large or self._deleting.locked():
             await asyncio.wrap_future(self._pool.submit(self._delete_due))
 

@@ -25,9 +25,12 @@ class Arrival:
         self.envelope = envelope
         self.arguments = arguments
         self.request = ReleaseRequest(envelope.entity_id, envelope.method, is_stream, envelope.callers)
+        """What the host sends to the hosts of earlier deployments, to ask them for the entity."""
         self._may_be_retry = may_be_retry
+        """Whether the method may have run before, in any host. If not, the call has no record that could expire."""
         self.ended: tuple[Cause, Exception | None] | None = None
-        """The `cause` and the `rejection` of the last try's `Deactivated`."""
+        """Why the entity was deactivated during the last try, with the error if its state is newer than the class. The
+        host reads this before the next try. None: no try has ended that way."""
 
     @contextlib.contextmanager
     def trying(self) -> Iterator[EntityCall]:
@@ -38,7 +41,8 @@ class Arrival:
         method = envelope.method
         sent_s = envelope.sent_s if self._may_be_retry else None
         call = EntityCall(method, envelope.call_id, sent_s, envelope.callers)
-        spare = copy_arguments(self.arguments, may_pickle=True)  # the method may change the originals
+        # For the next try, because the method may change the originals. None: the arguments cannot be copied.
+        spare = copy_arguments(self.arguments, may_pickle=True)
         try:
             yield call
         except Deactivated as ended:

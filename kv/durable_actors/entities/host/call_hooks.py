@@ -1,8 +1,19 @@
 """Adapts the path of a durable call (calls/instance.py) to one call of an entity.
 
-For example, a host has received `sessions["ann"].say.remote()`, and describes that call by an `EntityCall`. The hooks
-tell the runtime the call's id, and whether its record may have expired. In return, they note in the `EntityCall` what
-the host needs afterwards: whether the method has begun, and where its result is stored.
+For example, a host has received `sessions["ann"].say.remote()`, and describes that call by an `EntityCall`. Ann's
+activation passes the hooks to `DurableInstance.call`, which invokes them in this order:
+
+    hook               when                                  what it does for an entity
+    call_id            first, unless the id is `kv.once`'s   gives the id that the call keeps from host to host
+    before_init        only if the object has to be built    tells the load which call has caused it
+    record_loss        after the search for a record         says whether the call's record may have expired
+    before_body        just before the user's method         stops the call if Ann is being deactivated
+    wait_for_commit    when the last checkpoint is queued    frees a sync call's thread during the commit
+    before_answer      last, if the call has an ending       tells the host under which keys the result is stored
+    before_error       last, if the runtime raises instead   replaces the error if Ann is being deactivated
+
+An entity's records expire after ten minutes (expiring_calls.py). A *late retry* is a call that was sent so long ago
+that its record may be gone. Such a call may have taken effect already, so without a record it raises and does not run.
 """
 
 from __future__ import annotations
@@ -30,18 +41,21 @@ from raft_actors.kv.durable_actors.settings import Method
 
 @dataclass
 class EntityCallHooks(CallHooks):
-    """The hooks of one try of a call, or of a message's delivery. The base class says when each hook runs."""
+    """The hooks of one try of a call, or of a message's delivery."""
 
     entity_call: EntityCall
     instance: DurableInstance
     succession: EntitySuccession
+    """Decides during a load whether a missing state may be created."""
     raise_if_deactivating: Callable[[], None]
+    """Raises `Deactivated` once the activation has to end. The host then tries the call again, or fails it."""
 
     def call_id(self, process: Process, method: Method) -> str | None:
         return self.entity_call.id
 
     def before_init(self) -> None:
-        # If the entity has no state, the load checks that this call may create one. A late retry may not.
+        # If the entity has no state, the load checks that this call may create one. For example, a retry from
+        # before Ann's deletion must not bring her back.
         self.succession.creator = self.entity_call
 
     def record_loss(self, process: Process, live: LiveObject, method: Method) -> RecordLoss:
@@ -53,21 +67,25 @@ class EntityCallHooks(CallHooks):
         return None
 
     def before_body(self, live: LiveObject, call: ActorCall) -> None:
-        # The host deactivates first, and reads `has_begun` afterwards. This thread takes the opposite order, so the
-        # method never runs after the host has concluded that the call had not begun.
+        # Suppose that the event loop deactivates Ann just as a pool thread gets here. The loop marks the activation,
+        # and then reads `has_begun` (arrival.py). This thread sets `has_begun`, and then checks that mark. So the
+        # method never runs after the host has concluded that the method had not begun.
         self.entity_call.has_begun = True
-        self.entity_call.on_active()
+        self.entity_call.on_active()  # for a message: lets the host activate the entity of another message
         self.raise_if_deactivating()
         if self.entity_call.message is not None:
             assert isinstance(live, EntityObject)
             live.raise_if_deletion_is_pending()
-        # The record of a `kv.once` call has the user's id. A deletion needs the task's id too, to reject Ray's retry.
-        is_once_call = call.arguments is not None
+        # A `kv.once` call is recorded under the user's id. Its record gets Ray's task id too, because a deletion of the
+        # entity keeps the recorded task ids, to reject Ray's retries.
+        is_once_call = call.arguments is not None  # a fingerprint of the arguments, which only such a call has
         if is_once_call:
             call.task_id = self.entity_call.id
 
     async def wait_for_commit(self, waiter: CallWaiter, live: LiveObject, checkpoint: StateCheckpoint) -> bool:
-        """Lets a sync call give its thread back while it waits (thread_jobs.py)."""
+        """Returns whether the checkpoint was committed. A call whose waiter is `Parking` runs in a pool thread, and
+        gives that thread back while it waits (thread_jobs.py)."""
+        # `is_committed` is None while the checkpoint is undecided, then True, or False if the checkpoint was dropped.
         if type(waiter) is Parking and checkpoint.is_committed is None:
             live.committer.commit_in_background()
             await park(checkpoint)
@@ -79,6 +97,8 @@ class EntityCallHooks(CallHooks):
         self._correct_outcome(ending.failure)
         live = self.instance.live
         if live is not None and self.entity_call.id is not None:
+            # A result above 256 bytes is stored separately from its record. The host may delete that result once the
+            # caller has the answer (answered_results.py).
             self.entity_call.result = find_separate_result(live.committer, self.entity_call.id)
 
     def before_error(self, error: Exception) -> None:
@@ -86,8 +106,11 @@ class EntityCallHooks(CallHooks):
         self._correct_outcome(error)
 
     def _correct_outcome(self, error: BaseException | None) -> None:
-        """Until this activation has written the head key, a dead host's delayed commit of this very call may still
-        apply. So an error must not claim that nothing was done."""
+        """Changes the error's `outcome` to "unknown" if an earlier try of the call may still take effect.
+
+        Suppose that a host sends the commit of `say` and dies, and Ray's retry fails here. The delayed commit can apply
+        until this activation has written the head key. Until then, no error may claim that nothing was done."""
         live = self.instance.live
+        # `current.has_begun` says whether this activation has written the head key. It is not about the method.
         if isinstance(error, OperationError) and live is not None and not live.current.has_begun:
             note_unknown_outcome(error)

@@ -6,8 +6,8 @@ case:
 
 1. The object is discarded, so it commits nothing any more, and its calls and tasks are cancelled.
 2. That code gets up to `UNWIND_S` to end.
-3. The object becomes an ordinary one, and its `__ray_shutdown__` runs. So the hook's changes are not saved, and
-   `kv.send` raises there.
+3. The object becomes an *ordinary* one, which the library no longer tracks, and its `__ray_shutdown__` runs: the
+   *hook*. So the hook's changes are not saved, and `kv.send` raises there.
 4. From then on the object's methods raise. Otherwise a late callback could change an object that nothing saves.
 
 The entity's next `__init__` waits for step 4, for at most the class's `timeout_s`, so that two objects do
@@ -62,7 +62,8 @@ class Deactivations:
         return len(self._ended)
 
     def expect(self, entity_id: str, ended: Latch) -> None:
-        """Lets the waits include an object whose `begin` is still to come. Only the event loop may call this."""
+        """Makes `wait` and `wait_for_all` include an object whose `begin` is still to come, because the entity was
+        deactivated while that object was being built. Only the event loop may call this."""
         if self.has_hook:
             with self._lock:
                 self._ended[entity_id] = ended

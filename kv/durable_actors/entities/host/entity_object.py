@@ -13,6 +13,8 @@ changes the room. So no such change counts as a success:
     a call only reads            it answers
 
 No call waits for the deletion, because the deleter may be waiting for that call.
+
+The file's other duty is to have the object's `__ray_shutdown__` run whenever the object is discarded (`discard`).
 """
 
 from __future__ import annotations
@@ -41,8 +43,8 @@ class DeletionPending(Exception):
 
     def __init__(self, discarded: Latch) -> None:
         self.discarded = discarded
-        """Opens when the deleting object is discarded. The entity's next object follows the deletion, or its
-        undoing."""
+        """Opens when the deleting object is discarded. The host then tries the message again, on a new object, which
+        is loaded after the deletion has been committed or undone."""
 
 
 class EntityObject(LiveObject):
@@ -115,7 +117,8 @@ class EntityObject(LiveObject):
             raise DeletionPending(self._discarded)
 
     def objection_to_answer(self, call: ActorCall) -> Exception | None:
-        """Returns the error for a call whose changes the pending deletion will erase. None: the call may answer."""
+        """Returns the error for a call whose changes the pending deletion will erase. None: the call may answer.
+        The runtime asks when the method has ended, and before each item of a stream."""
         if not self._deleters or call in self._deleters or self.is_discarded:
             return None
         # Suppose that Bob repeats his interrupted `join`. He is in the set of members by now, so the second call
@@ -133,7 +136,8 @@ class EntityObject(LiveObject):
         )
 
     def before_step(self, call: ActorCall) -> None:
-        # Background work has no last commit. So its deletion is queued now, before a call can make a change.
+        # Suppose that the deleter is *background work*: code outside any call, such as a task that a method has left
+        # running. Such work has no last commit. So its deletion is queued now, before a call can make a change.
         if self._deleters and self.scheduler.background in self._deleters and not call.is_background:
             deletion = ActorCall("the deletion")
             self.find_changes(deletion)

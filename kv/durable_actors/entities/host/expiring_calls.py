@@ -16,7 +16,7 @@ effect, and may run. If a call was sent before the horizon and has no record, it
 (`may_have_forgotten`).
 
 A deletion removes the records, but keeps their task ids for `RECORD_TTL_S` (entities/deletion.py). Those calls must not
-run either. An id without a state may have had one, so its horizon is ten minutes ago.
+run either. An entity without a state may have been deleted, so its horizon is ten minutes ago.
 
 A key with an expiry takes about 500 bytes of the quota, and a call's id and ending about 25. So a commit adds its calls
 to the entity's last record while that is small, and gives the record a new `RECORD_TTL_S`. A rewrite only adds ids and
@@ -28,8 +28,8 @@ new call meets an equal hash with a probability below 1e-15. Release 2.0.0 has s
 Two kinds of record do not expire, and are never rewritten:
 
 - The records of `kv.once` calls are kept as in any durable actor (commit/remembered_calls.py).
-- An unfinished `kv.resumable` call may be retried after hours. So its partial record is stored under a key of its own,
-  which is deleted when the call's next outcome is committed.
+- An unfinished `kv.resumable` call may be retried after hours. So its *partial* record, which says that a part of the
+  call is committed, is stored under a key of its own. That key is deleted when the call's next outcome is committed.
 
 In the code, an `ending` is the stored outcome of one call, and a `CallsRecord` is one key with the endings of one or
 more calls.
@@ -126,6 +126,7 @@ class ExpiringCalls(RememberedCalls):
         self._partial_records: dict[str, CallsRecord] = {}
         """The records that hold only the partial ending of one call, by that call's task id."""
         self._last_expiring: CallsRecord | None = None
+        """The newest record that expires, to which the next commit may add its calls."""
         records = {}
         for path, value in stored.items():
             if path.startswith(DELETED):
@@ -170,7 +171,7 @@ class ExpiringCalls(RememberedCalls):
         """Returns the last record with the endings of `new` added, or None if `new` needs its own key.
 
         Only the very last record is rewritten, so the order of the numbers remains that of the commits, and a load
-        finds each call's latest ending. The last record is never surplus, because `keep_calls` is at least 1."""
+        finds each call's latest ending. The limit `keep_calls` is at least 1, and so never drops the last record."""
         last = self._last_expiring
         if last is None or last.number != self._last_number or not _expires(new):
             return None

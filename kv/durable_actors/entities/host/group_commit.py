@@ -15,6 +15,8 @@ each entity learns what it would have learned alone:
     fails a condition, or is rejected      was not applied, and is sent alone, so only the one at fault fails
     meets an outage, or gets no answer     gets a copy of that error; a barrier write then finds out if it applied
 
+A *barrier write* rewrites the entity's head key, so that a delayed commit can no longer apply.
+
 The shared thread handles only the first case, and only small commits. All else goes to the entity's own thread,
 because it may take long, or discard the object.
 """
@@ -56,7 +58,8 @@ class GroupCommitter:
         self._is_sending = False
 
     def submit(self, committer: Committer) -> None:
-        """Takes over the duty to commit that committer's queue. Raises `RuntimeError` if no thread can start."""
+        """An entity's committer calls this when it has queued checkpoints, and leaves their commit to the shared
+        thread. Raises `RuntimeError` if no thread can start."""
         with self._lock:
             if not self._is_sending:
                 self._pool.submit(self._send_all)
@@ -64,6 +67,7 @@ class GroupCommitter:
             self._waiting.append(committer)
 
     def note_call(self) -> None:
+        """An entity's committer calls this for each call that begins to wait for a commit."""
         with self._lock:
             self._calls.append(None)
             self._gathering.note_arrival()
@@ -80,7 +84,7 @@ class GroupCommitter:
             self._send_group(call_count)
 
     def _take_group(self) -> tuple[EncodedCommit, dict[Committer, SmallCommit]]:
-        """Joins as many waiting commits as fit. Returns the group commit, and each member's part of it."""
+        """Joins as many waiting commits as fit. Returns the group commit, and each entity's part of it."""
         joined = EncodedCommit()
         members: dict[Committer, SmallCommit] = {}
         while self._waiting and len(joined.versions) + len(joined.changes) < KEYS_AT_ONCE:
@@ -102,13 +106,13 @@ class GroupCommitter:
         began_s = time.monotonic()
         try:
             committed = joined.send(self._store)
-        except BaseException as failure:  # each member raises it
+        except BaseException as failure:  # `_fail` passes it on to the entities
             self._fail(members, failure)
             return
         with self._lock:
             self._gathering.note_duration(time.monotonic() - began_s)
             self._gathering.expected_count = call_count + len(self._calls)
-        if committed.held:
+        if committed.held:  # all conditions were true, so the group commit is applied
             latches: list[Latch] = []
             for committer, small in members.items():
                 latches += committer.finish_small(small, committed.versions)

@@ -49,7 +49,8 @@ class GroupReader:
         self._gathering = Gathering(self._arrivals, self._lock, GAP_S_MAX)
 
     def read(self, keys: ActorKeys) -> dict[str, Versioned[Encoded]] | None:
-        """Does what `StoreConnection.read_at_once` describes."""
+        """Returns an entity's head key, manifest and data as of one moment, or None if the state is too large for the
+        query. Blocks the thread that loads the entity, and raises the errors of a read."""
         with self._lock:
             if self._next is None or len(self._next.states) == STATES_MAX:
                 self._next = _Query()

@@ -12,8 +12,8 @@ the earlier generations, so the new host asks the old one for Ann before it acti
 
     Ann in the old host                                     the call that has made the new host ask
     has a pending `ObjectRef`                               runs in the old host, if the old class has the method
-    is async, and has a call from before the deployment     the same
-    is async, and has the call that has caused this one     the same
+    is async, and has a call from before the deployment     runs in the old host, if the old class has the method
+    is async, and has the call that has caused this one     runs in the old host, if the old class has the method
     has any other open call                                 waits
     has none of these                                       runs in the new host, after her `__ray_shutdown__`
     has any of these after `graceful_shutdown_timeout_s`    runs in the new host, and so do her open calls, again
@@ -135,10 +135,11 @@ class Host(ABC):
         self._requests: dict[tuple[HostId, ReleaseRequest], asyncio.Task[_Reply]] = {}
         """The open requests to earlier hosts. All calls that wait for one entity and method share a request."""
         self._queued = Counter[str]()
-        """By entity: the calls that wait for their caller's earlier calls."""
+        """By entity: how many calls wait for their caller's earlier calls. `Activations.force_moves` needs the ids."""
         self._needed_s = clock()
         """When this host was last known to be named, or had an open call."""
         self._is_needless = False
+        """Whether the host has been unnamed and unused for long enough that `_keep_reading_plan` ends it."""
         self._tasks = [
             asyncio.create_task(self._keep_reading_plan()),
             asyncio.create_task(self._evict_and_watch_loop()),
@@ -245,7 +246,8 @@ class Host(ABC):
         return answer
 
     async def class_mismatch(self) -> str | None:
-        """Returns `Activations.class_mismatch`. A deployment waits for this answer of each new host."""
+        """Returns how the class that this host has imported differs from the deployed one, or None. A deployment waits
+        for this answer of each new host."""
         with self._counting():
             return self._activations.class_mismatch
 
@@ -259,7 +261,8 @@ class Host(ABC):
         return self._activations.ids()
 
     async def note_deletion(self, entity_id: str, version: int) -> None:
-        """Does what `Activations.note_deletion` describes, without suspending."""
+        """Deactivates an entity that was deleted at this version of the store. Must not suspend, because a deletion in
+        this host's own thread runs the coroutine directly (entities/caller/handles.py)."""
         self._activations.note_deletion(entity_id, version)
 
     async def close(self) -> None:
@@ -281,7 +284,8 @@ class Host(ABC):
         received = envelope._replace(earlier=EarlierCalls(), call_id=task_id)
         arrival = Arrival(received, arguments, is_stream=is_stream, may_be_retry=may_be_retry)
         if any(envelope.earlier):
-            # An earlier call may hang in a replaced host. It ends only if this call forces the move.
+            # An earlier call may hang in a replaced host, which gives the entity up only when it is asked after
+            # `graceful_shutdown_timeout_s`. So ask before waiting for that call. The destination is not needed yet.
             await self._destination_of(arrival)
             self._queued[envelope.entity_id] += 1
             try:
@@ -300,7 +304,10 @@ class Host(ABC):
         return await self._destination(arrival.request)
 
     async def _check_for_successor(self, cause: Cause, rejection: Exception | None) -> None:
-        """Runs between two tries. If another host has taken the entity, the plan has probably changed."""
+        """Runs between two tries. If another host has taken the entity, the plan has probably changed.
+
+        `rejection`: the error for a state that is newer than this host's class. It is raised if the plan is still this
+        host's own, because no newer host can then take the call."""
         if cause is Cause.DISPLACED:
             await self._plans.read()
             if rejection is not None and self._plans.present == self._plans.own:
@@ -422,7 +429,8 @@ class Host(ABC):
             raise
 
     async def _deliver(self, message: DueMessage) -> bool:
-        """Returns what `Activations.deliver` does, or False if this host has been replaced."""
+        """Applies a due message for the dispatcher. Returns False if the message has to be tried again before the
+        entity's later messages, as when this host has been replaced."""
         entity_id = target_of_message(message.key).removeprefix(state_prefix(self.name))
         with self._counting():
             while self._plans.is_named and not self._activations.is_closed:
@@ -510,7 +518,8 @@ class Host(ABC):
     # -- following the plan -------------------------------------------------------------------------------------------
 
     def _follow_plan(self) -> None:
-        """Runs the dispatcher while the plan names this host, and ends the host when it is no longer needed."""
+        """Called after each successful read of the plan. Runs the dispatcher while the plan names this host, and
+        otherwise decides whether the host is still needed."""
         self._activations.is_replaced = self._plans.is_replaced
         if not self._plans.is_named or self._activations.is_closed:
             self._is_needless = not self._has_work() and self._clock() > self._needed_s + self._unused_s_max()

@@ -74,7 +74,8 @@ class HostActor(Host):
             self._for_ever.enter_context(ray_internals.no_blocking_get_warning())
 
     async def note_deployment(self) -> None:
-        """The heartbeat of a process that starts hosts. It keeps a new host alive, and holds a relocation back."""
+        """The heartbeat of a process that is starting hosts. A new host, which no plan names yet, stays alive for it.
+        A present host does not relocate meanwhile, because the new hosts may need the resources."""
         self._needed_s = self._clock()
         if self._plans.is_named:
             self._route.gives_way_until_s = time.monotonic() + GIVE_WAY_S
@@ -95,7 +96,10 @@ class HostActor(Host):
                     self._note_drain(notice_s)
 
     def _unused_s_max(self) -> float:
-        """After `TRUSTED_S`, no handle uses a plan that names this host. In two cases the host waits no longer."""
+        """Returns the seconds without a call after which this host ends, if the plan does not name it.
+
+        Callers use a cached plan for up to `TRUSTED_S`, so a replaced host has to stay that long. It usually stays for
+        a minute, except in the two cases below."""
         if self._is_node_about_to_stop:
             return TRUSTED_S
         # A drained node may stop early. Ray then restarts its replaced host, perhaps on the one spare GPU that the next

@@ -1,5 +1,8 @@
 """Keeps what a host knows of its collection's plan (collection_keys.py): above all, whether the plan names it.
 
+Each deployment starts its hosts with a new random *generation*, and then writes a plan with that generation and a list
+of the earlier ones. The plan *names* the hosts of its own generation, which are the *successors* of the earlier hosts.
+
 A host that the plan does not name forwards its calls, but only by a plan that was just read. With cached plans, two
 hosts could each take the other for the present one, and pass a call back and forth. In an outage, a host therefore
 forwards only to its successors, and otherwise keeps its calls.
@@ -38,7 +41,8 @@ class PlanReader:
         self.was_named = False
         """Whether this process has ever read a plan that names the host."""
         self.was_deployed = False
-        """Whether any plan has named the host."""
+        """Whether any plan has named the host. Unlike `was_named`, also true if the host has restarted after its
+        replacement, and finds itself among the plan's earlier generations."""
         self._key = PLANS + name
         self._shared = shared
         self._clock = clock

@@ -4,8 +4,10 @@ For example, a cloud gives 30 s of notice for the node of host 1, and Ray marks 
 mark within a second, and deploys new hosts with its own class and options. Ray starts none of them on a draining node.
 The entities then pass to the new hosts as after `kv.entities(..., replace=True)` (host.py). That is a *relocation*.
 
-Hosts that ask for no resource also relocate if one stays off the members' nodes (entities/placement.py), as after a
-restart.
+Hosts that ask for no resource also relocate if one is *misplaced*: it stays off the nodes of the store's members
+(entities/placement.py), as after a restart.
+
+The thread also ends a replaced host for whose restart Ray finds no node.
 
 A relocation is never needed for safety: without it, Ray restarts a host whose node has died. Only host 0 relocates the
 hosts, so that two draining nodes do not start two sets of them.
@@ -72,6 +74,7 @@ class Relocator:
         while not self._closed.wait(POLL_S):
             try:
                 with self._lock, head_timeout():
+                    # A relocation gives way while another process is starting hosts for a deployment.
                     if not self._is_named() or self._closed.is_set() or self._route.is_giving_way():
                         continue
                     draining = draining_nodes()

@@ -53,7 +53,7 @@ class HostReporter:
 
     def __init__(self, activations: Activations, name: str, plan: CollectionPlan, index: int, process: Process) -> None:
         self.dispatcher: Dispatcher | None = None
-        """The host's dispatcher. Without one, the plan does not name the host, which then reports nothing."""
+        """Set by host.py while the plan names the host. While it is None, the host reports nothing."""
         self.open_counts: Final = Counter[str | None]()
         """The host counts its open calls here, wherever they wait, by entity. Its other work, such as the delivery of
         messages, is counted under None."""

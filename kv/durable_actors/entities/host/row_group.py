@@ -1,11 +1,16 @@
 """Runs one entity's rows of `Entities.map` as one durable call.
 
+A *row* holds the arguments for one invocation of the mapped method.
+
 Suppose that a host receives 25 rows of `credit` for Ann. The call's body invokes `credit` 25 times, and returns the 25
 results or exceptions. So the rows share one dirty check, one commit and one record, and a retry gets all 25 from there.
 
 The body may stop early, as after 10 slow rows, to let other callers in. It then returns 10 results, and the caller
-sends the other 15 rows again (entities/caller/map_sender.py). The host never goes on by itself: a call without changes
-has no record, so after a crash it would run again, behind the later rows.
+sends the other 15 rows again (entities/caller/map_sender.py).
+
+The host never makes a second call for those rows by itself. Suppose that it did: a withdrawal raises without a change,
+and so has no record. A deposit commits in the second call, and the host dies. In Ray's retry, the withdrawal would run
+again and succeed, after the deposit.
 """
 
 from __future__ import annotations

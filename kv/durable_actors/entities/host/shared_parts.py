@@ -105,14 +105,15 @@ class EntitySuccession(StateSuccession):
         self._context = context
         self._shared = shared
         self.creator = NO_CALL
-        """The call for which the object is being built."""
+        """The call for which the object is being built. call_hooks.py sets this before `__init__`."""
         self._has_had_state = False
 
     def note_start(self, current: CurrentInstance, *, has_state: bool) -> None:
         self._has_had_state = True
 
     def admit(self, current: CurrentInstance, head: ActorHead | None, manifest: ActorManifest | None) -> None:
-        """Ends an activation whose state is gone, even if the deletion could not tell the host."""
+        """Called by a load before it takes the head key. Ends an activation whose state is gone, even if the deletion
+        could not tell the host."""
         if manifest is None and self._has_had_state:
             self._context.end(Cause.DELETED)
             raise ActorReplaced(f"the entity {current.key!r} was deleted: call it to create it anew")
@@ -120,8 +121,10 @@ class EntitySuccession(StateSuccession):
     def before_start_commit(
         self, live: LiveObject, stored: StoredState, sent: Sequence[Outgoing], manifest: ActorManifest
     ) -> ActorManifest:
-        """The `StartHook` of an entity. Only a new call or a stored message may create the state. The head key is
-        taken by now, so a deletion that this check misses also fails the commit that would create the state."""
+        """Called before the commit that ends a load, and that creates the state if there is none.
+
+        Only a new call or a stored message may create the state: a retry from before Ann's deletion must not bring her
+        back. The head key is taken by now, so a deletion that this check misses also fails that commit."""
         if not stored.exists:
             objection = self._objection(live, stored)
             if objection is not None:
@@ -173,7 +176,7 @@ class SharedParts:
         self.pool: Final = WorkerPool()
         """The threads for loads and commits. No method runs there, so a commit never queues behind methods."""
         self.method_pool: Final = WorkerPool()
-        """The threads for the methods of a sync class, and for sync hooks."""
+        """The threads for the methods of a sync class, and for a sync `__ray_shutdown__`."""
         self.results: Final = AnsweredResults(lambda: self.connection().store, self.pool, clock)
         self.observers: Final[list[ActorObserver]] = []
         self.settings: Final = settings

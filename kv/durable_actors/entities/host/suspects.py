@@ -1,4 +1,4 @@
-"""Bars an entity that keeps killing its host, so that its neighbours get their answers.
+"""Bars an entity that keeps killing its host, so that the host's other entities get their answers.
 
 Suppose that a call of Eve runs out of memory while Ann and Bob have open calls. Ray retries all three in each new
 process. So a restarted host notes on Ray's head which entities are running, before their code begins. Those that were
@@ -11,8 +11,8 @@ cause, and goes first:
     process 4    runs Ann, Bob and Eve, the only suspect     dies: Eve has 3 deaths, Ann and Bob 1
     process 5    Eve's calls raise for ten minutes
 
-A death at which several suspects ran does not show the cause. So no entity is barred before the sixth, and those
-suspects run alone for twice as long in the next process.
+A death at which several suspects ran does not show the cause. So such a death bars an entity only if it is the entity's
+sixth in a row, and those suspects run alone for twice as long in the next process.
 
 Ray's head may lose this history. The history can only replace a run by an error, so no state depends on it.
 """

@@ -33,7 +33,7 @@ class Parking(Blocking):
 
 @types.coroutine
 def park(checkpoint: StateCheckpoint) -> Generator[StateCheckpoint, None, None]:
-    """Suspends the running `ThreadJob` until the checkpoint is decided."""
+    """Suspends the running `ThreadJob` until the checkpoint is committed or dropped. call_hooks.py awaits this."""
     yield checkpoint
 
 
@@ -45,7 +45,9 @@ class _Uncancellable(asyncio.Future[None]):
 
 
 class ThreadJob:
-    """A coroutine that suspends only in `park`, with a context of its own. The event loop uses the public members."""
+    """A coroutine that suspends only in `park`, with a context of its own.
+
+    The event loop drives the job: `begin`, then `wait`, and again until `has_ended` (`Activation.run_in_thread`)."""
 
     ending: BodyEnding
     """Set when the job `has_ended`. A future would mistake some exceptions for its own state, as `CancelledError`."""
@@ -76,7 +78,8 @@ class ThreadJob:
             self.has_ended = True
 
     def begin(self, pool: WorkerPool) -> asyncio.Future[None]:
-        """Takes a `step` in a thread. Returns a future that is done when the job has ended, or can go on."""
+        """Takes a `step` in a thread. Returns a future that is done when the job has ended, or when the checkpoint at
+        which the job has parked is committed or dropped."""
         self._parked_at = None
         self._woken = _Uncancellable()
         pool.submit(partial(self._step_in_thread, self._woken))
@@ -100,7 +103,7 @@ class ThreadJob:
             self._is_cancelled = True
 
     def wake(self) -> None:
-        """Ends `wait` now."""
+        """Ends `wait` now, although the thread may run on. The entity's deactivation calls this."""
         if self._woken is not None:
             _resolve(self._woken)
 
